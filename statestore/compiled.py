@@ -31,7 +31,20 @@ def compiled(function: Callable[P, T]) -> Callable[P, T]:
 
     No index is checked, and integers are 64 bits wide.
     """
-    made: Any = numba.njit(nogil=True)(function)
+    return _machine_code(function)
+
+
+def compiled_in_place(function: Callable[P, T]) -> Callable[P, T]:
+    """`compiled`, of a function that makes no array and returns none: its caller keeps all of them alive.
+
+    Then no references are counted. Numba does that, atomically, for every slice and every array that a loop chooses: a third
+    of the time of reading JSON.
+    """
+    return _machine_code(function, _nrt=False)
+
+
+def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
+    made: Any = numba.njit(nogil=True, **options)(function)
     try:
         # What `cache=True` does, but for damaged files.
         made._cache = _Kept(function)

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.compiled import compiled, fixed, inlined, memcmp, memcpy
+from statestore.compiled import compiled, compiled_in_place, fixed, inlined, memcmp, memcpy
 from statestore.errors import InvariantBroken
 from statestore.fields import Bools, Ends, Field, column_of, held
 
@@ -145,7 +145,7 @@ def _find(keys: Field, known: Field, wanted: Bools) -> Rows:
     return found
 
 
-@compiled
+@compiled_in_place
 def _merged(
     new_keys: Field,
     new_values: Field,

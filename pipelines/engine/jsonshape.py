@@ -23,7 +23,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from pipelines.engine.spans import Places, between
-from statestore.compiled import compiled, fixed, inlined
+from statestore.compiled import compiled_in_place, fixed, inlined
 
 Ends = npt.NDArray[np.int32]
 Bytes = npt.NDArray[np.uint8]
@@ -141,7 +141,7 @@ def columns_of(values: pa.BinaryArray, shape: Shape) -> Shaped | None:
     return Shaped(columns, others)
 
 
-@compiled
+@compiled_in_place
 def _read(
     data: Bytes,
     ends: Ends,
