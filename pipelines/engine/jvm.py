@@ -147,8 +147,9 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
         # rows set one while they run (`job.py`).
         "spark.sql.execution.arrow.maxBytesPerBatch": "2147483647",
         # Checksums of shuffled rows guard against stages that compute something else when retried; a batch is retried
-        # whole.
+        # whole. Spark computes them if either of the two is on.
         "spark.sql.shuffle.orderIndependentChecksum.enabled": "false",
+        "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch": "false",
         # And those of its files only tell why a fetch failed.
         "spark.shuffle.checksum.enabled": "false",
         "spark.sql.warehouse.dir": str(work / "warehouse"),
