@@ -73,7 +73,8 @@ def test_a_driver_is_scraped_as_long_as_it_is_to_run(
         return (
             lags == {"0": 0.0, "1": 0.0, "2": 0.0, "3": 0.0}
             and {1.0} == set(found.get("rollforward_store_server_up", {}).values())
-            and len(found.get("rollforward_store_keys", {})) == 2
+            # There is no lag as soon as the batch is planned; keys there are when it is committed.
+            and [True, True] == [keys > 0 for keys in found.get("rollforward_store_keys", {}).values()]
             and found["rollforward_driver_state"][("running",)] == 1
         )
 
