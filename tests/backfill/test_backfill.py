@@ -259,3 +259,26 @@ def test_a_period_is_computed_again_between_live_batches(
     right = visits.daily()
     assert right == stored(pipeline, "daily")
     await_shown(kafka, pipeline.name, "daily", {cell: value for cell, value in right.items() if value[0] > 1})
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_period_that_kills_every_driver_is_given_up_and_the_stream_goes_on(
+    pipeline: PipelineUnderTest, visits: Visits, points: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = pipeline.start
+
+    def doomed() -> object:
+        arm(points, "driver.recomputed")
+        return start()
+
+    monkeypatch.setattr(pipeline, "start", doomed)
+    visits.send(600)
+    pipeline.start()
+    caught_up(pipeline, visits)
+    with pytest.raises(RollforwardError, match="2 drivers have begun with it"):
+        compute(pipeline, "daily")
+    visits.send(60)
+    caught_up(pipeline, visits)
+    pipeline.await_running()
+    assert visits.daily() == stored(pipeline, "daily")
