@@ -8,8 +8,11 @@ ends are commits, so no work that is not committed counts.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
 from typing import Protocol
 
 import confluent_kafka as ck
@@ -37,6 +40,8 @@ class Groups:
             )
             for group, topic in pairs
         ]
+        # When each offset was first seen committed, by who asks for it and partition.
+        self._seen: defaultdict[tuple[ck.Consumer, int], dict[int, float]] = defaultdict(dict)
 
     def committed(self) -> int:
         """Offsets that every group has committed of its topic, added up over the partitions; 0 before the first."""
@@ -49,7 +54,18 @@ class Groups:
             if error.args[0].code() not in NOT_READY:
                 raise
             return 0
+        for each in found:
+            self._seen[reader, each.partition].setdefault(each.offset, time.monotonic())
         return sum(max(0, partition.offset) for partition in found)
+
+    def interval_s(self) -> float | None:
+        """The median time between two commits of one partition, as `committed` has seen them; None without two.
+
+        Threads that commit in turns move the sum more often than any partition.
+        """
+        times = ([at for offset, at in seen.items() if offset >= 0] for seen in self._seen.values())
+        between = [later - earlier for each in times for earlier, later in pairwise(each)]
+        return median(between) if between else None
 
     def close(self) -> None:
         """Close the connections."""

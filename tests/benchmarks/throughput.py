@@ -21,6 +21,7 @@ UNITS = {
     "records_per_s": "records/s",
     "cpu_us_per_record": "µs",
     "commit_interval_s": "s",
+    "partition_commit_interval_s": "s",
     "first_commit_s": "s",
     "records": "records",
     "whole_run_records_per_s": "records/s",
@@ -42,7 +43,10 @@ def measure(system: System, records: int, expected: dict[str, Expected]) -> Figu
     await_settled(system)
     system.require_correct(expected)
     cold = {"first_commit_s": watched.first_commit_s, "whole_run_records_per_s": records / watched.whole_s}
-    return {**(steady_figures(watched.steady) if watched.steady else {}), **cold}
+    steady = steady_figures(watched.steady) if watched.steady else {}
+    if (interval_s := system.partition_interval_s()) is not None:
+        steady["partition_commit_interval_s"] = interval_s
+    return {**steady, **cold}
 
 
 def steady_figures(window: Window) -> Figures:

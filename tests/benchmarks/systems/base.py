@@ -93,6 +93,10 @@ class System(ABC):
         """
         return self._groups.committed()
 
+    def partition_interval_s(self) -> float | None:
+        """The time between two commits of one partition; None for a system that commits nothing in Kafka."""
+        return self._groups.interval_s()
+
     @cached_property
     def _groups(self) -> Groups:
         pairs = [(group, self.topic) for group in self.groups()]
