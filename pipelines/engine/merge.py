@@ -17,6 +17,7 @@ from pipelines.engine.arrowtypes import arrow_type
 from pipelines.engine.blockvalues import NULL_VALUE
 from pipelines.engine.decimals import halves, is_halved, total
 from pipelines.engine.encode import key_fields_bytes, value_bytes
+from pipelines.engine.statecodec import is_fixed
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, GroupKey, Query
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.types import parse_type
@@ -88,6 +89,11 @@ def state_parts(aggregate: Aggregate) -> list[Part]:
             return [Part(name, "string", function, "", "")]
         case other:
             raise InvalidConfig("plan has an unknown aggregate", function=other)
+
+
+def has_fixed_states(query: Query) -> bool:
+    """Whether the states of all groups are of one size: none has text, bytes or nested values."""
+    return all(is_fixed(arrow_type(part.type)) for aggregate in query.aggregates for part in state_parts(aggregate))
 
 
 def _sum(name: str, kind: str, of: str) -> Part:

@@ -14,6 +14,9 @@ few offsets have a value, and the next ones may all have one. The first batch ha
 none that tells: where it could be too large if its records were as large as brokers take them, a sample of its records says
 how large they are.
 
+What a record costs in state is known only when it has been read: one of twenty bytes may change a list of a megabyte. Where
+states have no fixed size the first batch is as small as any, and its time says how many more fit.
+
 The bound moves by at most a factor of two a batch. Spark's first batch is not learnt from: it is mostly the compiler's
 work.
 """
@@ -22,6 +25,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from heapq import nlargest
 from statistics import linear_regression, mean
 
 _FIRST_RECORDS = 50_000
@@ -55,12 +59,16 @@ class Bounds:
 
 
 class Pace:
-    """The bound of the next batch in offsets. A record becomes up to so many `rows`: one for each window that takes it."""
+    """The bound of the next batch in offsets. A record becomes up to so many `rows`: one for each window that takes it.
 
-    def __init__(self, bounds: Bounds, rows: int = 1) -> None:
+    fixed_states: whether all states are of one size, as those of numbers are.
+    """
+
+    def __init__(self, bounds: Bounds, rows: int = 1, *, fixed_states: bool = True) -> None:
         self._bounds = bounds
         self._least = max(1, _LEAST_RECORDS // rows)
-        self._records = float(min(max(1, _FIRST_RECORDS // rows), bounds.records))
+        first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._least
+        self._records = float(min(first, bounds.records))
         self._record_bytes: float | None = None
         # By batches, of which one lowers it by no more than the factor: few values may be small by chance.
         self._shown_bytes = 0.0
@@ -91,6 +99,11 @@ class Pace:
         """
         self._record_bytes = _LARGEST_BYTES if record_bytes is None else max(record_bytes, self._shown_bytes)
 
+    def begin_with(self, offsets: int) -> None:
+        """A batch had to be shortened to so many offsets: the next takes no more, and any may be that small."""
+        self._records = min(self._records, offsets)
+        self._least = min(self._least, offsets)
+
     def took(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
     ) -> None:
@@ -118,6 +131,9 @@ class Pace:
         sizes, times = zip(*self._seen, strict=True)
         if max(sizes) >= _SPREAD * min(sizes):
             self._fixed_s = max(linear_regression(sizes, times).intercept, 0.0)
+        elif self._records <= self._least:
+            # There is no smaller one to learn from, and all of its time may be fixed.
+            return offsets * _FACTOR
         if self._fixed_s is None:
             return offsets * _FACTOR if seconds < goal_s else offsets / _FACTOR
         # Noise can turn the slope round, and a machine can become faster: no batch shows more than it took.
@@ -132,4 +148,8 @@ def shares(backlog: dict[int, int], most: int) -> dict[int, int]:
     total = sum(backlog.values())
     if total <= most:
         return backlog
-    return {partition: min(left, max(1, left * most // total)) for partition, left in backlog.items()}
+    taken = {partition: min(left, max(1, left * most // total)) for partition, left in backlog.items()}
+    # What rounding has left: with few offsets a partition a batch would never be full, and its bound never grow.
+    for partition in nlargest(most - sum(taken.values()), backlog, key=lambda each: backlog[each] - taken[each]):
+        taken[partition] += 1
+    return taken

@@ -9,9 +9,10 @@
 Where a whole batch is left, the next one's job begins with step 4 (`ahead.py`).
 
 The truth is in the batches topic; nothing is kept beside it. A batch that was planned and not finished is run first,
-over exactly its offsets and under the plan it was planned with. Then batch after batch takes what has come, as much as
-the pace allows: the next begins at once while there is more, and otherwise after the batch interval. Where nothing has
-come nothing is planned. Between two batches a period of the result may be computed again, as a batch of its own.
+under the plan it was planned with and over exactly its offsets, unless drivers end of it (`shorten.py`).
+Then batch after batch takes what has come, as much as the pace allows: the next begins at once while there is more,
+and otherwise after the batch interval. Where nothing has come nothing is planned. Between two batches a period of the
+result may be computed again, as a batch of its own.
 """
 
 from __future__ import annotations
@@ -36,10 +37,12 @@ from pipelines.engine.intake import Intake
 from pipelines.engine.isolate import cause_of, data_error, without_refused
 from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.journal import Journal
+from pipelines.engine.merge import has_fixed_states
 from pipelines.engine.pace import Bounds, Pace
 from pipelines.engine.recomputing import TAKINGS_MAX, Requests, given_up_of, planned_recompute
 from pipelines.engine.resultlimit import ResultLimit
 from pipelines.engine.servers import StoreServers
+from pipelines.engine.shorten import is_suspect, shortened
 from pipelines.engine.small import NotComputed
 from pipelines.engine.source import SourceTopic, without_lost
 from pipelines.engine.spark import SparkNotStarted, SparkStart
@@ -135,11 +138,13 @@ class QueryDriver:
                 settings.catch_up_batch_s,
             ),
             rows=1 if self.query.window is None else self.query.window.overlap,
+            fixed_states=has_fixed_states(self.query),
         )
         # Only windows close, and make late what comes behind. What a column's times are is known when it has been read.
         is_by_time = self.query.window is not None and self.query.source.timestamp is None
-        self._by_time = TimeCut(self._source.first_at, now_ms()) if is_by_time else None
-        self._intake = Intake(self._source, self._pace, self._by_time)
+        by_time = TimeCut(self._source.first_at, now_ms()) if is_by_time else None
+        self._cut = None if by_time is None else by_time.shortened
+        self._intake = Intake(self._source, self._pace, by_time)
         self._stager = Stager(deployed, settings, self._source, servers, spark)
         self._lag = 0
         self._thread: threading.Thread | None = None
@@ -182,7 +187,7 @@ class QueryDriver:
     # The way of a batch: 2 to 6.
 
     def finish_planned(self) -> None:
-        """Run the batch that an earlier driver planned and did not finish, over the same offsets."""
+        """Run the batch that an earlier driver planned and did not finish."""
         try:
             self._finish_planned()
         except _BatchAborted:
@@ -212,12 +217,37 @@ class QueryDriver:
             with self._traced(planned), self._recomputing():
                 self._finish_recompute(query, planned)
             return
-        if self._stager.is_small(query, planned):
-            # Noted before it is tried: should this process end of it as well, the next one leaves it to Spark.
-            planned = replace(planned, restarts=planned.restarts + 1)
-            self._plan(planned)
-        with self._traced(planned):
-            self._run(query, planned, time.monotonic())
+        if is_suspect(planned) and not self._may_be_committed(query, planned, "is shortened"):
+            planned = shortened(planned, self._cut)
+            self._pace.begin_with(count_offsets(planned.ranges))
+            self._log.warning("batch is shortened", batch=planned.batch, offsets=count_offsets(planned.ranges))
+        with self._counted(planned) as again, self._traced(again):
+            self._run(query, again, time.monotonic())
+
+    @contextmanager
+    def _counted(self, planned: Planned) -> Iterator[Planned]:
+        """The batch with one restart more, noted before it is tried: this process may end of it as well, and say nothing.
+
+        One that stops in order, has no Spark, or knows the record's error that it stops of, takes that back.
+        """
+        again = replace(planned, restarts=planned.restarts + 1)
+        self._plan(again)
+        try:
+            yield again
+        except (_BatchAborted, Unavailable) as error:
+            if isinstance(error, _BatchAborted | SparkNotStarted) or data_error(error.__cause__ or error):
+                self._uncount()
+            raise
+
+    def _uncount(self) -> None:
+        newest = self._newest
+        # A period that was given up has begun anew.
+        if newest is None or not newest.restarts:
+            return
+        try:
+            self._plan(replace(newest, restarts=newest.restarts - 1))
+        except Unavailable as error:
+            self._log.warning("restart stays counted", batch=newest.batch, error=str(error))
 
     def _is_committed(self, planned: Planned) -> bool:
         """Whether every task has committed the batch. One that had no row of it has not, so it counts as one that may have had."""
@@ -329,10 +359,12 @@ class QueryDriver:
             failure,
             most=self._settings.poisoned_records_max,
             stateless=query.stateless,
-            cut=None if self._by_time is None else self._by_time.shortened,
+            cut=self._cut,
         )
         if left == planned:
             self._log.warning("batch does not fail when it is tried", batch=planned.batch)
+            # An earlier search's plan may be in the log though its answer was lost.
+            self._plan(planned)
             return planned
         planned = left
         self._log.error(
@@ -585,24 +617,8 @@ class QueryDriver:
         if planned.restarts >= TAKINGS_MAX and not self._may_be_committed(query, planned, "is given up"):
             self._give_up(query, planned, given_up_of(planned.restarts))
             return
-        # Noted before it is tried: should this process end of it as well, another one gives it up.
-        planned = replace(planned, restarts=planned.restarts + 1)
-        self._plan(planned)
-        try:
-            self._recompute(query, planned)
-        except (_BatchAborted, SparkNotStarted):
-            self._uncount()
-            raise
-
-    def _uncount(self) -> None:
-        """The driver stops in order: it is none that has ended of the period."""
-        newest = self._newest
-        if newest is None or newest.recompute is None:
-            return
-        try:
-            self._plan(replace(newest, restarts=newest.restarts - 1))
-        except Unavailable as error:
-            self._log.warning("restart stays counted", batch=newest.batch, error=str(error))
+        with self._counted(planned) as again:
+            self._recompute(query, again)
 
     def _recompute(self, query: Query, planned: Planned) -> None:
         """3 to 6. A period that cannot be computed is given up, unless a part of it is committed."""

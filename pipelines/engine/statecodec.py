@@ -60,6 +60,11 @@ def _fixed(kind: pa.DataType) -> _Fixed | None:
     raise InvalidConfig("state column has no codec", type=kind)
 
 
+def is_fixed(kind: pa.DataType) -> bool:
+    """Whether every value of the type takes the same number of bytes in a state."""
+    return _fixed(kind) is not None
+
+
 class StateCodec:
     """For state columns of the given types, at least one."""
 

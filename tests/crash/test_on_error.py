@@ -164,3 +164,15 @@ def send_amounts(kafka: str, topic: str, amounts: list[str]) -> None:
     for amount in amounts:
         producer.produce(topic, json.dumps({"k": "a", "amount": amount}), partition=0)
     assert producer.flush(60) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_batch_that_stops_of_a_record_stays_whole_however_many_drivers_meet_it(
+    bids: Bids, deploy_bids: Deploy
+) -> None:
+    pipeline = deploy_bids("", "", {}, batch_attempts=1, on_error="stop")
+    with_poison(pipeline, passing=-1, totals=199)
+    bids.send(*range(200))
+    assert [4, 4, 4] == [pipeline.run_until_end() for _ in range(3)], pipeline.tail()
+    assert [] == bids.counted()

@@ -6,6 +6,8 @@ import random
 from statistics import mean
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pipelines.engine.pace import Bounds, Pace, shares
 from pipelines.plan import Window
@@ -199,3 +201,31 @@ def test_one_batch_lowers_the_size_of_a_value_by_a_factor_of_two_at_most() -> No
     assert 2_500 == pace.bytes_of(1)
     pace.expect(20_000.0)
     assert 20_000 == pace.bytes_of(1)
+
+
+def test_states_of_any_size_begin_with_few_records_and_come_to_as_many_as_fit() -> None:
+    pace = Pace(Bounds(10**9, 10**12, 1.0), fixed_states=False)
+    assert 1_000 == pace.offsets
+    for _ in range(12):
+        pace.took(offsets=pace.offsets, values=1, read_bytes=1, seconds=0.2 + pace.offsets / 100_000)
+    assert pytest.approx(80_000, rel=0.01) == pace.offsets
+
+
+@pytest.mark.parametrize(("fixed_s", "records_per_s", "largest"), [(0.1, 25, 250), (2.0, 100_000, 50_000)])
+def test_behind_a_shortened_batch_they_grow_unless_their_records_are_what_takes_long(
+    fixed_s: float, records_per_s: int, largest: int
+) -> None:
+    pace, sizes = Pace(Bounds(10**9, 10**12, 1.0)), []
+    pace.begin_with(125)
+    for _ in range(30):
+        sizes.append(pace.offsets)
+        pace.took(offsets=sizes[-1], values=1, read_bytes=1, seconds=fixed_s + sizes[-1] / records_per_s)
+    assert 125 == sizes[0]
+    assert pytest.approx(largest, rel=0.01) == max(sizes)
+
+
+@given(st.lists(st.integers(0, 50), max_size=30), st.integers(1, 200))
+def test_a_batch_takes_all_that_it_may_however_many_partitions_share_it(lefts: list[int], most: int) -> None:
+    taken = shares(dict(enumerate(lefts)), most)
+    assert all(min(1, left) <= taken[partition] <= left for partition, left in enumerate(lefts))
+    assert min(most, sum(lefts)) <= sum(taken.values()) <= most + len(lefts)

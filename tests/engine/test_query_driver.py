@@ -19,7 +19,7 @@ from statestore.batches import Planned, Range, Recompute
 from statestore.errors import DataCorrupted, Unavailable, Unrecoverable
 
 PLANNED = Planned(7, "plan", (Range("s", "id", 0, 0, 10),))
-QUERY: Any = SimpleNamespace(name="q", tasks=2, on_error="stop")
+QUERY: Any = SimpleNamespace(name="q", tasks=2, on_error="stop", stateless=False)
 
 
 def driver_of(figures: list[dict[str, Any]]) -> QueryDriver:
@@ -226,3 +226,23 @@ def test_a_staged_batch_does_not_fail_of_what_the_next_one_asks() -> None:
     del driver._begin_next
     driver._begin_next(PLANNED, StagedBatch(10, 0, ()), {0: 20})
     assert begun == []
+
+
+def test_a_search_that_finds_nothing_takes_back_the_plan_whose_answer_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    short = replace(PLANNED, ranges=(Range("s", "id", 0, 0, 5),))
+    searches, log = iter([short, PLANNED]), [PLANNED]
+    monkeypatch.setattr(query_driver, "without_refused", lambda *_, **__: next(searches))
+
+    def plan(planned: Planned) -> None:
+        log.append(planned)
+        if planned == short:
+            raise Unavailable("driver could not commit to the batches topic")
+
+    driver: Any = period_driver(NONE_COMMITTED, None)[0]
+    driver._journal.plan, driver._stager.failure, driver._cut = plan, lambda *_: None, None
+    driver._source = SimpleNamespace(begins=dict, deleted=lambda *_: ())
+    driver._settings.poisoned_records_max = 1
+    with pytest.raises(Unavailable):
+        driver._refuse(QUERY, PLANNED)
+    # What the tasks commit is what the next driver goes on behind.
+    assert PLANNED == driver._refuse(QUERY, PLANNED) == log[-1]

@@ -1,0 +1,38 @@
+"""A planned batch that drivers end of, made shorter.
+
+A batch has fixed offsets so that it can run again. One that takes more memory than there is, by the states of its keys or by
+its results, would so end every driver, whatever the settings say by then. What a driver has died of nobody can tell: so each
+from the third on takes a part of what the one before it had, and leaves the rest to the next batches.
+
+Only while no task has committed the batch, or ever can: one that has would count the rest twice. That is known right after
+a driver has opened all tasks, which fences whoever had them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pipelines.engine.isolate import Cut
+from pipelines.engine.pace import shares
+from statestore.batches import Planned, Range, count_offsets
+
+# Seven times from the largest batch to one record, and a pipeline is given up after ten starts.
+_PARTS = 8
+
+
+def is_suspect(planned: Planned) -> bool:
+    """Whether two drivers have not finished the batch, and a shorter one might help."""
+    return planned.restarts > 0 and any(r.offsets > 1 for r in planned.ranges)
+
+
+def shortened(planned: Planned, cut: Cut | None = None) -> Planned:
+    """The batch over the first eighth of its offsets: as `cut` has them, or else of each partition."""
+    most = max(1, count_offsets(planned.ranges) // _PARTS)
+    ranges = (cut or _in_proportion)(planned.ranges, most)
+    ends = {r.partition: r.end for r in ranges}
+    return replace(planned, ranges=ranges, refused=tuple(r for r in planned.refused if r.offset < ends[r.partition]))
+
+
+def _in_proportion(ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
+    taken = shares({r.partition: r.offsets for r in ranges}, most)
+    return tuple(replace(r, end=r.start + taken[r.partition]) for r in ranges)
