@@ -172,10 +172,10 @@ class Auditor:
         book = self._load.book(timeout_s=0.1) if self._open else None
         if book is None:
             return
+        counts = {task: self._positions[task].read_on() for task in {view.task for view in self._open}}
         for view in list(self._open):
-            positions = self._positions[view.task]
-            newest = positions.read_on()
-            if fits(view, positions.ends, book, self._tasks):
+            newest = counts[view.task]
+            if fits(view, self._positions[view.task].ends, book, self._tasks):
                 self.moments += 1
                 self._open.remove(view)
             elif view.known is None:

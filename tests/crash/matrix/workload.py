@@ -56,9 +56,17 @@ class Book:
 
     def __init__(self, legs: Sequence[Leg]) -> None:
         self._legs = legs
+        # While the broker is away hundreds of views wait, and all are then held against the same few positions.
+        self._known: dict[frozenset[tuple[int, int]], Balances] = {}
 
     def balances(self, ends: Mapping[int, int]) -> Balances:
         """Each account's number of legs and balance, of the legs before these offsets of the partitions."""
+        place = frozenset(ends.items())
+        if place not in self._known:
+            self._known[place] = self._added_up(ends)
+        return self._known[place]
+
+    def _added_up(self, ends: Mapping[int, int]) -> Balances:
         found: Balances = {}
         for leg in self._legs:
             if leg.offset < ends.get(leg.partition, 0):
