@@ -128,6 +128,8 @@ async def run(bootstrap: str, topic: str, supply: Supply, *, seconds: float) -> 
     client = AIOKafkaClient(bootstrap_servers=bootstrap)
     await client.bootstrap()
     (leader,) = client.cluster.brokers()
+    # Requests that wait for the connection would be overtaken by the first that finds it.
+    await client.ready(leader.nodeId)
     sent: list[tuple[Auctions, int]] = []
     flying: set[asyncio.Task[None]] = set()
     start, turns = time.time(), int(seconds / supply.period_s)

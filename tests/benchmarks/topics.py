@@ -10,6 +10,8 @@ import pyarrow as pa
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from statestore.columns import Timed, records_of
+from statestore.config import KafkaConfig
+from statestore.kafka.admin import Admin
 from statestore.kafka.librdkafka import queue_but
 
 PARTITIONS = 4
@@ -19,11 +21,14 @@ CHUNK = 100_000
 
 
 def create(bootstrap: str, *names: str) -> None:
-    """Topics that keep records of any age."""
+    """Topics that keep records of any age; returns when the broker leads all their partitions."""
     admin = AdminClient({"bootstrap.servers": bootstrap})
     new = [NewTopic(name, PARTITIONS, 1, config={"retention.ms": "-1"}) for name in names]
     for future in admin.create_topics(new).values():
         future.result()
+    asking = Admin(KafkaConfig(bootstrap))
+    for name in names:
+        asking.ends(name, partitions=PARTITIONS)
 
 
 def delete_all_of(bootstrap: str, part: str) -> None:
