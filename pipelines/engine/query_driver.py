@@ -130,6 +130,8 @@ class QueryDriver:
         self._source = SourceTopic(
             self.query, self._kafka, accept_loss=settings.accept_loss, archive=settings.archive_config()
         )
+        # That a record becomes: one for each window that takes it.
+        self._rows = 1 if self.query.window is None else self.query.window.overlap
         self._pace = Pace(
             Bounds(
                 settings.max_records_per_batch,
@@ -137,7 +139,7 @@ class QueryDriver:
                 settings.target_batch_s,
                 settings.catch_up_batch_s,
             ),
-            rows=1 if self.query.window is None else self.query.window.overlap,
+            rows=self._rows,
             fixed_states=has_fixed_states(self.query),
         )
         # Only windows close, and make late what comes behind. What a column's times are is known when it has been read.
@@ -217,7 +219,7 @@ class QueryDriver:
             with self._traced(planned), self._recomputing():
                 self._finish_recompute(query, planned)
             return
-        if is_suspect(planned) and not self._may_be_committed(query, planned, "is shortened"):
+        if is_suspect(planned, self._rows) and not self._may_be_committed(query, planned, "is shortened"):
             planned = shortened(planned, self._cut)
             self._pace.begin_with(count_offsets(planned.ranges))
             self._log.warning("batch is shortened", batch=planned.batch, offsets=count_offsets(planned.ranges))

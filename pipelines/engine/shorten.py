@@ -16,13 +16,15 @@ from pipelines.engine.isolate import Cut
 from pipelines.engine.pace import shares
 from statestore.batches import Planned, Range, count_offsets
 
-# Seven times from the largest batch to one record, and a pipeline is given up after ten starts.
+# Six times from the largest batch to the least, and a pipeline is given up after ten starts.
 _PARTS = 8
+# Of a megabyte each, all that a changelog takes by default, so many fit into the JVM's default memory.
+_STATES_THAT_FIT = 100
 
 
-def is_suspect(planned: Planned) -> bool:
-    """Whether two drivers have not finished the batch, and a shorter one might help."""
-    return planned.restarts > 0 and any(r.offsets > 1 for r in planned.ranges)
+def is_suspect(planned: Planned, rows: int = 1) -> bool:
+    """Whether two drivers have ended of the batch, and its size may be why. A record changes up to `rows` states."""
+    return planned.restarts > 0 and count_offsets(planned.ranges) * rows > _STATES_THAT_FIT
 
 
 def shortened(planned: Planned, cut: Cut | None = None) -> Planned:

@@ -30,4 +30,5 @@ def test_the_largest_batch_comes_to_the_least_before_its_pipeline_is_given_up() 
     while is_suspect(planned):
         planned = shortened(planned)
         sizes.append(count_offsets(planned.ranges))
-    assert [500_000, 62_500, 7_812, 976, 122, 15, 1] == sizes
+    assert [500_000, 62_500, 7_812, 976, 122, 15] == sizes
+    assert is_suspect(planned, rows=60)
