@@ -139,7 +139,7 @@ def ratio(value: dict[str, Row], metric: str) -> str:
 
 def heading(metric: str) -> str:
     """A metric's name without its unit."""
-    for unit in ("_ms", "_s", "_mb", "_per_hour", "_percent_of_a_core"):
+    for unit in ("_per_s", "_per_hour", "_of_a_core", "_ms", "_s", "_mb", "_percent"):
         metric = metric.removesuffix(unit)
     return metric.replace("_", " ")
 

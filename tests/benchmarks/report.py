@@ -84,18 +84,24 @@ def machine() -> dict[str, str]:
     """What the figures depend on beside the systems' versions."""
     return {
         "date": time.strftime("%Y-%m-%d"),
-        **_commit(),
+        **commit_of(Path(__file__).parent),
         "cores": str(os.cpu_count()),
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
     }
 
 
-def _commit() -> dict[str, str]:
-    """The commit that was measured, and whether files have changed since; nothing outside a clone."""
-    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--exclude=*", "--dirty=+changes"]
-    found = subprocess.run(command, capture_output=True, text=True, check=False)
-    return {"commit": found.stdout.strip()} if found.returncode == 0 else {}
+def commit_of(folder: Path) -> dict[str, str]:
+    """The commit of the clone that `folder` is in, with `+changes` if files have changed since; nothing outside a clone.
+
+    `docs/` does not count: a run writes its figures there after each workload.
+    """
+    git = ["git", "-C", str(folder)]
+    found = subprocess.run([*git, "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
+    if found.returncode != 0:
+        return {}
+    changed = subprocess.check_output([*git, "diff", "--name-only", "HEAD", "--", ":/", ":(top,exclude)docs"])
+    return {"commit": found.stdout.strip() + ("+changes" if changed else "")}
 
 
 def rounded(value: float) -> float:

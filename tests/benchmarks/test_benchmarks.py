@@ -171,6 +171,20 @@ def test_rows_hold_the_median_and_ours_against_it() -> None:
     )
 
 
+def test_figures_name_changed_code_and_do_not_take_themselves_for_it(tmp_path: Path) -> None:
+    for name in ("docs", "tests", "pipelines"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "file").write_text("old")
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    for command in ("init", "add .", "commit --no-gpg-sign --message first"):
+        subprocess.run([*git, *command.split()], check=True)
+    clean = report.commit_of(tmp_path / "tests")["commit"]
+    (tmp_path / "docs" / "file").write_text("new")
+    assert {"commit": clean} == report.commit_of(tmp_path / "tests")
+    (tmp_path / "pipelines" / "file").write_text("new")
+    assert {"commit": f"{clean}+changes"} == report.commit_of(tmp_path / "tests")
+
+
 def test_a_new_run_replaces_only_what_it_has_measured() -> None:
     old = [{"workload": w, "system": s, "value": 1} for w in ("a", "b") for s in ("x", "y")]
     new = [{"workload": "a", "system": "x", "value": 2}]
