@@ -7,8 +7,8 @@ packages; the webserver behind a gate that keeps other sites' pages out (`infra.
 time; Dagster's storage is its own.
 
 Before the first start, and before the first one with another version of Dagster or another dagster.yaml, a third process
-makes or migrates the storage alone and names both in the file `storage`: two that make it at once can mark it with two revisions, which
-Dagster never opens again. Killed half-way, it is repeated.
+makes or migrates the storage alone and names both in the file `storage-version`: two that make it at once can mark it with
+two revisions, which Dagster never opens again. Killed half-way, it is repeated.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ START_TIMEOUT_S = 120.0
 STORAGE_TIMEOUT_S = 1800.0
 STOP_GRACE_S = 15.0
 PROBE_TIMEOUT_S = 2.0
+STORAGE_MARKER = "storage-version"
 # The interpreter and the text are its arguments, so nothing of them is read by the shell.
-MAKE_STORAGE = '"$0" -m dagster instance migrate && echo "$1" > storage'
+MAKE_STORAGE = f'"$0" -m dagster instance migrate && echo "$1" > {STORAGE_MARKER}'
 LOCATIONS_QUERY = """{ workspaceOrError { __typename
   ... on Workspace { locationEntries { name loadStatus locationOrLoadError { __typename ... on PythonError { message errorChain { error { message } } } } } } } }"""
 # Dagster gives a code server a minute to start a run's process, and fails the run of a machine that is busy with what
@@ -99,6 +100,7 @@ class Dagster:
         environment. A given `port` that is taken raises PortInUse; without one the port of last time is used if it is
         free. Raises StartFailed with the log's end.
         """
+        self._move_legacy_marker()
         missing = [name for name in (DAEMON, WEBSERVER) if not self.is_alive(name)]
         if WEBSERVER in missing:
             ports.keep(self.home, {"webserver": ports.choose(port, self.port, component=WEBSERVER)})
@@ -184,10 +186,16 @@ class Dagster:
         """The address of the user interface; None if it was never started."""
         return f"http://{ports.HOST}:{self.port}" if self.port else None
 
+    def _move_legacy_marker(self) -> None:
+        """Repair a home of release 0.1.0, whose marker file has the name of Dagster's directory for run outputs."""
+        legacy = self.home / "storage"
+        if legacy.is_file():
+            legacy.replace(self.home / STORAGE_MARKER)
+
     def _has_storage(self) -> bool:
         """Whether the storage was made, whole, by the Dagster that is installed now and as dagster.yaml names it now."""
         try:
-            return (self.home / "storage").read_text(encoding="utf-8").strip() == self._storage()
+            return (self.home / STORAGE_MARKER).read_text(encoding="utf-8").strip() == self._storage()
         except (OSError, ValueError):
             return False
 

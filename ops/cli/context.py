@@ -82,8 +82,8 @@ def stack_of(settings: Settings) -> Stack:
 
 
 def dagster_yaml() -> Path:
-    """Dagster's configuration, beside our packages."""
-    return Path(__file__).resolve().parents[2] / "dagster.yaml"
+    """Dagster's configuration. In a checkout it links to the top-level file; a wheel holds a copy."""
+    return Path(__file__).parents[1] / "dagster" / "dagster.yaml"
 
 
 def stack_environment(settings: Settings) -> dict[str, str]:

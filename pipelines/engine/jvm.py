@@ -33,6 +33,13 @@ JIT = (
     "-XX:Tier4InvocationThreshold=50000 -XX:Tier4MinInvocationThreshold=6000 "
     "-XX:Tier4CompileThreshold=150000 -XX:Tier4BackEdgeThreshold=400000"
 )
+# The parallel collector takes a fifth less CPU than the default one. The young generation starts small and grows with the
+# work. The native heap is trimmed every ten seconds, as in `allocator.py`: some Java 17 and 21 builds have that option only
+# as an experimental one, and Spark makes older builds ignore it. jstat's counters are a third of an idle JVM's CPU time.
+JAVA_OPTIONS = (
+    "-XX:+UseParallelGC -XX:NewSize=32m -XX:+UnlockExperimentalVMOptions -XX:TrimNativeHeapInterval=10000 "
+    "-XX:-UsePerfData"
+)
 # How long the end of a launch is waited for.
 _END_S = 5.0
 _SOCKET_PATH_MAX = 107
@@ -115,12 +122,7 @@ def remove_files(work: Path) -> None:
 
 def _options(settings: Settings, work: Path) -> dict[str, str]:
     options = {
-        # Collects with all cores and costs the work between collections nothing: a fifth less CPU than the default. The
-        # young generation begins small and grows with the work: by default the JVM gives it a third of a GB at once,
-        # which it is hours in filling where most batches are small. Its C library gives free memory back every ten seconds,
-        # as that of drivers and store servers does (`allocator.py`); Spark makes older JVMs pass over what they do not know.
-        # The figures it keeps for jstat, twenty times a second, are a third of what it costs while nothing is to be done.
-        "spark.driver.extraJavaOptions": "-XX:+UseParallelGC -XX:NewSize=32m -XX:TrimNativeHeapInterval=10000 -XX:-UsePerfData",
+        "spark.driver.extraJavaOptions": JAVA_OPTIONS,
         # The default options: `spark_conf` may set other extraJavaOptions without losing these.
         "spark.driver.defaultJavaOptions": f"{JIT} {_shared_classes(settings)}",
         "spark.driver.memory": settings.spark_driver_memory,

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from infra import process
-from infra.dagster import DAEMON, STORAGE, WEBSERVER, Dagster
+from infra.dagster import DAEMON, STORAGE, STORAGE_MARKER, WEBSERVER, Dagster
 from infra.errors import StartFailed
 from tests.support.waiting import await_
 
@@ -55,7 +55,7 @@ def test_the_storage_is_made_once_for_each_configuration_and_before_the_two_star
 ) -> None:
     assert [DAEMON, WEBSERVER] == start(dagster)
     assert [1, 1, 1] == [len(each) for each in revisions(dagster)]
-    assert version("dagster") == (dagster.home / "storage").read_text().split()[0]
+    assert version("dagster") == (dagster.home / STORAGE_MARKER).read_text().split()[0]
     assert process.read_record(dagster.record(STORAGE)) is None
     written = dagster.log(STORAGE).read_bytes()
     dagster.stop()
@@ -79,7 +79,7 @@ def test_the_storage_is_whole_after_its_maker_and_the_command_were_killed(dagste
     command.join()
     for victim in [*psutil.Process(record.pid).children(recursive=True), psutil.Process(record.pid)]:
         victim.kill()
-    assert not (dagster.home / "storage").exists()
+    assert not (dagster.home / STORAGE_MARKER).exists()
     start(dagster)
     (revision,) = {tuple(each) for each in revisions(dagster)}
     assert 1 == len(revision)
