@@ -1,0 +1,71 @@
+"""Puts untrusted text into the Markdown that Dagster renders, so that it is shown as written.
+
+Dagster renders Markdown in the descriptions of assets, columns, checks, check results, jobs and schedules, and in
+`MetadataValue.md`. Names, SQL, error messages and log lines go through this module on their way there:
+
+    f"Reads topic {markdown.code(topic)}. Last error: {markdown.text(error)}"
+
+Log messages, skip reasons, `Failure` descriptions and plain string metadata are not Markdown and need no escaping.
+Control characters are shown as escapes such as `\\x1b`. Dagster still makes a bare URL in `text` clickable.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+_LINE_BREAK = re.compile(r"\r\n|[\r\n]")
+_UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
+# Inline syntax anywhere (an underscore inside a word is none), and what would open a list or underline a heading.
+_SYNTAX = re.compile(r"[\\`*\[\]<>&|~#!$]|(?<![A-Za-z0-9])_|_(?![A-Za-z0-9])|^[-+=:(]")
+_LIST_NUMBER = re.compile(r"^(\d+)([.)])")
+_BACKTICKS = re.compile("`+")
+
+
+def text(value: object) -> str:
+    """The value as inline text on one line, without leading and trailing white space."""
+    return _LIST_NUMBER.sub(r"\1\\\2", _SYNTAX.sub(r"\\\g<0>", _one_line(value)))
+
+
+def code(value: object) -> str:
+    """The value as an inline code span on one line; empty for a blank value. Not for table cells."""
+    line = _one_line(value)
+    if not line:
+        return ""
+    ticks = "`" * (_longest_backtick_run(line) + 1)
+    pad = " " if "`" in line else ""
+    return f"{ticks}{pad}{line}{pad}{ticks}"
+
+
+def block(value: object, language: str = "text") -> str:
+    """The value as a fenced code block, which must start on a line of its own. `language` is trusted."""
+    body = _printable(_LINE_BREAK.sub("\n", str(value)))
+    fence = "`" * max(3, _longest_backtick_run(body) + 1)
+    return f"{fence}{language}\n{body}\n{fence}"
+
+
+def bullets(items: Iterable[object]) -> str:
+    """A list with each item as text."""
+    return "\n".join(f"- {text(item)}" for item in items)
+
+
+def table(header: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
+    """A table with each cell as text."""
+    lines = [_row(header), "|" + " --- |" * len(header), *(_row(row) for row in rows)]
+    return "\n".join(lines)
+
+
+def _row(cells: Sequence[object]) -> str:
+    return "| " + " | ".join(text(cell) for cell in cells) + " |"
+
+
+def _one_line(value: object) -> str:
+    return _printable(_LINE_BREAK.sub(" ", str(value))).strip()
+
+
+def _printable(value: str) -> str:
+    return _UNPRINTABLE.sub(lambda found: found[0].encode("unicode_escape").decode(), value)
+
+
+def _longest_backtick_run(value: str) -> int:
+    return max(map(len, _BACKTICKS.findall(value)), default=0)
