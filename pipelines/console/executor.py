@@ -75,7 +75,7 @@ class MetastoreExecutor:
         try:
             return self._execute(parsed, properties)
         except Refusal as refusal:
-            error = locate(parsed.text, Refusal(refusal.at - parsed.start, refusal.message, refusal.hint))
+            error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
         raise error
 
     def _execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:

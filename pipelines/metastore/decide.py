@@ -54,7 +54,7 @@ def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepte
     try:
         return _Decision(snapshot, world).of(parsed.statement)
     except Refusal as refusal:
-        error = locate(parsed.text, Refusal(refusal.at - parsed.start, refusal.message, refusal.hint))
+        error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
     raise error
 
 

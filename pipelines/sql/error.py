@@ -9,24 +9,44 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable
 
+from pipelines.sql.codes import Code
+from statestore.errors import InvalidInput
+
 LINE_LENGTH_MAX = 120
 
 
 class Refusal(Exception):
     """A rule that the text breaks. `at` is the offset of the first character that is to blame."""
 
-    def __init__(self, at: int, message: str, hint: str | None = None) -> None:
+    def __init__(self, at: int, message: str, hint: str | None = None, code: Code = Code.INVALID_STATEMENT) -> None:
         super().__init__(message)
         self.at = at
         self.message = message
         self.hint = hint
+        self.code = code
+
+    def moved(self, at: int) -> Refusal:
+        """The same error at another offset."""
+        return Refusal(at, self.message, self.hint, self.code)
 
 
 class SqlError(ValueError):
-    """The text is not a pipeline. `line` and `column` count from 1; `source_line` is that line of the text."""
+    """An error in SQL text.
 
-    def __init__(self, message: str, line: int, column: int, source_line: str, hint: str | None = None) -> None:
+    `code` is stable and `message` is not. `line` and `column` count from 1; `source_line` is that line of the text.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        line: int,
+        column: int,
+        source_line: str,
+        hint: str | None = None,
+        code: Code = Code.INVALID_STATEMENT,
+    ) -> None:
         super().__init__(message, line, column, source_line, hint)
+        self.code = code
         self.message = message
         self.line = line
         self.column = column
@@ -39,7 +59,7 @@ class SqlError(ValueError):
         shown = "".join(c if c.isprintable() else " " for c in self.source_line[first : first + LINE_LENGTH_MAX])
         gutter = " " * len(str(self.line))
         lines = [
-            f"line {self.line}, column {self.column}: {self.message}",
+            f"line {self.line}, column {self.column}: [{self.code}] {self.message}",
             f"  {self.line} | {shown}",
             f"  {gutter} | {' ' * (self.column - 1 - first)}^",
         ]
@@ -54,7 +74,21 @@ def locate(text: str, refusal: Refusal) -> SqlError:
     start = text.rfind("\n", 0, at) + 1
     end = text.find("\n", at)
     source_line = text[start : len(text) if end < 0 else end].rstrip("\r")
-    return SqlError(refusal.message, text.count("\n", 0, at) + 1, at - start + 1, source_line, refusal.hint)
+    return SqlError(
+        refusal.message, text.count("\n", 0, at) + 1, at - start + 1, source_line, refusal.hint, refusal.code
+    )
+
+
+def reject(code: Code, at: int, message: str, hint: str | None = None) -> Refusal:
+    """The error to raise for the text at offset `at`. The message says what is wrong, the hint what to do."""
+    return Refusal(at, message, hint, code)
+
+
+def invalid_input(code: Code, message: str, *, hint: str, **fields: object) -> InvalidInput:
+    """An error that has no position in the text. Like a `SqlError`, it shows its code and has it as `code`."""
+    error = InvalidInput(f"[{code}] {message}", hint=hint, **fields)
+    vars(error)["code"] = code
+    return error
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:

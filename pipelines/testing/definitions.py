@@ -159,4 +159,4 @@ class Definitions:
 
 
 def _refused(parsed: Parsed, refusal: Refusal) -> SqlError:
-    return locate(parsed.text, Refusal(refusal.at - parsed.start, refusal.message, refusal.hint))
+    return locate(parsed.text, refusal.moved(refusal.at - parsed.start))

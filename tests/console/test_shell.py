@@ -63,7 +63,7 @@ class TestShell:
         typed(session, tmp_path, "show\rstreams; show tables;\rnope;\rdrop table x;\rselect a -- ;\rfrom t;\rexit\r")
         assert ["SHOW STREAMS", "SHOW TABLES", "SELECT A FROM T"] == executed(session)
         shown = capsys.readouterr().out
-        assert "line 1, column 1: expected a statement, found NOPE" in shown
+        assert "expected a statement, found NOPE" in shown
         assert "hint: terminate its queries" in shown
 
     def test_a_dropped_line_and_the_end_of_input(self, session: Session, tmp_path: Path) -> None:

@@ -253,7 +253,7 @@ def test_an_unexpected_error_keeps_its_traceback(home: Path, monkeypatch: pytest
             SqlError("no such column", 1, 8, "SELECT x", "did you mean y?"),
             {
                 "kind": "SqlError",
-                "message": "line 1, column 8: no such column\n  1 | SELECT x\n    |        ^",
+                "message": "line 1, column 8: [INVALID_STATEMENT] no such column\n  1 | SELECT x\n    |        ^",
                 "hint": "did you mean y?",
             },
         ),

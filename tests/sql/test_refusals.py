@@ -458,7 +458,7 @@ def test_the_error_shows_the_line_with_a_caret_and_the_nearest_name() -> None:
     with pytest.raises(SqlError) as raised:
         parse_pipeline(text, pipeline="p")
     assert (
-        "line 4, column 34: SELECT column 'BB' cannot be resolved\n"
+        "line 4, column 34: [INVALID_STATEMENT] SELECT column 'BB' cannot be resolved\n"
         "  4 | CREATE TABLE q  AS SELECT a, SUM(bb) AS total FROM s GROUP BY a EMIT CHANGES;\n"
         "    |                                  ^\n"
         "  hint: did you mean B?"
