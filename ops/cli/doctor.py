@@ -8,9 +8,9 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, counted, out, say
+from ops.cli.output import answer, counted, say, show, styled
 
-_SIGNS = {"ok": "[green]ok[/]     ", "warning": "[yellow]warning[/]", "error": "[red]error[/]  "}
+_COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 
 def register(app: typer.Typer) -> None:
@@ -26,8 +26,6 @@ def doctor(
     json: Json = False,
 ) -> None:
     """Examine this machine, Kafka's settings and rights, disks, clocks, storage, and retention against recovery."""
-    from rich.markup import escape
-
     from ops.doctor.examine import examine
 
     settings = settings_of_here()
@@ -36,9 +34,10 @@ def doctor(
         levels.append(finding.level.value)
         findings.append({**vars(finding), "level": finding.level.value})
         if not json:
-            out().print(f"{_SIGNS[finding.level.value]}  [bold]{escape(finding.what)}[/]: {escape(finding.text)}")
+            level = finding.level.value
+            show(styled(f"{level:9}", _COLOURS[level]), styled(finding.what, "bold"), f": {finding.text}")
             if finding.fix:
-                out().print(f"           fix: {escape(finding.fix)}")
+                say(f"           fix: {finding.fix}")
     bad = levels.count("error") + (levels.count("warning") if strict else 0)
     if json:
         answer({"healthy": bad == 0, "findings": findings})

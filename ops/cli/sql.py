@@ -15,6 +15,7 @@ import typer
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
 from ops.cli.output import progress
+from pipelines.textfiles import decode_text, read_text
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -48,25 +49,27 @@ def sql(
     """
     if statements is not None and file is not None:
         raise typer.BadParameter("give -e or -f, not both")
-    text = statements if file is None else _read(file)
+    text = None if file is None else _read(file)
+    if statements is not None:
+        # Bytes of an argument that are not text arrive as lone surrogates.
+        text = decode_text(statements.encode("utf-8", "surrogateescape"), "-e")
     from ops.cli.sql_output import run_script
     from ops.cli.sql_shell import run_shell
 
     settings = settings_of_here()
     with _session(settings) as session:
         if text is not None or json or not sys.stdin.isatty():
-            run_script(session, sys.stdin.read() if text is None else text, as_json=json)
+            run_script(session, _read_stdin() if text is None else text, as_json=json)
         else:
             run_shell(session, settings.home / "sql_history")
 
 
 def _read(file: Path) -> str:
-    from statestore.errors import InvalidInput
+    return _read_stdin() if str(file) == "-" else read_text(file)
 
-    try:
-        return sys.stdin.read() if str(file) == "-" else file.read_text(encoding="utf-8")
-    except UnicodeDecodeError as error:
-        raise InvalidInput("file is not UTF-8 text", file=file, error=error.reason, hint="save it as UTF-8") from error
+
+def _read_stdin() -> str:
+    return decode_text(sys.stdin.buffer.read(), "stdin")
 
 
 @contextmanager

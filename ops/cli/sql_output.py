@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
 from ops.cli.output import answer, out, say, table
 from pipelines.console.result import Result
 from pipelines.console.session import Session
-from pipelines.jsonvalue import dump
 from pipelines.sql import Parsed
 
 PAGE_ROWS = 1_000
@@ -41,23 +39,8 @@ def show(result: Result, *, paged: bool = False) -> None:
     if not result.columns:
         return
     rows = iter(result.rows)
-    console = out()
     count = 0
     while page := list(islice(rows, PAGE_ROWS)):
         count += len(page)
-        if paged and len(page) >= console.height - 4:
-            with console.pager(styles=True):
-                table(result.columns, _plain(page), thousands=False)
-        else:
-            table(result.columns, _plain(page), thousands=False)
+        table(result.columns, page, thousands=False, paged=paged and len(page) >= out().height - 4)
     say(f"{count} {'row' if count == 1 else 'rows'}")
-
-
-def _plain(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:
-    return [[_cell(cell) for cell in row] for row in rows]
-
-
-def _cell(value: Any) -> Any:
-    if isinstance(value, list | dict):
-        return dump(value)
-    return value if isinstance(value, int | float | str) or value is None else str(value)
