@@ -100,10 +100,17 @@ def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -
     return Verified(spec.name, batch, keys, 0, 0, (), found, committed, seconds, "digest", found != committed)
 
 
+def verify_empty(spec: TaskSpec, database: TaskDatabase, against: str) -> Verified:
+    """Check the store of a task that has never committed: it must be empty. `against` names the requested comparison."""
+    stored = Placement(spec.store).scan(database.database)
+    return replace(_compare(spec, -1, stored, iter(()), 0, time.monotonic()), against=against)
+
+
 def _checkpoint(spec: TaskSpec, database: TaskDatabase) -> Checkpoint:
     found = database.checkpoint()
     if found is None:
-        raise Unrecoverable("store is not complete, so there is nothing to compare", task=spec.name)
+        hint = "start the pipeline to restore the store, then verify again"
+        raise Unrecoverable("the local store is incomplete and cannot be verified", task=spec.name, hint=hint)
     return found
 
 

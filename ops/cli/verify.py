@@ -1,8 +1,9 @@
-"""`verify`: are the stores what was committed?"""
+"""`verify`: check that local stores hold what was committed."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -10,64 +11,87 @@ from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.output import answer, progress, say, table
 
+if TYPE_CHECKING:
+    from ops.verification import Verification
+
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward verify flights --sample 1[/]\n\n[bold]rollforward verify flights --changelog --json[/]\n\n"
-        "Keys are named in hexadecimal. A store that differs: stop the pipeline, move the task's folder "
-        "(<home>/state/PIPELINE/QUERY/TASK) away, and start it: it is restored. docs/runbooks/DataCorrupted.md says more."
+        "To repair a store that differs, stop the pipeline, move the task's folder (<home>/state/PIPELINE/QUERY/TASK) "
+        "away, and start the pipeline. It restores the store. See also: rollforward runbook DataCorrupted"
     )(verify)
 
 
 def verify(
     pipeline: PipelineName,
     sample: Annotated[
-        float | None, typer.Option("--sample", min=0.01, max=100, help="Compare so many per cent of the keys.")
+        float | None,
+        typer.Option(
+            "--sample", metavar="PERCENT", min=0.01, max=100, help="Compare only this percentage of the keys."
+        ),
     ] = None,
     full: Annotated[
-        bool, typer.Option("--full", help="With --snapshot: compare every key, whatever the digests say.")
+        bool, typer.Option("--full", help="With --snapshot: compare every key, even if the digests match.")
     ] = False,
     changelog: Annotated[
-        bool, typer.Option("--changelog", help="Compare with the changelog key by key, whatever the digest says.")
+        bool, typer.Option("--changelog", help="Compare every key with the changelog, even if the digest matches.")
     ] = False,
     snapshot: Annotated[
-        bool, typer.Option("--snapshot", help="Compare with the newest snapshot and the changelog's tail instead.")
+        bool, typer.Option("--snapshot", help="Compare with the newest snapshot plus the changelog records after it.")
     ] = False,
     json: Json = False,
 ) -> None:
-    """Compare every local store with the digest that its newest batch has committed, while the pipeline runs or not.
+    """Check that a pipeline's local stores hold what was committed. The pipeline may be running.
 
-    Where a digest differs, or only a sample is wanted, store and changelog are compared key by key. Exits with 1 if one
-    differs.
+    Each store's digest (a checksum of its entries) is compared with the digest committed with its newest batch. If they
+    differ, or with --sample, the store is compared with its changelog key by key. Differing keys are shown in hexadecimal.
+
+    Exits with 1 if a store differs, if a store is missing or incomplete, or if there was nothing to verify. With
+    store_server_addresses set, stores on other machines are listed and do not fail the command.
     """
     if sample is not None and full:
-        raise typer.BadParameter("give --sample or --full, not both")
+        raise typer.BadParameter("use --sample or --full, not both")
     if changelog and snapshot:
-        raise typer.BadParameter("give --changelog or --snapshot, not both")
-    from ops.verification import Against, verify_all
+        raise typer.BadParameter("use --changelog or --snapshot, not both")
+    from ops.verification import Against, verify_pipeline
 
     against: Against = "snapshot" if snapshot else "changelog" if changelog else "digest"
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Verifying {pipeline}") as tell:
         row, percent = registry.pipeline(pipeline), sample or 100.0
-        verified = verify_all(row, settings, tell, percent=percent, against=against, full=full)
-    differing = [v for v in verified if v.differs]
+        outcome = verify_pipeline(row, settings, tell, percent=percent, against=against, full=full)
     if json:
-        answer({"pipeline": pipeline, "equal": not differing, "tasks": [v.to_json() for v in verified]})
+        tasks, skipped = [one.to_json() for one in outcome.verified], [asdict(one) for one in outcome.skipped]
+        answer({"pipeline": pipeline, "equal": outcome.passed, "tasks": tasks, "skipped": skipped})
     else:
+        _show(pipeline, outcome)
+    if not outcome.passed:
+        raise typer.Exit(1)
+
+
+def _show(pipeline: str, outcome: Verification) -> None:
+    if outcome.verified:
         table(
-            ("task", "batch", "against", "keys compared", "changed since", "differ", "digest"),
+            ("task", "batch", "compared with", "keys compared", "keys changed since", "keys that differ", "digest"),
             [
-                (v.task, v.batch, v.against, v.keys, v.changed_since, v.mismatch_count, v.store_digest[:16])
-                for v in verified
+                (
+                    *(one.task, one.batch if one.batch >= 0 else None, one.against),
+                    *(one.keys, one.changed_since, one.mismatch_count, one.store_digest[:16]),
+                )
+                for one in outcome.verified
             ],
         )
-        for found in differing:
-            if found.digest_differs:
-                say(f"{found.task}: the digest of batch {found.batch} is not the one that was committed with it.")
+    for found in outcome.differing:
+        if found.digest_differs:
+            say(f"{found.task}: the store does not match the digest of batch {found.batch}.")
+        if found.mismatches:
             table(("task", "key", "in the store"), [(found.task, m.key, m.kind) for m in found.mismatches])
-        if not verified:
-            say("There is no local store.")
-    if differing:
-        raise typer.Exit(1)
+    for skipped in outcome.skipped:
+        say(f"{skipped.task} was not verified: {skipped.reason}.")
+    say(outcome.summary)
+    if not all(one.expected for one in outcome.skipped):
+        say(
+            f"Run this command on the machine that runs the pipeline, or restore the stores: rollforward start {pipeline}"
+        )
