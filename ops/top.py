@@ -14,7 +14,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from ops import control
-from pipelines.registry import BatchRow, Registry
+from pipelines.registry import BatchRow, DriverRow, Registry
 
 SCRAPE_S = 2.0
 # Rates are over the batches of the last so many seconds.
@@ -24,7 +24,10 @@ Samples = Mapping[str, Mapping[tuple[tuple[str, str], ...], float]]
 
 @dataclass(frozen=True)
 class TaskLine:
-    """One task; `recovery` is the share that is done of an opening under way, else None."""
+    """One task. `batch` is -1 before its first commit, and `recovery` is the completed share of a running restore.
+
+    `snapshot_age_s` is None without a snapshot, and 0 while the newest one holds everything that is committed.
+    """
 
     task: str
     open: bool
@@ -37,7 +40,10 @@ class TaskLine:
 
 @dataclass(frozen=True)
 class QueryLine:
-    """One query. Rates are per second over the last half minute; `lag` in records."""
+    """One query. The rate is over the last 30 s, or since the driver started.
+
+    Without a driver's metrics, `lag`, `keys` and `bytes` are as of the newest batch.
+    """
 
     query: str
     batch: int
@@ -46,6 +52,8 @@ class QueryLine:
     lag: int
     age_s: float
     tasks: list[TaskLine] = field(default_factory=list)
+    keys: int = 0
+    bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -70,6 +78,7 @@ def look(registry: Registry, only: Sequence[str] = ()) -> list[PipelineLine]:
 def _pipeline(registry: Registry, name: str) -> PipelineLine:
     status = control.status(registry, name)
     samples, trouble = _scraped(status.metrics_url)
+    driver = registry.driver(name) if status.alive else None
     return PipelineLine(
         pipeline=name,
         desired=status.desired,
@@ -78,23 +87,30 @@ def _pipeline(registry: Registry, name: str) -> PipelineLine:
         memory_bytes=int(_one(samples, "rollforward_driver_memory_bytes")),
         servers=int(sum(samples.get("rollforward_store_server_up", {}).values())),
         trouble=status.needs_recovery or (trouble if status.alive else ""),
-        queries=[_query(registry, name, row, samples) for row in registry.newest_batches(name)],
+        queries=[_query(registry, driver, row, samples) for row in registry.newest_batches(name)],
     )
 
 
-def _query(registry: Registry, pipeline: str, newest: BatchRow, samples: Samples) -> QueryLine:
-    now = time.time()
-    recent = [b for b in registry.last_batches(pipeline, newest.query) if b.finished_at >= now - RATE_S]
+def _query(registry: Registry, driver: DriverRow | None, newest: BatchRow, samples: Samples) -> QueryLine:
+    now, tasks = time.time(), _tasks(samples, newest.query)
+    is_live = bool(tasks) and all(task.open for task in tasks)
     lags = _of(samples, "rollforward_source_lag_records", query=newest.query)
     return QueryLine(
         query=newest.query,
         batch=newest.batch,
-        records_per_s=round(sum(batch.records for batch in recent) / RATE_S, 1),
+        records_per_s=0.0 if driver is None else _rate(registry, driver, newest.query, now),
         batch_seconds=round(newest.seconds, 3),
         lag=int(sum(lags.values())) if lags else newest.lag,
         age_s=round(now - newest.finished_at, 1),
-        tasks=_tasks(samples, newest.query),
+        tasks=tasks,
+        keys=sum(task.keys for task in tasks) if is_live else newest.state_keys,
+        bytes=sum(task.bytes for task in tasks) if is_live else newest.state_bytes,
     )
+
+
+def _rate(registry: Registry, driver: DriverRow, query: str, now: float) -> float:
+    seconds = min(RATE_S, max(1.0, now - driver.started_at))
+    return round(registry.records_since(driver.pipeline, query, since=now - seconds) / seconds, 1)
 
 
 def _tasks(samples: Samples, query: str) -> list[TaskLine]:
@@ -109,15 +125,18 @@ def _tasks(samples: Samples, query: str) -> list[TaskLine]:
     lines = []
     for name in names:
         is_open = figure("task_running", name) == 1.0
+        batch = figure("task_committed_batch", name)
+        # The age metric also runs for a task that has no snapshot yet, so that the alert fires for it.
+        has_snapshot = figure("snapshot_bytes", name) is not None
         lines.append(
             TaskLine(
                 task=name,
                 open=is_open,
-                batch=int(figure("task_committed_batch", name) or 0),
+                batch=-1 if batch is None else int(batch),
                 keys=int(figure("store_keys", name) or 0),
                 bytes=int(figure("store_bytes", name) or 0),
                 recovery=None if is_open else figure("recovery_done_ratio", name),
-                snapshot_age_s=figure("snapshot_age_seconds", name),
+                snapshot_age_s=figure("snapshot_age_seconds", name) if has_snapshot else None,
             )
         )
     return lines
@@ -126,12 +145,12 @@ def _tasks(samples: Samples, query: str) -> list[TaskLine]:
 def _scraped(url: str | None) -> tuple[Samples, str]:
     """A driver's figures by name and labels, and why there are none."""
     if url is None:
-        return {}, "its figures are turned off"
+        return {}, "no metrics: they are turned off, or the driver runs on another machine"
     try:
         with urllib.request.urlopen(url, timeout=SCRAPE_S) as answer:
             families = list(text_string_to_metric_families(answer.read().decode()))
     except (OSError, ValueError) as error:
-        return {}, f"its figures cannot be had: {error}"
+        return {}, f"cannot read the driver's metrics: {error}"
     samples: dict[str, dict[tuple[tuple[str, str], ...], float]] = {}
     for family in families:
         for sample in family.samples:

@@ -251,6 +251,12 @@ class Registry:
         with self._session() as session:
             return int(session.scalar(total) or 0)
 
+    def records_since(self, pipeline: str, query: str, *, since: float) -> int:
+        """Input records of a query's batches that finished at or after `since`."""
+        mine = (BatchRow.pipeline == pipeline, BatchRow.query == query, BatchRow.finished_at >= since)
+        with self._session() as session:
+            return int(session.scalar(select(func.sum(BatchRow.records)).where(*mine)) or 0)
+
     def last_batches(self, pipeline: str, query: str, *, limit: int = 200) -> list[BatchRow]:
         """The newest batches of a query, newest first."""
         mine = select(BatchRow).where(BatchRow.pipeline == pipeline, BatchRow.query == query)

@@ -1,40 +1,46 @@
-"""`top`: the pipelines as they are now, on a terminal that follows them."""
+"""`top`: a live view of pipelines, queries and tasks."""
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, duration, out, say
+from ops.cli.output import answer, counted, duration, grid, out, say, styled
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
-    from rich.console import Group
-    from rich.table import Table
+    from ops.top import PipelineLine, QueryLine, TaskLine
 
-    from ops.top import PipelineLine, QueryLine
+_HEADERS = ("query", "batch", "records/s", "batch s", "lag", "finished", "≈ keys", "size", "state", "snapshot")
+_STARTING = ("starting", "recovering")
+_BLANK = Text()
 
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(
-        epilog="[bold]rollforward top[/] follows every pipeline until Ctrl-C; [bold]rollforward top flights --once[/] "
-        "prints one picture; [bold]--json[/] prints one as JSON."
-    )(top)
+    app.command(epilog="[bold]rollforward top[/]\n\n[bold]rollforward top flights --once[/]")(top)
 
 
 def top(
-    pipelines: Annotated[list[str] | None, typer.Argument(metavar="[PIPELINE]...", help="These alone.")] = None,
-    once: Annotated[bool, typer.Option("--once", help="Print one picture and end.")] = False,
-    interval: Annotated[float, typer.Option(min=0.2, help="Seconds between two pictures.")] = 2.0,
+    pipelines: Annotated[
+        list[str] | None, typer.Argument(metavar="[PIPELINE]...", help="Pipelines to show. Default: all.")
+    ] = None,
+    once: Annotated[bool, typer.Option("--once", help="Print the view once and exit. Implied by --json.")] = False,
+    interval: Annotated[float, typer.Option(min=0.2, max=86_400, help="Seconds between refreshes.")] = 2.0,
     json: Json = False,
 ) -> None:
-    """Follow pipelines and their tasks: state, rates, lag, stores, recovery, snapshots."""
+    """Show a live view of pipelines and their tasks, until Ctrl-C.
+
+    The rate is the average of the last 30 seconds. The key count is RocksDB's estimate, which counts an overwritten key
+    more than once until it is compacted. A snapshot is "current" while it holds everything that the task has committed.
+    """
     from rich.live import Live
 
     from ops.top import look, to_json
@@ -46,7 +52,7 @@ def top(
             answer({"pipelines": to_json(lines)})
             return
         if not lines:
-            say("No pipeline is deployed: rollforward deploy FILE --pipeline NAME")
+            say("No pipelines are deployed. Deploy one with: rollforward deploy FILE --pipeline NAME")
             return
         if once or not out().is_terminal:
             out().print(picture(lines))
@@ -58,45 +64,40 @@ def top(
 
 
 def picture(lines: Sequence[PipelineLine]) -> Group:
-    """Everything as tables: one of the queries, one of the tasks."""
-    from rich.console import Group
-    from rich.markup import escape
-
-    parts: list[Any] = []
+    """A heading for each pipeline, with a table of its queries and their tasks."""
+    parts: list[RenderableType] = []
     for line in lines:
-        colour = "green" if line.state == line.desired else "yellow" if line.state in _COMING else "red"
-        head = f"[bold]{line.pipeline}[/]  [{colour}]{line.state}[/]"
-        if line.pid is not None:
-            head += f"  pid {line.pid}, {_size(line.memory_bytes)}, {line.servers} store servers"
-        parts.append(f"{head}  [red]{escape(line.trouble)}[/]" if line.trouble else head)
-        parts.append(_queries(line.queries) if line.queries else "  no batch yet")
-        parts.append("")
+        rows = [row for query in line.queries for row in _rows(query, is_running=line.pid is not None)]
+        parts += [_heading(line), grid(_HEADERS, rows) if rows else styled("  no batches yet"), styled("")]
     return Group(*parts)
 
 
-_COMING = ("starting", "recovering")
+def _heading(line: PipelineLine) -> Text:
+    colour = "green" if line.state == line.desired else "yellow" if line.state in _STARTING else "red"
+    parts = [styled(line.pipeline, "bold"), styled(line.state, colour)]
+    if line.pid is not None:
+        usage = f", {_size(line.memory_bytes)}, {counted(line.servers, 'store server')}" if line.memory_bytes else ""
+        parts.append(styled(f"pid {line.pid}{usage}"))
+    if line.trouble:
+        parts.append(styled(line.trouble, "red"))
+    return styled("  ").join(parts)
 
 
-def _queries(queries: Sequence[QueryLine]) -> Table:
-    from rich import box
-    from rich.table import Table
+def _rows(query: QueryLine, *, is_running: bool) -> Iterator[tuple[object, ...]]:
+    # Only a running driver measures the lag.
+    lag = query.lag if is_running else None
+    speed = (round(query.records_per_s), round(query.batch_seconds, 2), lag, f"{duration(query.age_s)} ago")
+    yield (styled(query.query, "bold"), query.batch, *speed, query.keys, _size(query.bytes), _BLANK, _BLANK)
+    for task in query.tasks:
+        state = "open" if task.open else "closed" if task.recovery is None else f"restoring {task.recovery:.0%}"
+        store = (task.keys, _size(task.bytes)) if task.open else (None, None)
+        yield (f"  {task.task}", task.batch if task.batch >= 0 else None, *[_BLANK] * 4, *store, state, _snapshot(task))
 
-    grid = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
-    for header in ("query", "batch", "records/s", "batch s", "lag", "ago", "≈ keys", "store", "state", "snapshot"):
-        grid.add_column(header, justify="left" if header in ("query", "state") else "right")
-    for query in queries:
-        keys, size = sum(task.keys for task in query.tasks), sum(task.bytes for task in query.tasks)
-        grid.add_row(
-            *(f"[bold]{query.query}[/]", str(query.batch), f"{query.records_per_s:,.0f}", f"{query.batch_seconds:.2f}"),
-            *(f"{query.lag:,}", duration(query.age_s), f"{keys:,}", _size(size), "", ""),
-        )
-        for task in query.tasks:
-            state = "open" if task.open else "closed" if task.recovery is None else f"recovers {task.recovery:.0%}"
-            age = duration(task.snapshot_age_s) if task.snapshot_age_s is not None else "-"
-            grid.add_row(
-                *(f"  {task.task}", str(task.batch), "", "", "", "", f"{task.keys:,}", _size(task.bytes), state, age)
-            )
-    return grid
+
+def _snapshot(task: TaskLine) -> str:
+    if task.snapshot_age_s is None:
+        return "none"
+    return "current" if task.snapshot_age_s == 0 else f"{duration(task.snapshot_age_s)} old"
 
 
 def _size(count: int) -> str:
