@@ -66,6 +66,7 @@ INHERITED = (
     "REQUESTS_CA_BUNDLE",
     "PYTHONPATH",
     "VIRTUAL_ENV",
+    "XDG_CACHE_HOME",
     # What traces are sent with, which their library reads by itself.
     "OTEL_EXPORTER_OTLP_CERTIFICATE",
     "OTEL_EXPORTER_OTLP_HEADERS",

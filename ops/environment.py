@@ -6,15 +6,15 @@ Every entry point of ops (command line, Dagster, demo) takes its settings from h
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from infra.files import FileLock
+from infra.jars import default_cache
 from infra.java import find_java
 from infra.s3 import BUCKET
 from infra.stack import Stack
+from pipelines.child_environment import child_environment
 from pipelines.settings import Settings, load_settings
 from statestore.errors import InvalidConfig
 
@@ -58,32 +58,27 @@ def _local_s3(settings: Settings, stack: Stack) -> dict[str, object]:
 
 
 def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail: None) -> Settings:
-    """Settings with Java and its class archive. Raises `InvalidConfig` without a Java."""
-    updates: dict[str, object] = {}
-    java = find_java(cache_folder())
-    if settings.java_home is None:
-        updates["java_home"] = java.home
-    return _with_class_archive(settings.model_copy(update=updates), on_progress)
+    """Settings with a Java, and with its class archive if there is one. Raises `JavaMissing` without a Java.
 
-
-def _with_class_archive(settings: Settings, on_progress: Progress) -> Settings:
-    """Make the archive if this machine has none; a start without it takes twice the CPU."""
-    if settings.class_archive is not None:
-        return settings
+    A missing archive is made in the background for later starts.
+    """
     # Most commands start no driver.
-    from pipelines.engine.class_archive import archive_path, make_archive
+    from ops import warm_up
+    from pipelines.engine.class_archive import is_made
 
-    archive = archive_path(settings, cache_folder() / "classes")
-    with FileLock(archive.with_suffix(".lock")):
-        if not archive.exists():
-            on_progress("class archive", "made once on a machine; it makes every start faster")
-            make_archive(settings, archive)
-    return settings.model_copy(update={"class_archive": archive})
+    if settings.java_home is None:
+        settings = settings.model_copy(update={"java_home": find_java(cache_folder()).home})
+    if warm_up.lacks_archive(settings):
+        on_progress("class archive", "making it in the background; later starts will be faster")
+        warm_up.in_background(settings)
+    elif settings.class_archive is None and is_made(archive := warm_up.cached_archive(settings)):
+        settings = settings.model_copy(update={"class_archive": archive})
+    return settings
 
 
 def cache_folder() -> Path:
-    """Where downloads are kept over wipes: `$XDG_CACHE_HOME/rollforward`."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rollforward"
+    """Where downloads are kept, also after `down --wipe`: `$XDG_CACHE_HOME/rollforward`."""
+    return default_cache()
 
 
 def driver_environment(settings: Settings) -> dict[str, str]:
@@ -95,4 +90,4 @@ def driver_environment(settings: Settings) -> dict[str, str]:
         f"ROLLFORWARD_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
         for name, value in fields.items()
     }
-    return {**os.environ, **spelled, "PYTHONUNBUFFERED": "1", "PYSPARK_PYTHON": sys.executable}
+    return child_environment(**spelled, PYTHONUNBUFFERED="1", PYSPARK_PYTHON=sys.executable)

@@ -76,19 +76,24 @@ def up(
 def start_stack(settings: Settings, tell: Progress) -> StackStatus:
     """Start what is missing. `settings` are the configured ones, without the stack's own broker in them."""
     from infra.stack import MONITORING
+    from ops import warm_up
 
     components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
     stack = stack_of(settings)
     if stack.monitoring.installed():
         components.append(MONITORING)
-    return stack.up(
-        components=components,
-        monitored=monitored(settings),
-        dagster_module=DAGSTER_MODULE,
-        dagster_yaml=dagster_yaml(),
-        env=stack_environment(settings),
-        on_progress=tell,
-    )
+    with warm_up.meanwhile(settings) as warming:
+        started = stack.up(
+            components=components,
+            monitored=monitored(settings),
+            dagster_module=DAGSTER_MODULE,
+            dagster_yaml=dagster_yaml(),
+            env=stack_environment(settings),
+            on_progress=tell,
+        )
+        if warming.poll() is None:
+            tell("warm-up", "preparing faster driver starts; this is done once for each installation")
+    return started
 
 
 def monitored(settings: Settings) -> Monitored:

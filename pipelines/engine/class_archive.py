@@ -1,17 +1,17 @@
-"""An archive of the classes that a driver's JVM loads: with it a start takes about half the CPU.
+"""The class data sharing archive of a driver's JVM. With it, a start takes about half the CPU time.
 
-Owns one file per Java, Spark and what is run for it. It is made once on a machine by a short, orderly run of what every driver
-does (`training`), in a process of its own, since the JVM writes the archive when it ends. The JVM itself checks that an
-archive fits and starts without one that does not, so a wrong or damaged one costs time and nothing else.
+There is one file for each Java, Spark and training run. A short run (`training`) makes it in a process of its own, because
+the JVM writes the archive when it exits. The JVM checks an archive and ignores one that does not fit, so a damaged file
+costs only time.
 
-Nothing of Spark is imported here: whoever starts a driver looks for its archive.
+This module does not import Spark, because every command that starts a driver looks for the archive.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -21,11 +21,13 @@ from pathlib import Path
 
 import structlog
 
+from pipelines.child_environment import child_environment
 from pipelines.settings import Settings
 
 log = structlog.get_logger()
-_TIMEOUT_S = 180.0
+_TIMEOUT_S = 600.0
 _TRAINING = "pipelines.engine.training"
+_WORK_PREFIX = ".training-"
 
 
 def archive_path(settings: Settings, folder: Path) -> Path:
@@ -41,21 +43,29 @@ def archive_path(settings: Settings, folder: Path) -> Path:
     return folder / f"spark-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.jsa"
 
 
+def is_made(archive: Path) -> bool:
+    """Whether the archive exists. Release 0.1.0 left an empty file after a failed attempt."""
+    return archive.is_file() and archive.stat().st_size > 0
+
+
+def is_supported(settings: Settings) -> bool:
+    """Whether this Java has the base archive that ours extends. The bundled Java has none."""
+    return settings.java_home is not None and (settings.java_home / "lib" / "server" / "classes.jsa").exists()
+
+
 def make_archive(settings: Settings, target: Path) -> None:
-    """Make the archive. Where this Java cannot, `target` is left empty, which a JVM passes over. Kill it at any moment."""
+    """Make the archive. A failure is logged and leaves no file. The caller excludes concurrent calls for one target."""
     target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with tempfile.TemporaryDirectory(prefix=".training-", dir=target.parent) as work:
+    prefix = f"{_WORK_PREFIX}{target.stem}-"
+    for abandoned in target.parent.glob(f"{prefix}*"):
+        shutil.rmtree(abandoned, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix=prefix, dir=target.parent) as work:
         made = Path(work) / target.name
         command = [sys.executable, "-m", _TRAINING, str(made)]
-        environment = {
-            **os.environ,
-            "ROLLFORWARD_JAVA_HOME": "" if settings.java_home is None else str(settings.java_home),
-        }
+        environment = child_environment(ROLLFORWARD_JAVA_HOME=str(settings.java_home or ""))
         try:
             subprocess.run(command, env=environment, check=True, capture_output=True, timeout=_TIMEOUT_S)
+            made.replace(target)
         except (OSError, subprocess.SubprocessError) as error:
             output = (getattr(error, "stderr", None) or b"")[-1000:].decode(errors="replace")
-            hint = f"to try again delete {target}"
-            log.warning("drivers start without class archive", error=str(error), output=output, hint=hint)
-            made.touch()
-        made.replace(target)
+            log.warning("cannot make the class archive; drivers start more slowly", error=str(error), output=output)

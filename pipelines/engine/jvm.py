@@ -19,6 +19,7 @@ import psutil
 import structlog
 from pyspark import SparkConf, SparkContext
 
+from pipelines.child_environment import remove_foreign_spark
 from pipelines.engine.early import beside
 from pipelines.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
 from pipelines.processes import remove_left
@@ -55,6 +56,7 @@ _ended = False
 def spark_conf(settings: Settings, work: Path) -> SparkConf:
     """Spark's configuration. Makes `work` for Spark's own files, and says in the environment what Spark reads there."""
     (work / "tmp").mkdir(parents=True, exist_ok=True, mode=0o700)
+    remove_foreign_spark(os.environ)
     # Without this Spark starts the first `python3` on the path, which knows none of our packages.
     os.environ["PYSPARK_PYTHON"] = os.environ["PYSPARK_DRIVER_PYTHON"] = sys.executable
     if settings.java_home is not None:
@@ -160,6 +162,8 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
         "spark.python.daemon.module": "pipelines.engine.worker_daemon",
         # What SQL gives its workers, given to all: a daemon is shared by workers of one environment only.
         "spark.executorEnv.SPARK_SIMPLIFIED_TRACEBACK": "1",
+        # The daemon is started with `python -m` in the driver's working directory, which may hold another `pipelines`.
+        "spark.executorEnv.PYTHONSAFEPATH": "1",
         "spark.shuffle.compress": "false",
         **(_worker_sockets() if settings.spark_master.startswith("local") else {}),
         **settings.spark_conf,

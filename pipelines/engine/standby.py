@@ -7,6 +7,8 @@ import sys
 from collections import deque
 from pathlib import Path
 
+from pipelines.child_environment import child_environment
+
 
 class Standby:
     """Processes that have been launched and serve nothing yet. Each ends when its standard input is closed.
@@ -52,6 +54,7 @@ class Standby:
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
+                env=child_environment(),
                 # Ctrl-C goes to the driver alone, which then ends the servers in order.
                 process_group=0,
             )

@@ -1,0 +1,39 @@
+"""Keeps the user's working directory and Spark installation away from drivers, store servers and Spark's workers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import MutableMapping
+from pathlib import Path
+
+# PySpark trusts each of these. They would select another Spark's jars, Spark Connect, or a JVM that is not ours.
+FOREIGN_SPARK = (
+    "SPARK_HOME",
+    "SPARK_REMOTE",
+    "SPARK_LOCAL_REMOTE",
+    "SPARK_API_MODE",
+    "SPARK_CONNECT_MODE",
+    "SPARK_CONNECT_MODE_ENABLED",
+    "PYSPARK_SUBMIT_ARGS",
+    "PYSPARK_GATEWAY_PORT",
+    "PYSPARK_GATEWAY_SECRET",
+)
+
+
+def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
+    """Remove what points to a Spark other than the installed PySpark."""
+    spark_home = environment.get("SPARK_HOME")
+    if spark_home and "PYTHONPATH" in environment:
+        entries = environment["PYTHONPATH"].split(os.pathsep)
+        kept = [entry for entry in entries if not Path(entry).is_relative_to(Path(spark_home, "python"))]
+        environment["PYTHONPATH"] = os.pathsep.join(kept)
+    for name in FOREIGN_SPARK:
+        environment.pop(name, None)
+
+
+def child_environment(**added: str) -> dict[str, str]:
+    """This process's environment for a child started with `python -m`, with the given variables added."""
+    # Python would search the working directory first, and it may hold the user's own `pipelines` or `ops`.
+    environment = {**os.environ, **added, "PYTHONSAFEPATH": "1"}
+    remove_foreign_spark(environment)
+    return environment
