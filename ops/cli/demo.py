@@ -1,4 +1,4 @@
-"""`demo`: the main job on real flights, with two kills in the middle."""
+"""`demo`: the main job on real flights, with three faults."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ import typer
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
-        epilog="[bold]rollforward demo --keep[/] leaves the stack up for a look at Dagster; afterwards "
+        epilog="[bold]rollforward demo --keep[/] leaves Dagster running so that you can look at it. Stop it with "
         "[bold]ROLLFORWARD_HOME=.rollforward-demo rollforward down --wipe[/]"
     )(demo)
 
 
 def demo(
-    keep: Annotated[bool, typer.Option("--keep", help="Leave stack and pipeline running at the end.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Leave the local stack and the pipeline running at the end.")
+    ] = False,
     home: Annotated[
-        Path, typer.Option(help="Data folder of the demo; what an earlier demo left there is deleted.")
+        Path, typer.Option(help="The demo's data directory. An earlier demo's data in it is deleted.")
     ] = Path(".rollforward-demo"),
     replay_s: Annotated[
-        float, typer.Option("--replay", min=10, max=600, help="Seconds over which flights arrive.")
+        float, typer.Option("--replay", min=10, max=600, help="Seconds over which the flights are produced.")
     ] = 60.0,
 ) -> None:
-    """Count 336,776 real flights while the job is killed twice, and compare every result with pandas."""
+    """Count 336,776 real flights through two kills and a lost disk, and check every result against pandas."""
     from ops.demo.story import tell_story
 
     if not tell_story(home.absolute(), keep=keep, replay_s=replay_s):

@@ -18,15 +18,16 @@ def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
     The webserver's assets change. Its daemon refreshes its own copy once a minute, which no sensor of ours depends on.
     """
     try:
-        found = _ask(dagster_url, _WORKSPACE, {}, timeout_s)["workspaceOrError"]["locationEntries"]
-        answers = [_ask(dagster_url, _RELOAD, {"name": entry["name"]}, timeout_s) for entry in found]
+        found = ask_graphql(dagster_url, _WORKSPACE, {}, timeout_s)["workspaceOrError"]["locationEntries"]
+        answers = [ask_graphql(dagster_url, _RELOAD, {"name": entry["name"]}, timeout_s) for entry in found]
         loaded = [answer["reloadRepositoryLocation"]["locationOrLoadError"]["__typename"] for answer in answers]
     except (OSError, ValueError, KeyError, TypeError):
         return False
     return bool(loaded) and all(kind == "RepositoryLocation" for kind in loaded)
 
 
-def _ask(dagster_url: str, query: str, variables: dict[str, str], timeout_s: float) -> dict[str, Any]:
+def ask_graphql(dagster_url: str, query: str, variables: dict[str, str], timeout_s: float) -> dict[str, Any]:
+    """The `data` of the webserver's answer to one GraphQL request."""
     body = json.dumps({"query": query, "variables": variables}).encode()
     request = urllib.request.Request(f"{dagster_url.rstrip('/')}/graphql", body, {"Content-Type": "application/json"})
     with urllib.request.urlopen(request, timeout=timeout_s) as response:

@@ -8,15 +8,42 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ops.demo.expected import ONLY_IN_TOPIC, Rows
+from ops.demo.expected import ONLY_IN_TOPIC, TABLES, Rows
+from ops.demo.watch import Watch
 from pipelines.deploy import DeployedQuery
 from pipelines.query import StoreReader, decode_key
 from statestore.kafka.reader import Reader
 from statestore.store import Isolation
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 _SHOWN = 5
+
+
+def with_pandas(watch: Watch, flights: pd.DataFrame) -> tuple[int, list[str]]:
+    """Compare the pipeline's topics and stores with pandas; returns the number of keys and the differences."""
+    reader = Reader(watch.settings.kafka_config())
+    keys, differing = 0, []
+    for deployed in watch.queries:
+        name, where = deployed.query.name, f"topic {deployed.query.output_topic}"
+        wanted, topic = TABLES[name](flights), from_topic(deployed, reader)
+        store = from_store(StoreReader(deployed, watch.settings, watch.registry))
+        differing += [
+            *differences(where, topic, wanted, stored=False),
+            *differences(f"store {name}", store, wanted, stored=True),
+        ]
+        counted = sum(row["FLIGHTS"] for row in topic.values())
+        if counted != len(flights):
+            differing.append(f"{where} counts {counted:,} of {len(flights):,} flights")
+        keys += len(wanted)
+    letters = f"{watch.pipeline}-dead-letters"
+    start, _ = reader.begin_and_end(letters, 0)
+    if count := sum(len(chunk) for chunk in reader.read(letters, 0, start=start)):
+        differing.append(f"topic {letters} holds {count:,} records")
+    return keys, differing
 
 
 def from_topic(deployed: DeployedQuery, reader: Reader) -> Rows:

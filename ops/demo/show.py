@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from rich.console import Console
-from rich.markup import escape
 from rich.status import Status
+
+from ops.cli import output
+from ops.cli.output import styled
 
 _REPORT_S = 5.0
 
@@ -22,7 +23,6 @@ class Step:
     title: str
     result: str = ""
     _status: Status | None = None
-    _console: Console | None = None
     _started: float = field(default_factory=time.monotonic)
     _reported: float = 0.0
     _last: str = ""
@@ -35,10 +35,10 @@ class Step:
     def note(self, text: str) -> None:
         """Show how far the step is."""
         if self._status is not None:
-            self._status.update(f"{escape(self.title)} [dim]{escape(text)}[/dim]")
-        elif self._console is not None and text != self._last and time.monotonic() - self._reported >= _REPORT_S:
+            self._status.update(styled(f"{self.title} ") + styled(text, "dim"))
+        elif text != self._last and time.monotonic() - self._reported >= _REPORT_S:
             self._reported, self._last = time.monotonic(), text
-            self._console.print(f"            {escape(text)}", soft_wrap=True)
+            output.say(f"            {text}")
 
     def progress(self, step: str, detail: str) -> None:
         """`note`, as a progress function of (step, detail)."""
@@ -49,7 +49,7 @@ class Show:
     """The demo's output on stdout."""
 
     def __init__(self) -> None:
-        self.console = Console(highlight=False)
+        self.console = output.out()
         self._started = time.monotonic()
         self._number = 0
 
@@ -60,23 +60,23 @@ class Show:
 
     def say(self, text: str = "") -> None:
         """One line, as it is."""
-        self.console.print(escape(text), soft_wrap=True)
+        output.say(text)
 
     @contextmanager
     def step(self, title: str) -> Iterator[Step]:
         """Runs a step and prints its line when it is over: a tick and the seconds, or a cross where it raised."""
         self._number += 1
-        step = Step(title, _console=self.console)
+        step = Step(title)
         head = f"{self._number:2d}"
         try:
             if self.console.is_terminal:
-                with self.console.status(escape(title)) as step._status:
+                with self.console.status(styled(title)) as step._status:
                     yield step
             else:
-                self.console.print(f"{head}  …        {escape(title)}", soft_wrap=True)
+                output.say(f"{head}  …        {title}")
                 yield step
         except BaseException:
-            self.console.print(f"{head}  [red]✗[/] {step.seconds:5.1f} s {escape(title)}", soft_wrap=True)
+            output.show(f"{head}  ", styled("✗", "red"), f" {step.seconds:5.1f} s {title}")
             raise
-        result = f" [dim]{escape(step.result)}[/dim]" if step.result else ""
-        self.console.print(f"{head}  [green]✓[/] {step.seconds:5.1f} s {escape(title)}{result}", soft_wrap=True)
+        result = styled(f": {step.result}" if step.result else "", "dim")
+        output.show(f"{head}  ", styled("✓", "green"), f" {step.seconds:5.1f} s {title}", result)

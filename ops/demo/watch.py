@@ -32,7 +32,7 @@ def wait_for(what: str, look: Callable[[], T | None], *, timeout_s: float, poll_
         if found:
             return found
         time.sleep(poll_s)
-    raise Unavailable(f"{what} did not happen in time", seconds=timeout_s)
+    raise Unavailable(f"timed out waiting for {what}", seconds=timeout_s)
 
 
 class Watch:
@@ -77,7 +77,7 @@ class Watch:
 
     def await_batch_begin(self, query: str, *, timeout_s: float = 120.0) -> int:
         """Return right after the query has planned a batch; gives its number."""
-        wait_for("end of a batch", lambda: self.in_batch(query) is None, timeout_s=timeout_s, poll_s=_POLL_S)
+        wait_for("the end of a batch", lambda: self.in_batch(query) is None, timeout_s=timeout_s, poll_s=_POLL_S)
         begun = wait_for("a new batch", lambda: str(self.in_batch(query) or ""), timeout_s=timeout_s, poll_s=_POLL_S)
         return int(begun)
 
