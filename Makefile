@@ -8,15 +8,18 @@ PROCESSES ?= 2
 UV := $(VENV)/tools/bin/uv
 READY := $(VENV)/.ready
 CODE := statestore pipelines ops infra tests docs/examples
+FROM ?= wheel
+# Each process takes whole files, in their order, so that files of few and long tests do not come last.
+PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test slow crash crash-matrix crash-cluster bench bench-recovery bench-stores game-day monitoring \
-	lint types screenshots lock clean
+.PHONY: help setup demo test test-full test-installed test-upgrade slow crash crash-matrix crash-cluster bench \
+	bench-recovery bench-stores game-day monitoring lint types screenshots lock clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: $(READY) ## make .venv with the pinned packages
+setup: $(READY) ## create .venv with the pinned packages
 
 $(READY): requirements.lock pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 12))' || \
@@ -30,40 +33,47 @@ $(READY): requirements.lock pyproject.toml
 	@$(UV) pip sync --python $(BIN)/python --quiet --require-hashes --compile-bytecode requirements.lock
 	@$(UV) pip install --python $(BIN)/python --quiet --no-deps --editable .
 	@$(BIN)/python -m compileall -q statestore pipelines ops infra
-	@$(BIN)/python -c 'from pipelines.engine import loops; from statestore import entryhashes; loops.ready(); entryhashes.ready()'
+	@echo "compiling the loops and making the JVM's class archive"
+	@$(BIN)/python -m ops.warm_up
 	@touch $@
 
-demo: setup ## run the main job on real flights, kill it twice, compare every result (3 minutes)
+demo: setup ## count real flights through two kills and a lost disk, and check every result
 	@$(BIN)/rollforward demo $(DEMO)
 
-# On a machine that is busy otherwise a wait may be too short: what fails runs once more, and the summary says so.
-# In tests/crash that is so for time limits alone.
-# Two files at a time, in their order, so that those of few and long tests are not the last: a third of the time is waiting.
-test: setup ## run the tests (slow ones: make slow, make crash)
-	@$(BIN)/python -m pytest --reruns 1 --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder $(TESTS)
+test: setup ## run the quick tests, with a real broker, Spark, S3, Dagster and a kill
+	@$(PYTEST) $(TESTS)
 
-slow: setup ## run the long proofs: state machines of 10,000 steps, hundreds of random kills (others: make crash)
+test-full: setup ## run the quick and the long tests; do this when you change the commit path
+	@$(PYTEST) -m "not slow" --ignore tests/installed --ignore tests/upgrade $(TESTS)
+
+test-installed: setup ## install a wheel into a fresh environment and run the demo without a system Java (FROM=git: a git URL)
+	@$(BIN)/python -m pytest -m "" --capture no tests/installed -k $(FROM) $(TESTS)
+
+test-upgrade: setup ## let the released version write pipelines, and continue them with the working tree
+	@$(BIN)/python -m pytest -m "" tests/upgrade $(TESTS)
+
+slow: setup ## run state machines of 10,000 steps and hundreds of random kills (see also: make crash)
 	@$(BIN)/python -m pytest -m slow --timeout 3600 --ignore tests/crash --ignore tests/ops/test_dagster_killed.py $(TESTS)
 
 crash: setup ## kill the job at every step of the protocol and at random moments
 	@$(BIN)/python -m pytest tests/crash tests/ops/test_dagster_killed.py -m "slow or not slow" $(TESTS)
 
-crash-matrix: setup ## every fault against a running pipeline, compared with the model (MATRIX="--seed 7 --only kill-driver --minutes 30")
+crash-matrix: setup ## inject every fault into a running pipeline and compare it with a model (MATRIX="--seed 7 --only kill-driver --minutes 30")
 	@$(BIN)/python -m tests.crash.matrix $(MATRIX)
 
 crash-cluster: setup ## kill servers and workers of a Spark standalone cluster with store servers over TLS
 	@$(BIN)/python -m pytest tests/cluster -m slow $(TESTS)
 
-bench: setup ## measure throughput; the figures go to a JSON file
+bench: setup ## measure throughput; the results go to a JSON file
 	@$(BIN)/python -m tests.benchmarks $(BENCH)
 
 bench-stores: setup ## measure every mechanism of the stores against plain rocksdict
 	@$(BIN)/python -m tests.benchmarks.stores $(BENCH)
 
-bench-recovery: setup ## measure how long an empty disk takes to come back (BENCH="--keys 10000000")
+bench-recovery: setup ## measure recovery onto an empty disk (BENCH="--keys 10000000")
 	@$(BIN)/python -m tests.benchmarks.recovery $(BENCH)
 
-game-day: setup ## half an hour of faults with nobody touching it; GAME_DAY="--minutes 5 --seed 7"
+game-day: setup ## half an hour of faults without an operator; GAME_DAY="--minutes 5 --seed 7"
 	@$(BIN)/python -m tests.game_day $(GAME_DAY)
 
 monitoring: setup ## fetch Prometheus and Alertmanager for this user, without root
@@ -74,7 +84,7 @@ lint: setup ## check style, format and the direction of imports
 	@$(BIN)/ruff format --check $(CODE)
 	@$(BIN)/lint-imports --no-logo
 
-types: setup ## check types, those of the tests too
+types: setup ## check the types of the source
 	@$(BIN)/mypy
 
 screenshots: setup ## run the demo and take the pictures of the Dagster pages in docs/images
@@ -87,7 +97,7 @@ lock: setup ## pin the packages in requirements.lock (newest versions: make lock
 		--no-annotate --no-emit-index-url --quiet $(LOCK) --output-file requirements.lock
 	@echo "requirements.lock is new: make setup installs it"
 
-clean: ## delete .venv, caches and the data of demo and local stack; stops what runs there
+clean: ## stop the demo and the local stack; delete their data, .venv and the caches
 	@for home in .rollforward .rollforward-demo; do \
 		if test -d $$home && test -x $(BIN)/rollforward; then ROLLFORWARD_HOME=$$home $(BIN)/rollforward down --wipe; fi; done
 	@rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info

@@ -14,11 +14,14 @@ from pyspark.sql import SparkSession
 
 from infra.stack import Stack
 from ops.environment import with_spark
+from ops.warm_up import warm_up
+from pipelines.engine.jvm import JAVA_OPTIONS
 from pipelines.engine.spark import start_session
 from pipelines.settings import Settings
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer
+from tests.support.small_disk import FileSizeLimit, SmallDisk
 
 # How long one example takes says nothing on a machine that does other work as well.
 hypothesis.settings.register_profile("rollforward", deadline=None)
@@ -54,7 +57,9 @@ def kafka(stack: Stack) -> str:
 @pytest.fixture(scope="session")
 def machine() -> Settings:
     """Settings with Java and its class archive found."""
-    return with_spark(Settings(bootstrap_servers="unused:1"))
+    settings = Settings(bootstrap_servers="unused:1")
+    warm_up(settings)
+    return with_spark(settings)
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +89,7 @@ def settings(tmp_path: Path, kafka: str, machine: Settings) -> Settings:
         class_archive=machine.class_archive,
         batch_interval_s=0.2,
         # Tests start many short drivers: the quick compiler alone halves the CPU of a start.
-        spark_conf={"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"},
+        spark_conf={"spark.driver.extraJavaOptions": f"{JAVA_OPTIONS} -XX:TieredStopAtLevel=1"},
     )
 
 
@@ -100,6 +105,24 @@ def ministack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MinistackSer
     server = MinistackServer(tmp_path_factory.mktemp("ministack"))
     yield server
     server.stop()
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
+    """A real file system of 40 MB that can be filled."""
+    if os.geteuid() != 0:
+        pytest.skip("only root can mount a tmpfs")
+    disk = SmallDisk.mounted(tmp_path / "disk", "40m")
+    yield disk
+    disk.close()
+
+
+@pytest.fixture(params=["file size limit", pytest.param("tmpfs", marks=pytest.mark.full)])
+def disk(request: pytest.FixtureRequest, tmp_path: Path) -> SmallDisk | FileSizeLimit:
+    """A directory in which writes can be made to fail: in a way that any user may, and by really filling it."""
+    # Logs go to memory then, and not to pytest's capture file, which the limit would stop too.
+    request.getfixturevalue("capsys")
+    return request.getfixturevalue("small_disk") if request.param == "tmpfs" else FileSizeLimit(tmp_path)
 
 
 @pytest.fixture

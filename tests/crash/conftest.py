@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 
 from pipelines.settings import Settings
@@ -22,8 +20,6 @@ SPARKS = {"small_batch_records": 0}
 # And those that need no Spark, where it has no part in what is looked at: each of its starts costs ten seconds of CPU.
 DRIVERS = {"small_batch_records": 30_000}
 Start = Callable[..., PipelineUnderTest]
-# Limits of time, by class: their texts, such as the end of a log, say nothing.
-LIMITS = [TimeoutError, subprocess.TimeoutExpired, psutil.TimeoutExpired]
 
 
 @pytest.fixture
@@ -52,11 +48,3 @@ def deploy(settings: Settings, feed: Feed, points: Path) -> Iterator[Start]:
     yield deploy
     for pipeline in deployed:
         pipeline.close()
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """A wrong result after a crash is never tried again, only what did not happen in time: see `make test`."""
-    if config.getoption("reruns"):
-        for item in items:
-            if Path(__file__).parent in item.path.parents:
-                item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=LIMITS))

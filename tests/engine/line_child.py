@@ -25,15 +25,15 @@ def main() -> None:
     done: Counter[str] = Counter()
     longest: dict[str, float] = {}
     line = Line(pools=7)
+    # The first job waits for the workers, which on a busy machine takes longer than all the rest.
+    session.sparkContext.parallelize(range(2), 2).foreach(lambda _: None)
     ends = time.monotonic() + WORK_S
 
     def work(query: str) -> None:
         while (began := time.monotonic()) < ends:
             with line.place(session.sparkContext):
                 session.sparkContext.parallelize(range(2), 2).foreach(lambda _: time.sleep(0.02))
-            if done[query]:
-                # The first one waits for the workers.
-                longest[query] = max(time.monotonic() - began, longest.get(query, 0.0))
+            longest[query] = max(time.monotonic() - began, longest.get(query, 0.0))
             done[query] += 1
 
     threads = [threading.Thread(target=work, args=(query,), daemon=True) for query in QUERIES]

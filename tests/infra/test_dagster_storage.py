@@ -91,3 +91,12 @@ def test_a_storage_that_cannot_be_opened_stops_the_start_and_says_why(dagster: D
     database.write_text("not a database")
     with pytest.raises(StartFailed, match=r"dagster-storage ended while starting:(.|\n)*file is not a database"):
         start(dagster)
+
+
+def test_the_marker_of_the_first_release_makes_way_for_dagsters_output_directory(dagster, monkeypatch):
+    dagster.home.mkdir()
+    (dagster.home / "storage").write_text("1.13.27 digest\n")
+    monkeypatch.setattr(Dagster, "is_alive", lambda _self, _name: True)
+    assert [] == start(dagster)
+    assert not (dagster.home / "storage").exists()
+    assert "1.13.27 digest\n" == (dagster.home / STORAGE_MARKER).read_text()

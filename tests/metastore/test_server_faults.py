@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import wait
@@ -29,6 +28,7 @@ from tests.support.ledger import create, equals_a_replay
 from tests.support.own_broker import kill, lose_end
 from tests.support.pipeline import settings_for
 from tests.support.served import ANSWER_S, Server
+from tests.support.small_disk import SmallDisk
 from tests.support.waiting import await_
 
 
@@ -119,20 +119,11 @@ def test_a_database_server_that_restarts_is_found_again_and_takes_no_statement_b
             server.close()
 
 
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A disk of 8 MB."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(disk)], check=True)
-    yield disk
-    subprocess.run(["umount", "-l", str(disk)], check=True)
-
-
+@pytest.mark.full
 def test_a_full_disk_takes_no_statement_back_and_is_told(
-    serve: Serve, points: Path, topic: str, tmp_path: Path, small_disk: Path
+    serve: Serve, points: Path, topic: str, tmp_path: Path, small_disk: SmallDisk
 ) -> None:
-    server = serve(f"sqlite:///{small_disk / 'metastore.db'}", ROLLFORWARD_FAILPOINTS=str(points))
+    server = serve(f"sqlite:///{small_disk.path / 'metastore.db'}", ROLLFORWARD_FAILPOINTS=str(points))
     server.await_ready()
     assert 200 == server.post(create("s0", topic)).status_code
     arm(points, "statement.committed", with_signal="SIGSTOP")
@@ -140,7 +131,7 @@ def test_a_full_disk_takes_no_statement_back_and_is_told(
     large = f"{create('s1', topic)} -- {'x' * 2_000_000}"
     sending = server.sending(large, key="k")
     await_stopped(server.process.pid)
-    ballast = small_disk / "ballast"
+    ballast = small_disk.path / "ballast"
     with ballast.open("wb", buffering=0) as file, pytest.raises(OSError, match="No space left"):
         while True:
             file.write(bytes(4096))

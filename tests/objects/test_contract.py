@@ -113,14 +113,10 @@ def test_one_failed_transfer_fails_all(objects: ObjectStore, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("size", [1_000, LARGE], ids=["small", "large"])
-def test_a_disk_that_is_full_is_told(objects: ObjectStore, tmp_path: Path, size: int) -> None:
+def test_a_disk_that_is_full_is_told(objects: ObjectStore, disk: SmallDisk, size: int) -> None:
     objects.put("a", os.urandom(size))
-    disk = SmallDisk.mounted(tmp_path / "disk", "1m")
-    try:
-        with disk.full(), pytest.raises(Unavailable, match="No space left"):
-            objects.download("a", disk.path / "a", size)
-    finally:
-        disk.close()
+    with disk.full(), pytest.raises(Unavailable, match=disk.error):
+        objects.download("a", disk.path / "a", size)
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "../a", "a/../b", ".tmp/a", "a//b", "a b", "ä"])

@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from statestore.errors import Unavailable
 from statestore.task import Task, TaskState
 from tests.support.small_disk import SmallDisk
 from tests.support.task import TaskWorld
-
-
-@pytest.fixture
-def disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    disk = SmallDisk.mounted(tmp_path / "disk", "40m")
-    yield disk
-    disk.close()
 
 
 def test_a_store_that_cannot_be_written_when_it_is_closed_is_let_go(kafka: str, unique: str, disk: SmallDisk) -> None:

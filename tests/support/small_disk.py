@@ -1,8 +1,9 @@
-"""A disk of its own that can be filled: a tmpfs, which only root may mount."""
+"""Disks that can be filled: a tmpfs, which only root may mount, and a substitute for other users."""
 
 from __future__ import annotations
 
 import errno
+import resource
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,6 +14,8 @@ _CHUNK = 65_536
 
 class SmallDisk:
     """The disk at `path`, of `size` as mount takes it; `close` unmounts it, and what is on it is gone."""
+
+    error = "No space left"
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -47,3 +50,22 @@ class SmallDisk:
     def close(self) -> None:
         """Unmount it, whoever still has files open."""
         subprocess.run(["umount", "-l", str(self.path)], check=True)
+
+
+class FileSizeLimit:
+    """Makes this process's writes fail with EFBIG, which the product handles like ENOSPC."""
+
+    error = "File too large"
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    @contextmanager
+    def full(self) -> Iterator[None]:
+        """No file can grow past 512 bytes."""
+        before = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (512, before[1]))
+        try:
+            yield
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, before)

@@ -29,7 +29,7 @@ def end_beside(work: Callable[[], object], again: Callable[[], object], timeout_
 
 
 class TooLate(TimeoutError):
-    """Something did not happen in time. `make test` runs such a test once more."""
+    """Something did not happen in time."""
 
 
 def await_(
