@@ -12,19 +12,33 @@ from tests.benchmarks.scenarios import SCENARIOS
 from tests.benchmarks.systems import SYSTEMS
 from tests.benchmarks.workloads import WORKLOADS
 
-BEGIN = "<!-- figures: written by make bench -->"
-END = "<!-- end of figures -->"
+BEGIN = "<!-- results: written by make bench -->"
+END = "<!-- end of results -->"
 HEADS = (
     "",
     "guarantee",
     "records/s",
-    "ours does",
-    "CPU µs a record",
-    "ours takes",
-    "a commit every",
+    "Rollforward's rate ÷ this",
+    "CPU µs per record",
+    "Rollforward's CPU ÷ this",
+    "commit interval",
     "first commit",
-    "records",
+    "records measured",
 )
+# Column headings of the scenarios' metrics, where the metric's name does not say enough.
+HEADINGS = {
+    "cpu_percent_of_a_core": "CPU, share of one core",
+    "driver_first_s": "restart to first result",
+    "driver_all_s": "restart to all results",
+    "driver_recovery_s": "state recovery alone",
+    "server_first_s": "store server kill to first result",
+    "server_all_s": "store server kill to all results",
+    "minutes": "duration",
+    "seconds": "restore time",
+    "estimated_seconds": "planner's estimate",
+    "uploaded_percent": "second snapshot's upload",
+    "loss_percent": "throughput loss during a snapshot",
+}
 
 
 def update(docs: Path) -> None:
@@ -37,7 +51,12 @@ def update(docs: Path) -> None:
     _, end, after = rest.partition(END)
     if not begin or not end:
         raise ValueError(f"{document} needs the lines {BEGIN} and {END}")
-    parts = [goals_table(rows), *(f"![{title}](images/{file})" for title, file in images), *sections(rows)]
+    parts = [
+        *(f"![{title}](images/{file})" for title, file in images),
+        *sections(rows),
+        "### Targets",
+        goals_table(rows),
+    ]
     document.write_text(before + begin + "\n\n" + "\n\n".join(parts) + "\n\n" + end + after)
 
 
@@ -50,7 +69,7 @@ def goals_table(rows: Sequence[Row]) -> str:
         met = "not measured yet" if found is None else "yes" if goal.met(found) else "**no**"
         rounds = "–" if found is None else str(goal.rounds(rows))
         lines.append([goal.text, bound, "–" if found is None else f"{found:,g}", met, rounds])
-    return table(("goal", "bound", "found", "met", "rounds"), lines)
+    return table(("measurement", "target", "result", "met", "rounds"), lines)
 
 
 def sections(rows: Sequence[Row]) -> list[str]:
@@ -71,7 +90,7 @@ def recovery_sections(rows: Sequence[Row]) -> list[str]:
     for name in dict.fromkeys(row["workload"] for row in rows if row["workload"].startswith("recover-")):
         of = [row for row in rows if row["workload"] == name]
         order = list(dict.fromkeys(row["system"] for row in of))
-        found += [f"### {name}: all stores of a query back on an empty disk", scenario_table(of, order), *remarks(of)]
+        found += [f"### {name}: restore a query's stores to an empty disk", scenario_table(of, order), *remarks(of)]
     return found
 
 
@@ -110,7 +129,7 @@ def remarks(rows: Sequence[Row]) -> list[str]:
     """Who cannot, and how it was measured."""
     cannot = [f"{row['system']}: {row['note']}." for row in rows if row["value"] is None]
     how = dict.fromkeys(f"`{row['command']}`, {_when(row['versions'])}" for row in rows)
-    return [*cannot, f"By {'; '.join(how)}, {rows[0]['versions']['cores']} cores."]
+    return [*cannot, f"Measured on {rows[0]['versions']['cores']} cores with {'; '.join(how)}."]
 
 
 def _when(versions: Mapping[str, str]) -> str:
@@ -138,7 +157,9 @@ def ratio(value: dict[str, Row], metric: str) -> str:
 
 
 def heading(metric: str) -> str:
-    """A metric's name without its unit."""
+    """A metric's column heading: its entry in `HEADINGS`, or its name without the unit."""
+    if metric in HEADINGS:
+        return HEADINGS[metric]
     for unit in ("_per_s", "_per_hour", "_of_a_core", "_ms", "_s", "_mb", "_percent"):
         metric = metric.removesuffix(unit)
     return metric.replace("_", " ")

@@ -70,33 +70,33 @@ def recovered(keys: int) -> tuple[Goal, ...]:
     """An empty disk of so many keys is back."""
     size, folder, s3 = f"{keys // 1_000_000} M keys", *(f"recover-empty-disk-{keys}-{at}" for at in ("local", "s3"))
     return (
-        sooner(f"empty disk, {size}, folder: share of Kafka Streams' time", folder, "kafka-streams", "seconds", 10),
-        sooner(f"empty disk, {size}, folder: share of our full replay's", folder, "full-replay", "seconds", 3),
-        sooner(f"empty disk, {size}, S3: share of Kafka Streams' time", s3, "kafka-streams", "seconds", 4),
-        sooner(f"empty disk, {size}, S3: share of our full replay's", s3, "full-replay", "seconds", 3),
-        below(f"second snapshot, {size}, after 1 % changed: uploaded (%)", folder, "uploaded_percent", 10),
-        below(f"throughput lost while a snapshot is taken, {size} (%)", folder, "loss_percent", 5),
+        sooner(f"restore time ÷ Kafka Streams', {size}, folder", folder, "kafka-streams", "seconds", 10),
+        sooner(f"restore time ÷ full replay, {size}, folder", folder, "full-replay", "seconds", 3),
+        sooner(f"restore time ÷ Kafka Streams', {size}, S3", s3, "kafka-streams", "seconds", 4),
+        sooner(f"restore time ÷ full replay, {size}, S3", s3, "full-replay", "seconds", 3),
+        below(f"upload after 1% of {size} changed (% of the store)", folder, "uploaded_percent", 10),
+        below(f"throughput loss during a snapshot, {size} (%)", folder, "loss_percent", 5),
     )
 
 
 _LARGE = ("state_keys", 10_000_000)
 GOALS = (
-    faster("records/s against Kafka Streams, 10,000 keys", "key-totals-10000", "kafka-streams", 2),
-    faster("records/s against Kafka Streams, 500,000 keys", "key-totals-500000", "kafka-streams", 3),
-    faster("records/s against Quix Streams", "key-totals-10000", "quix-streams", 5),
-    faster("records/s against Spark's Python state", "key-totals-10000", "spark-python-state", 10),
-    faster("records/s against ours without transactions", "key-totals-10000", "rollforward-no-transactions", 0.97),
+    faster("throughput ÷ Kafka Streams', 10,000 keys", "key-totals-10000", "kafka-streams", 2),
+    faster("throughput ÷ Kafka Streams', 500,000 keys", "key-totals-500000", "kafka-streams", 3),
+    faster("throughput ÷ Quix Streams', 10,000 keys", "key-totals-10000", "quix-streams", 5),
+    faster("throughput ÷ Spark's Python state API, 10,000 keys", "key-totals-10000", "spark-python-state", 10),
+    faster("throughput ÷ the same without transactions", "key-totals-10000", "rollforward-no-transactions", 0.97),
     below("latency, median (ms)", "latency", "p50_ms", 700),
     below("latency, 99th percentile (ms)", "latency", "p99_ms", 2_000),
-    below("batch with nothing to do (ms)", "nothing-to-do", "batch_ms", 50),
-    below("idle, CPU of a core (%)", "idle", "cpu_percent_of_a_core", 2),
-    below("idle, records written", "idle", "records_written", 0),
-    below("killed driver: first new result after the restart (s)", "restart", "driver_first_s", 10, _LARGE),
-    sooner("killed driver: share of Kafka Streams' time", "restart", "kafka-streams", "driver_first_s", 1, _LARGE),
-    below("of it recovery (s)", "restart", "driver_recovery_s", 1, _LARGE),
-    below("killed store server: first new result (s)", "restart", "server_first_s", 2, _LARGE),
+    below("duration of a batch without results (ms)", "nothing-to-do", "batch_ms", 50),
+    below("CPU when idle (% of one core)", "idle", "cpu_percent_of_a_core", 2),
+    below("records written when idle", "idle", "records_written", 0),
+    below("driver restart to first result (s)", "restart", "driver_first_s", 10, _LARGE),
+    sooner("driver restart time ÷ Kafka Streams'", "restart", "kafka-streams", "driver_first_s", 1, _LARGE),
+    below("state recovery in a driver restart (s)", "restart", "driver_recovery_s", 1, _LARGE),
+    below("store server kill to first result (s)", "restart", "server_first_s", 2, _LARGE),
     *recovered(1_000_000),
     *recovered(10_000_000),
     # A hundredth of what the processes hold would be 15 MB: less than that in an hour is flat.
-    below("memory's growth in a soak (MB an hour)", "soak", "growth_mb_per_hour", 15, ("minutes", 30)),
+    below("memory growth in the soak test (MB per hour)", "soak", "growth_mb_per_hour", 15, ("minutes", 30)),
 )

@@ -160,7 +160,7 @@ WORKLOADS: dict[str, Workload] = {
         ),
         on_bids(
             "last-per-key",
-            "newest bid of each bidder on each auction (Nexmark q18), 500,000 pairs",
+            "latest bid per bidder and auction, computed with MAX, 500,000 keys",
             LAST_PER_KEY,
             "last",
             Draw(auctions=500, bidders=1_000),
@@ -170,7 +170,7 @@ WORKLOADS: dict[str, Workload] = {
         ),
         on_bids(
             "auction-day",
-            "ten aggregates per auction and day (Nexmark q17), 100,000 keys",
+            "ten integer aggregates per auction and day, 100,000 keys",
             AUCTION_DAY,
             "days",
             Draw(auctions=10_000, prices=2_000_000, days=10),

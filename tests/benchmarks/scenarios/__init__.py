@@ -11,7 +11,7 @@ SCENARIOS: dict[str, Scenario] = {
     for scenario in (
         Scenario(
             "latency",
-            "record's time to visible result, at half of the peak rate",
+            "time from input to visible result, at half of the peak rate",
             _BOTH,
             latency.UNITS,
             latency.measure,
@@ -19,7 +19,7 @@ SCENARIOS: dict[str, Scenario] = {
         ),
         Scenario(
             "nothing-to-do",
-            "a batch whose records WHERE drops",
+            "a batch whose records are all filtered out",
             _OURS,
             nothing.UNITS,
             nothing.measure,
@@ -29,7 +29,7 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario("idle", "a system without input", _BOTH, idle.UNITS, idle.measure),
         Scenario(
             "restart",
-            "kill -9 to new committed results",
+            "time from kill -9 to new committed results",
             _BOTH,
             restart.UNITS,
             restart.measure,

@@ -38,7 +38,7 @@ class Spark(System):
 
     def prepare(self) -> None:
         if self.kind == "python" and self.workload.peer != "key-totals":
-            raise NotPossible("its program has the key-totals only")
+            raise NotPossible("implemented only for the key-totals workloads")
         # Spark's Kafka connector: nothing of ours needs it.
         jars = resolve("connector", find_java(self.broker.cache), cache=self.broker.cache)
         self._connector = os.pathsep.join(map(str, jars))
