@@ -1,4 +1,4 @@
-"""One batch as one Spark job: source records in, one row per staged task out. See the drawing in the design."""
+"""One batch as one Spark job: source records in, one row per staged task out. See docs/architecture.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drives one query: owns it, plans its batches, runs them, commits them. The steps are those of the design, section 4.
+"""Drives one query: owns it, plans its batches, runs them, commits them. The steps are those of docs/architecture.md.
 
     1 own      "driver started": the record's offset is the epoch
     2 plan     "planned b": fixes the batch's source offsets under the plan's hash
