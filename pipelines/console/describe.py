@@ -6,7 +6,8 @@ from pipelines.console.result import Result
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.settings import Settings
 from pipelines.sql.catalogue import Relation
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.functions import AGGREGATES, SCALARS
 from pipelines.sql.functions_table import TABLE_FUNCTIONS
 from pipelines.sql.names import Name
@@ -30,7 +31,12 @@ def show(statement: Show, catalogue: SnapshotCatalogue, desired: dict[str, str],
         case "FUNCTIONS":
             names = sorted([*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS])
             return Result(columns=("function", "type"), rows=[(name, _type_of(name)) for name in names])
-    raise Refusal(statement.at, f"SHOW {statement.what} is not executed here")
+    raise reject(
+        Code.STATEMENT_NOT_ALLOWED,
+        statement.at,
+        f"SHOW {statement.what} needs a session",
+        "run it in `rollforward sql`",
+    )
 
 
 def _type_of(function: str) -> str:
@@ -71,8 +77,8 @@ def describe_relation(relation: Relation, readers: list[str], *, extended: bool)
             ("topic", relation.source.topic),
             ("key format", relation.key_format),
             ("value format", relation.source.value_format),
-            ("filled by", relation.query or "others"),
-            ("used by", ", ".join(readers) or "nobody"),
+            ("filled by", relation.query or "external producers"),
+            ("used by", ", ".join(readers) or "no query"),
             ("statement", relation.sql),
         ]
     return Result(columns=("property", "value"), rows=rows)
@@ -82,7 +88,12 @@ def describe_function(name: Name) -> Result:
     """What is known about a function."""
     known = [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS]
     if name.text not in known:
-        raise Refusal(name.at, f"unknown function {name.text}", nearest(name.text, known))
+        raise reject(
+            Code.UNKNOWN_FUNCTION,
+            name.at,
+            f"unknown function {name.text}",
+            nearest(name.text, known) or "SHOW FUNCTIONS lists all functions",
+        )
     scalar = SCALARS.get(name.text)
     if scalar is None:
         return Result(

@@ -28,12 +28,12 @@ from pipelines.settings import Settings
 from pipelines.sql import Parsed
 from pipelines.sql import tree as t
 from pipelines.sql.catalogue import Relation, require
+from pipelines.sql.codes import Code
 from pipelines.sql.defaults import with_defaults
-from pipelines.sql.error import Refusal, locate
+from pipelines.sql.error import Refusal, invalid_input, locate, reject
 from pipelines.sql.named_types import with_types
 from pipelines.sql.names import Name
 from pipelines.sql.planner import plan_create, plan_insert
-from statestore.errors import InvalidInput
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
 from statestore.store import Isolation
 
@@ -122,7 +122,9 @@ class MetastoreExecutor:
                 return self._explain(statement, catalogue)
             case t.Query():
                 return self._pull(statement.select, properties, catalogue)
-        raise Refusal(statement.at, "the statement is not executed here")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED, statement.at, "the statement needs a session", "run it in `rollforward sql`"
+        )
 
     # Definitions.
 
@@ -134,7 +136,7 @@ class MetastoreExecutor:
         queries = outcome.names[1:]
         if not queries:
             return Result(f"{what} is defined")
-        start = f"Dagster starts it, or: rollforward start {queries[0].lower()}"
+        start = f"Dagster will start it, or run: rollforward start {queries[0].lower()}"
         return Result(f"{what}: query {queries[0]} is deployed; {start}")
 
     def _drop(self, statement: t.Drop, parsed: Parsed) -> Result:
@@ -150,7 +152,7 @@ class MetastoreExecutor:
             return Result(f"there is no {statement.kind.lower()} {statement.name.text}")
         if pipeline:
             self._end(pipeline)
-        topic = f"topic {relation.source.topic} {'goes with it' if statement.delete_topic else 'stays'}"
+        topic = f"topic {relation.source.topic} {'is deleted' if statement.delete_topic else 'is kept'}"
         return Result(f"{relation.kind.lower()} {relation.name} is dropped, {topic}")
 
     def _control(self, statement: t.Control) -> Result:
@@ -172,11 +174,12 @@ class MetastoreExecutor:
         """The pipeline that the query is all of. One of several cannot run, stop or go without the others."""
         pipeline = self._query(query_id).pipeline
         if pipeline.upper() != query_id:
-            raise InvalidInput(
-                "query is one of a pipeline of several",
+            raise invalid_input(
+                Code.QUERY_IN_PIPELINE,
+                "the query belongs to a pipeline with several queries, which start and stop together",
                 query=query_id,
                 pipeline=pipeline,
-                hint=f"all of them: `rollforward stop`, `start` or `drop {pipeline}`",
+                hint=f"use `rollforward stop`, `start` or `drop {pipeline}`",
             )
         return pipeline
 
@@ -205,7 +208,7 @@ class MetastoreExecutor:
         finally:
             # Nobody else has its id: what is left open would keep the topic's readers until it times out.
             producer.close(abort_within_s=ABORT_S)
-        return Result(f"one record is in topic {relation.source.topic}")
+        return Result(f"wrote one record to topic {relation.source.topic}")
 
     # Looking.
 
@@ -217,7 +220,9 @@ class MetastoreExecutor:
                 if name.upper() == query_id.upper():
                     return deployed
         known = ", ".join(self._query_ids()) or "none is deployed"
-        raise InvalidInput("query does not exist", query=query_id, queries=known, hint="SHOW QUERIES lists them")
+        raise invalid_input(
+            Code.UNKNOWN_QUERY, "query does not exist", query=query_id, queries=known, hint="SHOW QUERIES lists them"
+        )
 
     def _explain(self, statement: t.Explain, catalogue: SnapshotCatalogue) -> Result:
         from pipelines.console.explain import explain_rows, spark_plan
@@ -244,11 +249,21 @@ class MetastoreExecutor:
                 kind = t.TABLE if select.group_by is not None else t.STREAM
                 named = t.CreateAs(kind, Name("EXPLAINED", "explained", select.at), None, select)
                 return plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks).query, query_pipeline(named)
-        raise Refusal(statement.at, "EXPLAIN takes a continuous query", "CREATE … AS, INSERT INTO … SELECT, or its id")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            statement.at,
+            "EXPLAIN needs a continuous query",
+            "give it CREATE ... AS SELECT, INSERT INTO ... SELECT or a query id",
+        )
 
     def _pull(self, select: t.Select, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
         if select.emit is not None:
-            raise Refusal(select.emit_at, "push queries are not supported yet", "leave EMIT out to pull from a table")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE,
+                select.emit_at,
+                "push queries are not supported",
+                "remove EMIT to read a table's current rows",
+            )
         relation = require(catalogue, select.source.name, "table")
         deployed = self._filled(relation, select)
         pull = plan_pull(select, relation, deployed.query)
@@ -258,10 +273,18 @@ class MetastoreExecutor:
 
     def _filled(self, relation: Relation, select: t.Select) -> DeployedQuery:
         if relation.kind != t.TABLE or not relation.query:
-            hint = "only a table that CREATE TABLE … AS SELECT fills has a store"
-            raise Refusal(select.source.name.at, f"{relation.name} cannot be pulled from", hint)
+            raise reject(
+                Code.NOT_QUERYABLE,
+                select.source.name.at,
+                f"{relation.name} has no state store to query",
+                "query a table that a GROUP BY query maintains, or consume the topic",
+            )
         deployed = self._query(relation.query)
         if deployed.query.stateless:
-            hint = "it is computed from another table row by row; pull from a table with GROUP BY"
-            raise Refusal(select.source.name.at, f"{relation.name} has no store", hint)
+            raise reject(
+                Code.NOT_QUERYABLE,
+                select.source.name.at,
+                f"{relation.name} has no state store because its query is stateless",
+                "query a table that a GROUP BY query maintains, or consume the topic",
+            )
         return deployed

@@ -27,7 +27,9 @@ from pipelines.plan import Column as PlanColumn
 from pipelines.plan import GroupKey, Query
 from pipelines.query import Row, column_of
 from pipelines.sql.catalogue import Relation
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
+from pipelines.sql.expression import unknown_qualifier
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.nodes import Between, Binary, Column, Connective, In, IsNull, Node, unwrapped
 from pipelines.sql.tree import AllColumns, Item, Select
@@ -140,10 +142,18 @@ def plan_pull(select: Select, relation: Relation, query: Query) -> Pull:
         (select.window, "WINDOW"),
     ):
         if part is not None:
-            raise Refusal(part.at, f"a pull query has no {clause}", "add EMIT CHANGES for a continuous query")
+            raise reject(
+                Code.UNSUPPORTED_PULL_QUERY,
+                part.at,
+                f"a pull query cannot have {clause}",
+                "use CREATE ... AS SELECT for a continuous query",
+            )
     if select.having is not None or query.having is not None:
-        raise Refusal(
-            select.at, "a table with HAVING cannot be pulled from yet", f"read its topic {query.output_topic}"
+        raise reject(
+            Code.UNSUPPORTED_PULL_QUERY,
+            select.at,
+            "pull queries do not support HAVING, in the query or in the table's definition",
+            f"consume topic {query.output_topic} instead",
         )
     alias = (select.source.alias or select.source.name).text
     known = _columns(relation, query)
@@ -152,7 +162,9 @@ def plan_pull(select: Select, relation: Relation, query: Query) -> Pull:
     for node in _conjuncts(select.where):
         condition = _condition(node, alias, known)
         if condition.column not in known:
-            raise Refusal(node.at, f"unknown column {condition.column}", nearest(condition.column, known))
+            raise reject(
+                Code.UNKNOWN_COLUMN, node.at, f"unknown column {condition.column}", nearest(condition.column, known)
+            )
         if condition.column not in columns:
             _require_plain(condition.column, node.at, query)
         if not isinstance(node, IsNull):
@@ -183,8 +195,12 @@ def _shown(query: Query) -> dict[str, str]:
 
 def _require_plain(name: str, at: int, query: Query) -> None:
     if name not in _shown(query) and name not in _keys(query):
-        hint = f"read the table's topic {query.output_topic} for it"
-        raise Refusal(at, f"column {name} is computed from aggregates and cannot be pulled yet", hint)
+        raise reject(
+            Code.UNSUPPORTED_PULL_QUERY,
+            at,
+            f"column {name} is computed from aggregates and is not in the store",
+            f"consume topic {query.output_topic} instead",
+        )
 
 
 def _items(
@@ -200,9 +216,14 @@ def _items(
             continue
         name = _column_name(item.expression, alias)
         if name not in known:
-            raise Refusal(item.at, f"unknown column {name}", nearest(name, known))
+            raise reject(Code.UNKNOWN_COLUMN, item.at, f"unknown column {name}", nearest(name, known))
         if name not in shown and name not in keys:
-            raise Refusal(item.at, f"column {name} is computed from aggregates and cannot be pulled yet")
+            raise reject(
+                Code.UNSUPPORTED_PULL_QUERY,
+                item.at,
+                f"column {name} is computed from aggregates and is not in the store",
+                "consume the table's topic instead",
+            )
         columns.append(name)
         names.append(_alias(item, name))
     return tuple(names), tuple(columns)
@@ -215,9 +236,14 @@ def _alias(item: Item, name: str) -> str:
 def _column_name(node: Node, alias: str) -> str:
     bare = unwrapped(node)
     if not isinstance(bare, Column):
-        raise Refusal(node.at, "only columns can be pulled yet", "name a column of the table")
+        raise reject(
+            Code.UNSUPPORTED_PULL_QUERY,
+            node.at,
+            "a pull query cannot compute expressions",
+            "name a column of the table",
+        )
     if bare.source is not None and bare.source.text != alias:
-        raise Refusal(node.at, f"{bare.source.text} is not a source of this query", f"the only source here is {alias}")
+        raise unknown_qualifier(bare.source.text, alias, node.at)
     return bare.name.text
 
 
@@ -252,8 +278,12 @@ def _condition(node: Node, alias: str, known: dict[str, PlanColumn]) -> Conditio
             return Condition(column, lambda v: v in values, values)
         case IsNull(negated=True):
             return Condition(_column_name(node.operand, alias), lambda _: True)
-    hint = "a pull query takes: column = < > BETWEEN IN literals, joined by AND"
-    raise Refusal(node.at, "the condition cannot be pulled by yet", hint)
+    raise reject(
+        Code.UNSUPPORTED_PULL_QUERY,
+        node.at,
+        "a pull query cannot evaluate this condition",
+        "compare columns with literals using =, <>, <, >, BETWEEN or IN, joined by AND",
+    )
 
 
 def _comparison(column: str, sign: str, value: Any) -> Condition:
@@ -274,13 +304,18 @@ def _literal(node: Node, column: str, type_: str) -> Any:
     """
     value = literal(node)
     if value is None:
-        raise Refusal(node.at, "a comparison with NULL is never true", "use IS NOT NULL")
+        raise reject(Code.NULL_COMPARISON, node.at, "a comparison with NULL is never true", "use IS NOT NULL")
     if column not in WINDOW_BOUNDS or not isinstance(value, str):
         return _comparable(value, type_, node.at)
     try:
         time = datetime.fromisoformat(value)
     except ValueError:
-        raise Refusal(node.at, f"'{value[:50]}' is no time", "write '2024-02-29T12:00:00', or milliseconds") from None
+        raise reject(
+            Code.INVALID_LITERAL,
+            node.at,
+            f"'{value[:50]}' is not a date or time",
+            "write '2024-02-29T12:00:00', or epoch milliseconds",
+        ) from None
     return ((time if time.tzinfo else time.replace(tzinfo=UTC)) - _EPOCH) // timedelta(milliseconds=1)
 
 
@@ -297,22 +332,34 @@ def _comparable(value: Plain, type_: str, at: int) -> Plain:
         return value
     number = float(Decimal(value))
     if math.isinf(number):
-        raise Refusal(at, f"{str(value)[:50]} is too large for a double")
+        raise reject(Code.NUMBER_OUT_OF_RANGE, at, f"{str(value)[:50]} is too large for DOUBLE")
     return number
 
 
 def _require_comparable(condition: Condition, type_: str, at: int) -> None:
     parsed = parse_type(type_)
     if parsed.is_nested or parsed.kind == "bytes":
-        raise Refusal(at, f"cannot compare {parsed.sql} by a pull query yet", "only IS NOT NULL can be asked of it")
+        raise reject(
+            Code.UNSUPPORTED_PULL_QUERY,
+            at,
+            f"a pull query cannot compare {parsed.sql} values",
+            "only IS NOT NULL works on this column",
+        )
     kind = {"string": str, "boolean": bool}.get(type_, int)
     for value in (*(condition.values or ()), condition.low, condition.high):
         is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
         fits = is_number if kind is int else isinstance(value, kind)
         if value is not None and not fits:
-            raise Refusal(
-                at, f"cannot compare {type_} with {type(value).__name__}", "use a literal of the column's type"
+            raise reject(
+                Code.INVALID_COMPARISON,
+                at,
+                f"cannot compare {parsed.sql} with {_kind(value)}",
+                "use a literal of the column's type",
             )
+
+
+def _kind(value: Plain) -> str:
+    return "a string" if isinstance(value, str) else "a boolean" if isinstance(value, bool) else "a number"
 
 
 def _fitting(key: GroupKey, values: Iterable[Plain]) -> Iterator[Any]:

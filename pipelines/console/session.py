@@ -7,12 +7,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from pipelines.console.result import Executor, Result
-from pipelines.sql import Parsed, parse_script
+from pipelines.sql import Code, Parsed, parse_script
 from pipelines.sql.defaults import FORMATS, LIMITS, PREFIX, WRAPPING
-from pipelines.sql.error import nearest
+from pipelines.sql.error import invalid_input, nearest
 from pipelines.sql.formats import KEY_FORMATS, VALUE_FORMATS
 from pipelines.sql.tree import Define, SetProperty, Show
-from statestore.errors import InvalidInput
 
 _SIDES = {"KEY_FORMAT": KEY_FORMATS, "VALUE_FORMAT": VALUE_FORMATS}
 
@@ -40,27 +39,29 @@ class _Property:
 
 PROPERTIES = {
     "isolation.level": _Property(
-        "what a pull query sees: committed entries, or those of the running batch as well",
+        "whether pull queries see only committed rows or also the current batch",
         default="read_committed",
         values=("read_committed", "read_uncommitted"),
     ),
     **{
-        setting: _Property(f"{name} of a CREATE over a topic whose WITH has none", values=tuple(_SIDES[name]))
+        setting: _Property(f"default {name} of a stream or table declared over a topic", values=tuple(_SIDES[name]))
         for setting, name in FORMATS.items()
     },
     PREFIX: _Property(
-        "what stands before the name of a result's topic where WITH names none",
+        "prefix of a query's output topic when KAFKA_TOPIC is not set",
         pattern=r"[a-zA-Z0-9._-]{1,100}",
         words="letters, digits, '.', '_' and '-'",
     ),
     WRAPPING: _Property(
-        "false: a JSON value of one column is the bare value unless WITH says otherwise",
+        "default WRAP_SINGLE_VALUE; with false, a single JSON column is not wrapped in an object",
         default="true",
         values=("true", "false"),
     ),
     **{
         setting: _Property(
-            f"how many values {name} keeps, the first ones", pattern=r"0*[1-9][0-9]{0,8}", words="a number above 0"
+            f"maximum number of values that {name} keeps; later ones are ignored",
+            pattern=r"0*[1-9][0-9]{0,8}",
+            words="a positive integer",
         )
         for setting, name in LIMITS.items()
     },
@@ -85,7 +86,7 @@ class Session:
             case SetProperty(name=name, value=value):
                 return self._set(name, value)
             case Define(name=name, value=value):
-                return Result(f"variable {name} is {'gone' if value is None else 'defined'}")
+                return Result(f"variable {name} is {'undefined' if value is None else 'defined'}")
             case Show(what="VARIABLES"):
                 return Result(columns=("variable", "value"), rows=sorted(self.variables.items()))
             case Show(what="PROPERTIES"):
@@ -98,14 +99,20 @@ class Session:
 
     def _set(self, name: str, value: str | None) -> Result:
         if name not in PROPERTIES:
-            hint = nearest(name, PROPERTIES) or f"there is {', '.join(PROPERTIES)}"
-            raise InvalidInput("property is unknown", property=name, hint=hint)
+            hint = nearest(name, PROPERTIES) or f"the properties are {', '.join(PROPERTIES)}"
+            raise invalid_input(Code.UNKNOWN_PROPERTY, "unknown property", property=name, hint=hint)
         known = PROPERTIES[name]
         if value is None:
             self.properties.pop(name, None)
             return Result(f"{name} is {known.default or 'not set'} again")
         kept = known.read(value)
         if kept is None:
-            raise InvalidInput("value is not allowed", property=name, value=value, hint=f"allowed: {known.allowed}")
+            raise invalid_input(
+                Code.INVALID_PROPERTY,
+                "value is not allowed",
+                property=name,
+                value=value,
+                hint=f"allowed: {known.allowed}",
+            )
         self.properties[name] = kept
         return Result(f"{name} is {kept}")

@@ -13,7 +13,8 @@ from typing import Any
 from pipelines.console.written import key_bytes, value_bytes
 from pipelines.plan import Column
 from pipelines.sql.catalogue import Catalogue, Relation, require
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.names import ROWTIME
 from pipelines.sql.nodes import ArrayOf, MapOf, Node, Null, Number, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.tree import TABLE, InsertValues
@@ -38,7 +39,12 @@ def literal(node: Node) -> Plain:
         case Sign() if isinstance(unwrapped(bare.operand), Number):
             number = _number(unwrapped(bare.operand))
             return -number if bare.operator == "-" else number
-    raise Refusal(node.at, "only literals may stand here", "write the value itself")
+    raise reject(
+        Code.INVALID_LITERAL,
+        node.at,
+        "expected a literal",
+        "expressions are not evaluated here; write the value itself",
+    )
 
 
 def _number(node: Node) -> int | float | Decimal:
@@ -46,7 +52,7 @@ def _number(node: Node) -> int | float | Decimal:
     if "e" in node.text.lower():
         number = float(node.text)
         if math.isinf(number):
-            raise Refusal(node.at, f"{node.text[:50]} is too large for a double")
+            raise reject(Code.NUMBER_OUT_OF_RANGE, node.at, f"{node.text[:50]} is too large for DOUBLE")
         return number
     return Decimal(node.text) if "." in node.text else int(node.text)
 
@@ -55,9 +61,19 @@ def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
     """The stream or table that the record goes to. Refuses a table that a query fills."""
     relation = require(catalogue, statement.name)
     if relation.query and relation.kind == TABLE:
-        raise Refusal(statement.name.at, f"{relation.name} is filled by {relation.query}")
+        raise reject(
+            Code.READ_ONLY_SOURCE,
+            statement.name.at,
+            f"table {relation.name} is maintained by query {relation.query}",
+            "insert into that query's source",
+        )
     if relation.source.window_type:
-        raise Refusal(statement.name.at, "Cannot insert values into windowed stream/table!")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            statement.name.at,
+            f"the keys of {relation.name} include a window, which VALUES cannot supply",
+            "write to it with a query",
+        )
     return relation
 
 
@@ -66,23 +82,34 @@ def record_of(statement: InsertValues, relation: Relation) -> tuple[bytes | None
     columns = {column.name: column for column in relation.source.columns}
     names = [name.text for name in statement.columns] if statement.columns else list(columns)
     if len(names) != len(statement.values):
-        raise Refusal(statement.at, f"{len(names)} columns and {len(statement.values)} values")
+        raise reject(
+            Code.INSERT_MISMATCH,
+            statement.at,
+            f"the statement has {len(names)} columns but {len(statement.values)} values",
+            "give one value per column",
+        )
     given: dict[str, Any] = {}
     for position, (name, node) in enumerate(zip(names, statement.values, strict=True)):
         at = statement.columns[position].at if statement.columns else node.at
         if name in given:
-            raise Refusal(at, f"column {name} is given twice")
+            raise reject(Code.DUPLICATE_COLUMN, at, f"column {name} is listed twice", "remove one")
         if name == ROWTIME:
             given[name] = coerced(node, Column(ROWTIME, ROWTIME, "bigint"))
         elif name in columns:
             given[name] = coerced(node, columns[name])
         else:
-            raise Refusal(at, f"unknown column {name}", nearest(name, [*columns, ROWTIME]))
+            raise reject(
+                Code.UNKNOWN_COLUMN, at, f"{relation.name} has no column {name}", nearest(name, [*columns, ROWTIME])
+            )
     time_ms = given.get(ROWTIME)
     missing = [column.name for column in columns.values() if column.key and given.get(column.name) is None]
     if relation.kind == TABLE and missing:
-        told = f"Value for primary key column(s) {', '.join(missing)} is required for tables"
-        raise Refusal(statement.at, f"the primary key has no value: {told}")
+        raise reject(
+            Code.INVALID_KEY,
+            statement.at,
+            f"primary key {', '.join(missing)} is missing or NULL",
+            "give every key column a value",
+        )
     source = relation.source
     return key_bytes(source, given), value_bytes(source, given), int(time.time() * 1000) if time_ms is None else time_ms
 
@@ -95,7 +122,12 @@ def coerced(node: Node, column: Column) -> Any:
 
 def _value(node: Node, type_: SqlType, column: Column) -> Any:
     bare = unwrapped(node)
-    wrong = Refusal(node.at, f"column {column.name} is {column.type}, and the value is not")
+    wrong = reject(
+        Code.TYPE_MISMATCH,
+        node.at,
+        f"the value does not fit {type_.sql} in column {column.name}",
+        "write a literal of that type",
+    )
     match bare:
         case Null():
             return None
@@ -117,7 +149,9 @@ def _struct(node: StructOf, type_: SqlType, column: Column) -> dict[str, Any]:
     found: dict[str, Any] = dict.fromkeys(type_.names)
     for name, value in zip(node.names, node.values, strict=True):
         if name.text not in types:
-            raise Refusal(name.at, f"column {column.name} has no field {name.text}", nearest(name.text, types))
+            raise reject(
+                Code.UNKNOWN_FIELD, name.at, f"column {column.name} has no field {name.text}", nearest(name.text, types)
+            )
         found[name.text] = _value(value, types[name.text], column)
     return found
 

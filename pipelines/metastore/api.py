@@ -40,7 +40,7 @@ from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import read_statement
 from pipelines.metastore.validate import DESIRED, PIPELINE, unknown_pipeline
 from pipelines.settings import Settings
-from pipelines.sql import SqlError
+from pipelines.sql import Code, SqlError
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
 
 log = structlog.get_logger()
@@ -302,7 +302,10 @@ async def _told(_: Request, error: Exception) -> JSONResponse:
     if isinstance(error, InvalidInput) and "idempotency key was used" in message:
         code = 409
     kind = "MetastoreDegraded" if isinstance(error, Unrecoverable) else type(error).__name__
-    return JSONResponse(_error(kind, message, hint), code)
+    answer = _error(kind, message, hint)
+    if isinstance(sql_code := getattr(error, "code", None), Code):
+        answer["error"]["code"] = sql_code
+    return JSONResponse(answer, code)
 
 
 def _for_people(error: Exception) -> Exception:

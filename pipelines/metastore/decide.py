@@ -33,15 +33,15 @@ from pipelines.plan import Source
 from pipelines.sql import parse_statement
 from pipelines.sql import tree as t
 from pipelines.sql.catalogue import Relation, require
+from pipelines.sql.codes import Code
 from pipelines.sql.define import define
-from pipelines.sql.error import Refusal, locate, nearest
+from pipelines.sql.error import Refusal, invalid_input, locate, nearest, reject
 from pipelines.sql.named_types import OWN, with_types
 from pipelines.sql.names import column_name, plan_word
 from pipelines.sql.planner import plan_create, plan_insert
 from pipelines.sql.printer import print_tree
 from pipelines.sql.properties import SOURCE_PROPERTIES, check_properties, read_partitions
 from pipelines.sql.types import named_type
-from statestore.errors import InvalidInput
 
 
 def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepted:
@@ -85,15 +85,24 @@ class _Decision:
                 return self._drop(statement)
             case t.Control(action="TERMINATE", query=query) if query is not None:
                 return self._terminate(query)
-        raise Refusal(statement.at, "the statement defines nothing")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            statement.at,
+            "the metastore accepts only statements that create, alter or drop something",
+            "run it in `rollforward sql`",
+        )
 
     def _create_type(self, statement: t.CreateType) -> Accepted:
         name, existing = statement.name, self.catalogue.types().get(statement.name.text)
         if existing is not None and statement.if_not_exists:
             return Accepted((), (name.text,))
         if existing is not None or name.text in OWN:
-            told = f"Cannot register custom type '{name.text}' since it is already registered with type:"
-            raise Refusal(name.at, f"{told} {existing or name.text}", "DROP TYPE it first")
+            raise reject(
+                Code.ALREADY_EXISTS,
+                name.at,
+                f"type {name.text} exists already",
+                "choose another name" if existing is None else f"it is {existing}; run DROP TYPE first",
+            )
         named_type(statement.type)
         return Accepted((put(TYPE, name.text, {"type": print_tree(statement.type)}),), (name.text,))
 
@@ -102,7 +111,12 @@ class _Decision:
         if name.text not in known:
             if statement.if_exists:
                 return Accepted(())
-            raise Refusal(name.at, f"Type {name.text} does not exist.", nearest(name.text, known))
+            raise reject(
+                Code.UNKNOWN_TYPE,
+                name.at,
+                f"unknown type {name.text}",
+                nearest(name.text, known) or "SHOW TYPES lists the named types",
+            )
         return Accepted((drop(TYPE, name.text),), (name.text,))
 
     def _taken(self, statement: t.CreateSource | t.CreateAs) -> bool:
@@ -115,9 +129,11 @@ class _Decision:
         kind = existing.kind.lower()
         what = f"{kind} {existing.name}"
         if not statement.or_replace:
-            told = f"Cannot add {statement.kind.lower()} '{existing.name}': A {kind} with the same name already exists"
-            raise Refusal(
-                statement.name.at, f"{what} exists already: {told}", "use CREATE OR REPLACE, or IF NOT EXISTS"
+            raise reject(
+                Code.ALREADY_EXISTS,
+                statement.name.at,
+                f"{what} exists already",
+                "use CREATE OR REPLACE or IF NOT EXISTS",
             )
         if isinstance(statement, t.CreateAs) and existing.query and self.world.replaces_queries:
             return False
@@ -125,8 +141,12 @@ class _Decision:
             # Queries that read it go on with the columns that they were planned with.
             return False
         if existing.query or self.catalogue.users(existing):
-            hint = "DROP it and create it anew"
-            raise Refusal(statement.name.at, f"{what} is used by queries and cannot be replaced", hint)
+            raise reject(
+                Code.SOURCE_IN_USE,
+                statement.name.at,
+                f"{what} is used by queries and cannot be replaced",
+                "drop it and create it again",
+            )
         return False
 
     def _create_source(self, statement: t.CreateSource) -> Accepted:
@@ -145,17 +165,29 @@ class _Decision:
         """The statement that made it, with more columns. Queries go on with those that they were planned with."""
         relation = require(self.catalogue, statement.name, statement.kind.lower())
         if relation.kind != statement.kind:
-            told = f"Incompatible data source type is {relation.kind}, but statement was ALTER {statement.kind}"
-            raise Refusal(statement.name.at, told, f"write ALTER {relation.kind}")
+            raise reject(
+                Code.WRONG_SOURCE_KIND,
+                statement.name.at,
+                f"{relation.name} is a {relation.kind.lower()}",
+                f"write ALTER {relation.kind}",
+            )
         made = parse_statement(relation.sql).statement
         if not isinstance(made, t.CreateSource):
-            hint = "select them: CREATE OR REPLACE"
-            raise Refusal(statement.at, "ALTER command is not supported for CREATE ... AS statements.", hint)
+            raise reject(
+                Code.READ_ONLY_SOURCE,
+                statement.at,
+                f"the columns of {relation.name} come from its query and cannot be altered",
+                "drop it and create it again with the new columns",
+            )
         known = {column.name for column in relation.source.columns}
         for column in statement.columns:
             if column.name.text in known:
-                told = f"Cannot add column `{column.name.text}` to schema. A column with the same name already exists."
-                raise Refusal(column.at, told)
+                raise reject(
+                    Code.DUPLICATE_COLUMN,
+                    column.at,
+                    f"{relation.name} already has a column {column.name.text}",
+                    "choose another name",
+                )
             known.add(column_name(column.name))
         columns = (*(made.columns or ()), *statement.columns)
         return self._create_source(replace(made, columns=columns, or_replace=True, if_not_exists=False))
@@ -170,9 +202,12 @@ class _Decision:
             _require_upgrade(replaced, planned.relation, statement)
         others = (r for r in self.catalogue.all() if replaced is None or r.name != replaced.name)
         if any(r.source.topic == planned.query.output_topic for r in others):
-            hint = "choose another with KAFKA_TOPIC"
-            message = f"topic '{planned.query.output_topic}' is another stream's or table's"
-            raise Refusal(statement.name.at, message, hint)
+            raise reject(
+                Code.TOPIC_CONFLICT,
+                statement.name.at,
+                f"topic '{planned.query.output_topic}' belongs to another stream or table",
+                "choose another topic with KAFKA_TOPIC",
+            )
         pipeline = query_pipeline(statement)
         plain = replace(script.with_topic(statement, topic), or_replace=False, if_not_exists=False)
         source = require(self.catalogue, statement.query.source.name)
@@ -186,7 +221,12 @@ class _Decision:
         planned = plan_insert(statement, self.catalogue, name=f"insertquery_{number}")
         pipeline = planned.query.name
         if pipeline in taken:
-            raise InvalidInput("query exists already", query=pipeline.upper(), hint="choose another QUERY_ID")
+            raise invalid_input(
+                Code.ALREADY_EXISTS,
+                "a query with this id exists already",
+                query=pipeline.upper(),
+                hint="choose another QUERY_ID",
+            )
         source, target = require(self.catalogue, statement.query.source.name), planned.relation
         named = script.with_query_id(statement, pipeline)
         changes = self._deployed(named, [source, *([target] if target != source else [])], pipeline)
@@ -257,32 +297,59 @@ def droppable(statement: t.Drop, catalogue: SnapshotCatalogue) -> Relation | Non
         return None
     relation = require(catalogue, statement.name, statement.kind.lower())
     if relation.kind != statement.kind:
-        raise Refusal(statement.name.at, f"{relation.name} is a {relation.kind.lower()}", f"write DROP {relation.kind}")
+        raise reject(
+            Code.WRONG_SOURCE_KIND,
+            statement.name.at,
+            f"{relation.name} is a {relation.kind.lower()}",
+            f"write DROP {relation.kind}",
+        )
     if users := ", ".join(catalogue.users(relation)):
-        hint = "TERMINATE them first"
-        told = f"Cannot drop {relation.name}. The following queries read from this source or write to it: [{users}]"
-        raise InvalidInput(f"queries use it: {told}", name=relation.name, queries=users, hint=hint)
+        raise invalid_input(
+            Code.SOURCE_IN_USE,
+            f"{relation.name} cannot be dropped while queries use it",
+            name=relation.name,
+            queries=users,
+            hint="TERMINATE them first",
+        )
     if statement.delete_topic and (users := ", ".join(catalogue.topic_users(relation))):
         topic = relation.source.topic
-        told = f"Refusing to delete topic. Found other data sources ({users}) using topic {topic}"
-        raise InvalidInput(told, topic=topic, users=users, hint="leave out DELETE TOPIC, or drop them first")
+        raise invalid_input(
+            Code.SOURCE_IN_USE,
+            "the topic cannot be deleted while other streams, tables or pipelines use it",
+            topic=topic,
+            users=users,
+            hint="remove DELETE TOPIC, or drop them first",
+        )
     return relation
 
 
 def _require_upgrade(old: Relation, new: Relation, statement: t.CreateSource | t.CreateAs) -> None:
     """What replaces a stream or table in use may add columns behind the old ones, and change neither them nor the key."""
     if old.kind != new.kind:
-        told = f"Cannot add {new.kind.lower()} '{new.name}': A {old.kind.lower()} with the same name already exists"
-        raise Refusal(statement.name.at, told)
+        raise reject(
+            Code.INCOMPATIBLE_REPLACEMENT,
+            statement.name.at,
+            f"{old.kind.lower()} {old.name} cannot be replaced by a {new.kind.lower()}",
+            "drop it first",
+        )
     before, after = ([(c.name, c.type) for c in r.source.columns if not c.key] for r in (old, new))
     keys = [[(c.name, c.type) for c in r.source.columns if c.key] for r in (old, new)]
     changed = [name for (name, type_), now in zip_longest(before, after[: len(before)]) if (name, type_) != now]
     if _encoding(old.source) != _encoding(new.source):
-        told = f"Cannot upgrade data source: `{new.name}`. Its topic, format or window would be another"
-        raise Refusal(statement.name.at, told)
+        raise reject(
+            Code.INCOMPATIBLE_REPLACEMENT,
+            statement.name.at,
+            f"the topic, format and window of {new.name} cannot change while queries use it",
+            "terminate the queries first",
+        )
     if changed or keys[0] != keys[1]:
-        told = f"Cannot upgrade data source: `{new.name}`. The following columns are changed, missing or reordered"
-        raise Refusal(statement.name.at, f"{told}: {changed or [name for name, _ in keys[0]]}")
+        listed = ", ".join(changed or [name for name, _ in keys[0] or keys[1]])
+        raise reject(
+            Code.INCOMPATIBLE_REPLACEMENT,
+            statement.name.at,
+            f"the replacement of {new.name} removes, moves or redefines columns: {listed}",
+            "keep the key and the existing columns, and add new columns at the end",
+        )
 
 
 def _encoding(source: Source) -> Source:

@@ -11,7 +11,8 @@ import re
 from dataclasses import dataclass
 
 from pipelines.metastore.command import NAME_LENGTH_MAX
-from pipelines.sql import SqlError, parse_statement
+from pipelines.sql import Code, SqlError, parse_statement
+from pipelines.sql.error import invalid_input
 from pipelines.sql.statements import count_statements
 from pipelines.sql.tree import AlterSource, Control, CreateAs, CreateSource, CreateType, Drop, DropType, InsertSelect
 from statestore.errors import InvalidInput
@@ -67,7 +68,7 @@ def read_statement(text: str, pipeline: str = "") -> Statement:
     Raises `InvalidInput`, and `SqlError` for one statement that cannot be read.
     """
     if "\0" in text:
-        raise InvalidInput("statement has a NUL character", hint="send text")
+        raise invalid_input(Code.SYNTAX_ERROR, "the statement contains a NUL character", hint="send UTF-8 text")
     found = _CONTROL.fullmatch(text)
     if found is not None:
         kind = _VERBS.get(found["verb"].upper(), DROP)
@@ -75,7 +76,11 @@ def read_statement(text: str, pipeline: str = "") -> Statement:
     if not pipeline and _defines(text):
         return sql_statement(text)
     if not pipeline:
-        raise InvalidInput("script has no pipeline", hint="name the pipeline that it is to become")
+        raise invalid_input(
+            Code.INVALID_STATEMENT,
+            "the script has no pipeline name",
+            hint="set `pipeline`, or send a single CREATE, ALTER, DROP, TERMINATE or INSERT INTO ... SELECT statement",
+        )
     return deploy_script(text, pipeline)
 
 
@@ -96,6 +101,6 @@ def require_key(key: str) -> str:
     """The idempotency key, if it is one. Raises `InvalidInput`."""
     if not key or len(key) > NAME_LENGTH_MAX or not key.isprintable():
         raise InvalidInput(
-            "idempotency key is not allowed", key=key[:40], hint=f"use 1 to {NAME_LENGTH_MAX} printable characters"
+            "the idempotency key is invalid", key=key[:40], hint=f"use 1 to {NAME_LENGTH_MAX} printable characters"
         )
     return key

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pipelines.plan import Aggregate, GroupKey, Source
-from pipelines.sql.error import Refusal
-from pipelines.sql.expression import Expressions, RowExpressions, misplaced_bound
-from pipelines.sql.functions import AGGREGATES, NESTED_STATES, ORDERED_CALLS, UNDOABLE, Value
+from pipelines.plan import Aggregate, GroupKey
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.expression import Expressions, RowExpressions
+from pipelines.sql.functions import AGGREGATES, ORDERED_CALLS, UNDOABLE, Value, untyped, wrong_count, wrong_type
 from pipelines.sql.names import WINDOW_BOUNDS
-from pipelines.sql.nodes import Binary, Call, Column, Node, Null, Number, Paren, Star, Text, Truth, walk
+from pipelines.sql.nodes import Call, Column, Node, Null, Number, Paren, Star, Text, Truth, walk
 from pipelines.sql.ordered import plan_ordered
-from pipelines.sql.printer import print_tree
 from pipelines.sql.quoting import quote
 from pipelines.sql.tree import Item, Select
 from pipelines.sql.types import (
@@ -40,24 +40,9 @@ def require_undoable(select: Select) -> None:
     """Refuse aggregates of a table that cannot take back what a row counted for before it changed."""
     wrong = [call for call in _calls(select) if call.function not in UNDOABLE]
     if wrong:
-        names = list(dict.fromkeys(call.function for call in wrong))
-        listed = " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
-        told = f"The aggregation function{'s' if len(names) > 1 else ''} {listed} cannot be applied to a table source"
-        hint = f"of a table: {', '.join(UNDOABLE)}"
-        raise Refusal(wrong[0].at, f"{told}, only to a stream source.", hint)
-
-
-def require_plain_state(select: Select, source: Source) -> None:
-    """Refuse aggregates whose state ksqlDB cannot write in the source's format: KAFKA has one column, DELIMITED nothing
-    nested."""
-    form = source.value_format
-    if form == "kafka" and select.group_by is not None:
-        told = f"Source(s) {source.name} are using the 'KAFKA' value format. This format does not yet support GROUP BY."
-        raise Refusal(select.group_by.at, told, "copy the stream into one of another format")
-    for call in _calls(select) if form == "delimited" else ():
-        if call.function in NESTED_STATES:
-            told = "One of the functions used in the statement has an intermediate type that the value format can not handle."
-            raise Refusal(call.at, f"{told} Please remove the function or change the format.", "VALUE_FORMAT='JSON'")
+        message = f"{wrong[0].function} cannot aggregate a table: it cannot retract the old value of a changed row"
+        hint = f"aggregate a stream, or use one of {', '.join(sorted(UNDOABLE))}"
+        raise reject(Code.AGGREGATE_NOT_RETRACTABLE, wrong[0].at, message, hint)
 
 
 def _calls(select: Select) -> list[Call]:
@@ -70,8 +55,8 @@ def _calls(select: Select) -> list[Call]:
 class ResultExpressions(Expressions):
     """Expressions over group keys and aggregates. Equal aggregate calls share one of `aggregates`.
 
-    `item` is the whole item of SELECT for errors, None in HAVING. `keys` maps the text of a group expression to its
-    key. Aggregates have the types that Spark computes: counts and sums of integers are bigint, averages double (a
+    `keys` maps the text of a group expression to its key.
+    Aggregates have the types that Spark computes: counts and sums of integers are bigint, averages double (a
     decimal is averaged as double, as ksqlDB does). If it is `windowed` there are the window's bounds too.
     """
 
@@ -79,7 +64,6 @@ class ResultExpressions(Expressions):
         super().__init__()
         self.rows = rows
         self.keys = keys
-        self.item: Node | None = None
         self.bounds = frozenset(WINDOW_BOUNDS if windowed else ())
         self.entries: dict[Aggregate, Aggregate] = {}
 
@@ -107,17 +91,14 @@ class ResultExpressions(Expressions):
 
     def column(self, node: Column) -> Value:
         if self.is_bound(node):
-            if self.place == "HAVING":
-                raise misplaced_bound(node.name.text, node.at)
             return Value(quote(node.name.text), BIGINT, node.at)
         name = self.rows.named(node)
-        plural = "expression(s)" if self.item is not None else "expression"
-        shown = print_tree(self.item) if self.item is not None else name
-        shown = f"({shown})" if isinstance(self.item, Binary) else shown
-        told = f"Non-aggregate {self.rows.place} {plural} not part of GROUP BY: {shown}"
-        if self.item is not None:
-            told = f"{told} Either add the column(s) to the GROUP BY or remove them from the SELECT."
-        raise Refusal(node.at, f"column {name} is neither grouped nor aggregated: {told}", f"add {name} to GROUP BY")
+        raise reject(
+            Code.UNGROUPED_COLUMN,
+            node.at,
+            f"column {name} is neither grouped nor aggregated",
+            f"add {name} to GROUP BY, or wrap it in an aggregate such as LATEST_BY_OFFSET",
+        )
 
     def aggregate(self, node: Call) -> Value:
         name, at, arguments = node.function, node.at, node.arguments
@@ -131,10 +112,15 @@ class ResultExpressions(Expressions):
         if name == "CORRELATION":
             return self._correlation(node)
         if len(arguments) != 1:
-            raise Refusal(at, f"{name} takes 1 argument, not {len(arguments)}")
+            raise wrong_count(name, at, wanted="1", given=len(arguments))
         if isinstance(arguments[0], Star):
             if name != "COUNT":
-                raise Refusal(arguments[0].at, f"{name}(*) is not possible", "only COUNT takes *")
+                raise reject(
+                    Code.WRONG_ARGUMENT_TYPE,
+                    arguments[0].at,
+                    f"{name} does not take *",
+                    "pass a column; only COUNT takes *",
+                )
             return self._entry("count_all", None, BIGINT, BIGINT, at)
         self._require_row(arguments[0], node)
         argument = self.rows.value(arguments[0])
@@ -152,7 +138,7 @@ class ResultExpressions(Expressions):
     def _correlation(self, node: Call) -> Value:
         """Pearson's, from six sums over the rows that have both numbers; NaN while there is none."""
         if len(node.arguments) != 2:
-            raise Refusal(node.at, f"CORRELATION takes 2 arguments, not {len(node.arguments)}")
+            raise wrong_count("CORRELATION", node.at, wanted="2", given=len(node.arguments))
         x, y = (self._number(node, index).cast(DOUBLE) for index in range(2))
         both = f"({x}) IS NOT NULL AND ({y}) IS NOT NULL"
         count = self._entry("count", f"CASE WHEN {both} THEN 1 END", BIGINT, BIGINT, node.at).text
@@ -168,7 +154,7 @@ class ResultExpressions(Expressions):
         self._require_row(node.arguments[index], node)
         value = self.rows.value(node.arguments[index])
         if not value.type.is_number:
-            raise Refusal(value.at, f"{node.function} needs a number, this is {value.type.kind}", "use CAST")
+            raise wrong_type(node.function, value, "a number")
         return value
 
     def _entry(self, function: str, argument: str | None, type_: SqlType, accumulated: SqlType, at: int) -> Value:
@@ -182,8 +168,12 @@ class ResultExpressions(Expressions):
     @staticmethod
     def _require_row(argument: Node, call: Call) -> None:
         if has_aggregate(argument):
-            told = f"Aggregate functions can not be nested: {print_tree(call)}"
-            raise Refusal(argument.at, f"an aggregate may not stand in another's argument: {told}")
+            raise reject(
+                Code.MISPLACED_AGGREGATE,
+                argument.at,
+                f"the argument of {call.function} contains another aggregate",
+                "compute the inner aggregate in an earlier query",
+            )
 
 
 def aggregate_type(name: str, argument: Value) -> SqlType:
@@ -192,19 +182,17 @@ def aggregate_type(name: str, argument: Value) -> SqlType:
     if name == "COUNT":
         return BIGINT
     if type_ == NULL:
-        raise Refusal(argument.at, f"{name} of NULL has no type")
-    unaccepted = f"Function '{name}' does not accept parameters ({type_.sql})"
+        raise untyped(argument.at, f"{name} of NULL")
     if name in ("SUM", "AVG"):
         if not type_.is_number:
-            message = f"{name} needs a number, this is {type_.kind}: {unaccepted}"
-            raise Refusal(argument.at, message, "use CAST, or COUNT")
+            raise wrong_type(name, argument, "a number")
         if name == "AVG":
             return DOUBLE
         if type_.kind == "decimal":
             return decimal(min(type_.precision + 10, 38), type_.scale)
         return BIGINT if type_.is_integer else type_
     if type_ == BOOLEAN or type_.is_nested:
-        raise Refusal(argument.at, f"{name} needs a number or string, this is {type_.kind}: {unaccepted}")
+        raise wrong_type(name, argument, "a number, string, time or bytes")
     return type_
 
 
@@ -212,8 +200,7 @@ def listed_sum(argument: Value) -> Value:
     """The sum of an array's numbers, as SUM adds it; nulls in it are passed over."""
     inner = argument.type.inner[0] if argument.type.kind == "array" else argument.type
     if argument.type.kind != "array" or not inner.is_number:
-        message = f"SUM_LIST needs an array of numbers, this is {argument.type.sql}"
-        raise Refusal(argument.at, f"{message}: Function 'SUM_LIST' does not accept parameters ({argument.type.sql})")
+        raise wrong_type("SUM_LIST", argument, "an array of numbers")
     type_ = aggregate_type("SUM", Value(argument.text, inner, argument.at))
     known = f"filter({argument.text}, __x -> __x IS NOT NULL)"
     if type_.kind == "decimal" and type_.precision == PRECISION_MAX:

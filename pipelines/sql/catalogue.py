@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from pipelines.plan import Source
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.names import Name
 
 
@@ -61,7 +62,10 @@ def require(catalogue: Catalogue, name: Name, what: str = "stream or table") -> 
     """The relation that a statement names. Refuses an unknown name with the nearest known one."""
     found = catalogue.find(name.text)
     if found is None:
-        raise Refusal(
-            name.at, f"unknown {what}: Source {name.text} does not exist", nearest(name.text, catalogue.names())
+        raise reject(
+            Code.UNKNOWN_SOURCE,
+            name.at,
+            f"unknown {what} {name.text}",
+            nearest(name.text, catalogue.names()) or "create it first",
         )
     return found

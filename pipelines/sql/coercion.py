@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, reject
 from pipelines.sql.functions import Value
 from pipelines.sql.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.printer import print_tree
 from pipelines.sql.quoting import string_literal
 from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
 
-HINT = "You might need to add explicit type casts."
 Literal = Callable[[str], Value]
 
 
@@ -33,11 +33,15 @@ def coerced(values: Sequence[Value], nodes: Sequence[Node], number: Literal) -> 
     if beside == STRING:
         read = [_told(value, node) for value, node in zip(read, nodes, strict=True)]
     type_ = read[0].type
-    for value, node in zip(read[1:], nodes[1:], strict=True):
+    for value in read[1:]:
         found = common(type_, value.type)
         if found is None:
-            told = f"operator does not exist: {type_.sql} = {value.type.sql} ({_shown(node)})"
-            raise Refusal(value.at, f"{told} Hint: {HINT}", "use CAST")
+            raise reject(
+                Code.TYPE_MISMATCH,
+                value.at,
+                f"this value is {value.type.sql}, but the values before it are {type_.sql}",
+                "CAST them to one type",
+            )
         type_ = found
     return read, type_
 
@@ -80,8 +84,8 @@ def _told(value: Value, node: Node) -> Value:
 
 
 def _shown(node: Node) -> str:
-    """The tree as ksqlDB's messages have it."""
-    text = print_tree(node).replace(" := ", ":=")
+    """A literal number or boolean as text."""
+    text = print_tree(node)
     return text.lower() if isinstance(node, Truth) else text
 
 
@@ -113,5 +117,9 @@ def _truth(words: str, at: int) -> bool:
 
 
 def _invalid(words: str, at: int, beside: SqlType) -> Refusal:
-    kind = beside.sql.partition("(")[0]
-    return Refusal(at, f'invalid input syntax for type {kind}: "{words[:50]}"')
+    return reject(
+        Code.INVALID_LITERAL,
+        at,
+        f"'{words[:50]}' cannot be read as {beside.sql}",
+        "correct it, or CAST the other values to STRING",
+    )

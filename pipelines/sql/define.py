@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from pipelines.plan import Column, Source
 from pipelines.sql.catalogue import Relation
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.formats import Formats, checked, read_formats
 from pipelines.sql.names import column_name
 from pipelines.sql.printer import print_tree
@@ -21,7 +22,7 @@ from pipelines.sql.properties import (
 )
 from pipelines.sql.time_pattern import python_pattern
 from pipelines.sql.tree import STREAM, ColumnDef, CreateSource
-from pipelines.sql.types import named_type, parse_type
+from pipelines.sql.types import CASE_HINT, named_type, parse_type
 
 DEFAULT_KEY = "kafka"
 
@@ -30,33 +31,44 @@ def define(statement: CreateSource) -> Relation:
     """The relation that the statement defines."""
     what = "a stream" if statement.kind == STREAM else "a table"
     if statement.columns is None:
-        raise Refusal(
+        raise reject(
+            Code.MISSING_COLUMNS,
             statement.columns_at,
-            f"{what} needs its columns: The statement does not define any columns",
-            "schemas are not inferred: name (column TYPE, …)",
+            f"{what} over a topic needs a column list",
+            "schemas are not inferred; write (column TYPE, ...) after the name",
         )
     columns = read_columns(statement.columns, statement)
     if statement.properties is None:
-        raise Refusal(statement.end, "expected WITH, found the end of the statement")
+        raise reject(
+            Code.MISSING_PROPERTY,
+            statement.end,
+            "expected WITH, found the end of the statement",
+            "add WITH (kafka_topic='...', value_format='json')",
+        )
     at, properties = statement.properties.at, check_properties(statement.properties, SOURCE_PROPERTIES)
     topic = read_topic(properties)
     if topic is None:
-        message = f'{what} needs KAFKA_TOPIC: Missing required property "KAFKA_TOPIC" which has no default value'
-        raise Refusal(at, message, "WITH (kafka_topic='…', value_format='json')")
+        raise reject(Code.MISSING_PROPERTY, at, f"{what} needs KAFKA_TOPIC", "add kafka_topic='...' to WITH")
     formats = read_formats(properties, Formats())
     if not formats.value:
-        told = (
-            "Statement is missing the 'VALUE_FORMAT' property from the WITH clause. Either provide one or set a default"
+        raise reject(
+            Code.MISSING_PROPERTY,
+            at,
+            f"{what} needs VALUE_FORMAT",
+            "add value_format='json' to WITH, or SET 'ksql.persistence.default.format.value'",
         )
-        message = f"{what} needs VALUE_FORMAT: {told} via the 'ksql.persistence.default.format.value' config."
-        raise Refusal(at, message, "WITH (kafka_topic='…', value_format='json')")
     formats, kind = replace(formats, key=formats.key or DEFAULT_KEY), statement.kind.lower()
     formats = checked(formats, columns, properties, at, kind, computed=False)
     read_partitions(properties)
     timestamp, pattern = read_timestamp(properties, columns)
     window_type, window_ms = read_window(properties)
     if window_type and not any(column.key for column in columns):
-        raise Refusal(statement.columns_at, "Windowed sources require a key column.", "the column that is the key")
+        raise reject(
+            Code.INVALID_KEY,
+            statement.columns_at,
+            f"{what} with WINDOW_TYPE needs a key column, because the window is stored in the key",
+            "mark a column as KEY",
+        )
     source = Source(
         statement.name.text,
         topic[0],
@@ -79,28 +91,45 @@ def read_timestamp(properties: Properties, columns: tuple[Column, ...]) -> tuple
     given, pattern = text_property(properties, "TIMESTAMP"), text_property(properties, "TIMESTAMP_FORMAT")
     if given is None:
         if pattern is not None:
-            raise Refusal(pattern[1], "TIMESTAMP_FORMAT needs TIMESTAMP, the column that it is of")
+            raise reject(
+                Code.MISSING_PROPERTY,
+                pattern[1],
+                "TIMESTAMP_FORMAT needs TIMESTAMP",
+                "name the column with timestamp='...'",
+            )
         return None, None
     text, at = given
     name = text[1:-1] if text[:1] == text[-1:] == "`" else text.upper()
     found = next((column for column in columns if column.name == name), None)
     if found is None:
-        message = f"The TIMESTAMP column set in the WITH clause does not exist in the schema: '{name}'"
-        raise Refusal(at, message, nearest(name, [column.name for column in columns]))
-    if found.type not in ("string", "bigint", "timestamp"):
-        shown = parse_type(found.type).sql
-        raise Refusal(
+        raise reject(
+            Code.UNKNOWN_COLUMN,
             at,
-            f"Timestamp column, `{name}`, should be LONG(INT64), TIMESTAMP, or a String with a timestamp_format specified, it is {shown}",
+            f"TIMESTAMP names unknown column {name}",
+            nearest(name, [column.name for column in columns]),
         )
-    if (found.type == "string") != (pattern is not None):
-        need = "needs a" if pattern is None else "takes no"
-        raise Refusal(at, f"A timestamp column of type {parse_type(found.type).sql} {need} TIMESTAMP_FORMAT")
+    if found.type not in ("string", "bigint", "timestamp"):
+        raise reject(
+            Code.INVALID_TIMESTAMP_COLUMN,
+            at,
+            f"column {name} is {parse_type(found.type).sql} and cannot supply the row time",
+            "use a BIGINT, TIMESTAMP or STRING column",
+        )
+    if found.type == "string" and pattern is None:
+        message = f"timestamp column {name} is a STRING and needs a TIMESTAMP_FORMAT"
+        raise reject(Code.MISSING_PROPERTY, at, message, "for example timestamp_format='yyyy-MM-dd HH:mm:ss'")
+    if found.type != "string" and pattern is not None:
+        raise reject(
+            Code.CONFLICTING_PROPERTIES,
+            at,
+            f"TIMESTAMP_FORMAT applies only to strings, and {name} is {parse_type(found.type).sql}",
+            "remove TIMESTAMP_FORMAT",
+        )
     if pattern is not None:
         try:
             python_pattern(pattern[0])
         except ValueError as error:
-            raise Refusal(pattern[1], str(error)) from error
+            raise reject(Code.INVALID_TIME_PATTERN, pattern[1], str(error)) from error
     return name, None if pattern is None else pattern[0]
 
 
@@ -111,14 +140,16 @@ def read_columns(columns: tuple[ColumnDef, ...], statement: CreateSource) -> tup
     for definition in columns:
         column = _column(definition, statement.kind)
         if column.name.upper() in seen:
-            hint = "names that differ only in case are one name"
-            message = f"column {column.name} is defined twice: Duplicate column names: `{column.name}`"
-            raise Refusal(definition.at, message, hint)
+            raise reject(Code.DUPLICATE_COLUMN, definition.at, f"column {column.name} is defined twice", CASE_HINT)
         seen.add(column.name.upper())
         read.append(column)
     if statement.kind != STREAM and not any(column.key for column in read):
-        message = "a table needs a PRIMARY KEY: Tables require a PRIMARY KEY. Please define the PRIMARY KEY"
-        raise Refusal(statement.columns_at, message, "write it behind the key column's type")
+        raise reject(
+            Code.INVALID_KEY,
+            statement.columns_at,
+            "a table needs a PRIMARY KEY",
+            "write PRIMARY KEY after the type of the key column",
+        )
     return tuple(read)
 
 
@@ -126,11 +157,16 @@ def _column(definition: ColumnDef, kind: str) -> Column:
     name = column_name(definition.name)
     type_ = named_type(definition.type)
     if definition.role == "HEADERS":
-        raise Refusal(definition.role_at, "HEADERS columns are not supported yet")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE, definition.role_at, "HEADERS columns are not supported", "remove the column"
+        )
     wrong = "PRIMARY KEY" if kind == STREAM else "KEY"
     if definition.role == wrong:
-        hint = "write KEY" if kind == STREAM else "write PRIMARY KEY"
         right = "KEY" if kind == STREAM else "PRIMARY KEY"
-        told = f"Column `{name}` is a '{wrong}' column: please use '{right}' for {kind.lower()}s"
-        raise Refusal(definition.role_at, f"a {kind.lower()} has no {wrong}: {told}", hint)
+        raise reject(
+            Code.INVALID_KEY,
+            definition.role_at,
+            f"a {kind.lower()} cannot have a {wrong} column",
+            f"write {right} instead",
+        )
     return Column(name, definition.field, type_.spark, bool(definition.role))

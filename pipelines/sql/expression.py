@@ -18,8 +18,9 @@ from decimal import Decimal
 
 from pipelines.plan import Source
 from pipelines.sql.casting import comparable
+from pipelines.sql.codes import Code
 from pipelines.sql.coercion import coerced, fitted
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.functions import (
     AGGREGATES,
     NOT_DETERMINISTIC,
@@ -28,16 +29,17 @@ from pipelines.sql.functions import (
     Value,
     call_scalar,
     concat,
+    not_deterministic,
     register,
 )
 from pipelines.sql.functions_bytes import BYTE_FUNCTIONS
 from pipelines.sql.functions_collection import COLLECTIONS
 from pipelines.sql.functions_json import JSON
 from pipelines.sql.functions_math import MATH
-from pipelines.sql.functions_table import TABLE_FUNCTIONS, TableCalls, table_calls
+from pipelines.sql.functions_table import TABLE_FUNCTIONS, TableCalls
 from pipelines.sql.functions_text import TEXT
 from pipelines.sql.functions_time import TIMES, UNIT_FIRST, UNITS
-from pipelines.sql.names import PSEUDO_COLUMNS, ROWTIME, WINDOW_BOUNDS
+from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.nested import LAMBDAS, build_lambda_call, build_nested
 from pipelines.sql.nodes import (
     ARITHMETIC,
@@ -64,7 +66,6 @@ from pipelines.sql.nodes import (
 from pipelines.sql.nodes import (
     Call as CallNode,
 )
-from pipelines.sql.printer import print_tree
 from pipelines.sql.pseudo_time import with_moments
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import (
@@ -90,40 +91,44 @@ for family in (TEXT, BYTE_FUNCTIONS, JSON, MATH, COLLECTIONS, TIMES):
 
 # What every row of a source has besides its columns.
 ROW_COLUMNS = {ROWTIME: BIGINT, "ROWPARTITION": INT, "ROWOFFSET": BIGINT}
-COMPARISONS = {
-    "=": "EQUAL",
-    "<>": "NOT_EQUAL",
-    "<": "LESS_THAN",
-    "<=": "LESS_THAN_OR_EQUAL",
-    ">": "GREATER_THAN",
-    ">=": "GREATER_THAN_OR_EQUAL",
-}
 INT_MAX, BIGINT_MAX = 2**31 - 1, 2**63 - 1
 NUMBER_LENGTH_MAX = 100
+LAMBDA_HINT = "only TRANSFORM, FILTER and REDUCE take lambdas"
 
 
 def number_literal(text: str, *, negative: bool, at: int) -> Value:
     """A number: int, else bigint; with a point decimal; with an exponent double."""
     sign = "-" if negative else ""
     if len(text) > NUMBER_LENGTH_MAX:
-        raise Refusal(at, f"the number has more than {NUMBER_LENGTH_MAX} digits")
+        raise reject(Code.NUMBER_OUT_OF_RANGE, at, f"the number has more than {NUMBER_LENGTH_MAX} digits", "round it")
     if "e" in text.lower():
         double = float(sign + text)
         if math.isinf(double):
-            raise Refusal(at, f"{text} is too large for a double: Number overflows DOUBLE: {text}")
+            raise reject(
+                Code.NUMBER_OUT_OF_RANGE, at, f"{text} is too large for DOUBLE", "the maximum is about 1.79E308"
+            )
         return Value(f"({double!r}D)" if negative else f"{double!r}D", DOUBLE, at)
     if "." in text:
         digits = Decimal(text).as_tuple()
         scale = -int(digits.exponent)
         precision = max(len(digits.digits), scale, 1)
         if precision > PRECISION_MAX:
-            raise Refusal(at, f"the number has more than {PRECISION_MAX} digits", "write it with an exponent: 1E0")
+            raise reject(
+                Code.NUMBER_OUT_OF_RANGE,
+                at,
+                f"the number has more than {PRECISION_MAX} digits",
+                "append E0 to make it a DOUBLE",
+            )
         plain = f"{sign}{Decimal(text):f}" + ("" if scale else ".")
         return Value(f"({plain}BD)" if negative else f"{plain}BD", decimal(precision, scale), at)
     number = -int(text) if negative else int(text)
     if not -BIGINT_MAX - 1 <= number <= BIGINT_MAX:
-        told = f"Invalid numeric literal: {text}"
-        raise Refusal(at, f"{number} is too large for a bigint: {told}", "write it with a point or an exponent")
+        raise reject(
+            Code.NUMBER_OUT_OF_RANGE,
+            at,
+            f"{number} is too large for BIGINT",
+            "append .0 for a DECIMAL or E0 for a DOUBLE",
+        )
     small = -INT_MAX - 1 <= number <= INT_MAX
     plain = str(number) if small else f"{number}L"
     return Value(f"({plain})" if negative else plain, INT if small else BIGINT, at, literal=number)
@@ -137,7 +142,12 @@ def like_pattern(pattern: str, escape: str | None, at: int) -> str:
         if char == escape:
             index += 1
             if index == len(pattern):
-                raise Refusal(at, "the pattern ends with its escape character")
+                raise reject(
+                    Code.INVALID_LITERAL,
+                    at,
+                    "the LIKE pattern ends with its escape character",
+                    "double it to match the character itself",
+                )
             out += "\\" + pattern[index] if pattern[index] in "%_\\" else pattern[index]
         else:
             out += "\\\\" if char == "\\" else char
@@ -175,24 +185,28 @@ class Expressions:
 
     def table_function(self, node: CallNode) -> Value:
         """The value of a call of a table function."""
-        raise Refusal(node.at, "Table functions cannot be used with aggregations.")
+        raise reject(
+            Code.MISPLACED_TABLE_FUNCTION,
+            node.at,
+            f"{node.function} is not allowed in a query with GROUP BY",
+            "call it in a CREATE STREAM query and aggregate that stream",
+        )
 
     def boolean(self, node: Node, what: str) -> str:
         """The text of a condition that lets rows through; `what` names it in the error."""
         value = self.value(node, lets_through=True)
         if value.type != BOOLEAN:
-            told = f"Should evaluate to boolean but is {print_tree(node)} ({value.type.sql}) instead"
-            message = f"{what} needs a condition, this is {value.type.kind}"
-            raise Refusal(value.at, f"{message}: Type error in {what} expression: {told}", "compare it with something")
+            raise reject(
+                Code.CONDITION_REQUIRED,
+                value.at,
+                f"{what} needs a condition, not {value.type.sql}",
+                "compare it with a value",
+            )
         return value.text
 
     def coerced(self, values: Sequence[Value], nodes: Sequence[Node]) -> tuple[list[Value], SqlType]:
         """The values with one type that holds all of them."""
         return coerced(values, nodes, lambda text: signed_literal(text, 0))
-
-    def told(self, message: str) -> str:
-        """What ksqlDB says of an expression, with the clause in which it stands."""
-        return f"Error in {self.place} expression: {message}" if self.place in ("WHERE", "HAVING") else message
 
     def value(self, node: Node, *, lets_through: bool = False) -> Value:
         """The typed text of the tree."""
@@ -246,7 +260,8 @@ class Expressions:
                 return self._distinct(node)
         if (nested := build_nested(node, self)) is not None:
             return nested
-        raise Refusal(node.at, f"{type(node).__name__.lower()} is not supported here")
+        what, hint = ("*", "only COUNT takes *") if isinstance(node, Star) else ("a lambda", LAMBDA_HINT)
+        raise reject(Code.SYNTAX_ERROR, node.at, f"{what} is not allowed here", hint)
 
     def _call(self, node: CallNode) -> Value:
         name = node.function
@@ -260,8 +275,12 @@ class Expressions:
             raise self.unknown_function(name, node.at)
         for argument in node.arguments:
             if isinstance(argument, Star):
-                told = Call(name, node.at, ()).unaccepted()
-                raise Refusal(argument.at, f"{name}(*) is not possible: {told}.", "only COUNT takes *")
+                raise reject(
+                    Code.WRONG_ARGUMENT_TYPE,
+                    argument.at,
+                    f"{name} does not take *",
+                    "pass a column; only COUNT takes *",
+                )
         arguments = _with_unit(node.arguments) if name in UNIT_FIRST else node.arguments
         return call_scalar(Call(name, node.at, tuple(self.value(argument) for argument in arguments)))
 
@@ -269,16 +288,23 @@ class Expressions:
     def unknown_function(name: str, at: int) -> Refusal:
         """Why there is no such function."""
         if name in NOT_DETERMINISTIC:
-            return Refusal(at, f"{name} gives another result each time, and a batch may run twice", "use ROWTIME")
+            return not_deterministic(name, at)
         hint = nearest(name, [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, "CAST"])
-        return Refusal(at, f"Can't find any functions with the name '{name[:50]}'", hint)
+        return reject(
+            Code.UNKNOWN_FUNCTION, at, f"unknown function {name[:50]}", hint or "SHOW FUNCTIONS lists all functions"
+        )
 
     def _connective(self, node: Connective, lets_through: bool) -> Value:
         texts = []
         for operand in node.operands:
             value = self.value(operand, lets_through=lets_through)
             if value.type != BOOLEAN:
-                raise Refusal(value.at, f"{node.word} needs conditions, this is {value.type.kind}")
+                raise reject(
+                    Code.CONDITION_REQUIRED,
+                    value.at,
+                    f"{node.word} needs conditions, not {value.type.sql}",
+                    "compare it with a value",
+                )
             texts.append(value.text)
         return Value(f"({f' {node.word} '.join(texts)})", BOOLEAN, node.at)
 
@@ -289,10 +315,7 @@ class Expressions:
         for value in (left, right):
             if not value.type.is_number:
                 hint = "join strings with ||" if operator == "+" and value.type == STRING else "use CAST"
-                kinds = " ".join(each.type.sql.partition("(")[0].partition("<")[0] for each in (left, right))
-                shown = f"({print_tree(node.left)} {operator} {print_tree(node.right)})"
-                told = self.told(f"Error processing expression: {shown}. Unsupported arithmetic types. {kinds}")
-                raise Refusal(value.at, f"{operator} needs numbers, this is {value.type.kind}: {told}", hint)
+                raise reject(Code.TYPE_MISMATCH, value.at, f"{operator} needs numbers, not {value.type.sql}", hint)
         type_ = arithmetic(operator, left.type, right.type)
         if type_.kind == "decimal":
             texts = left.cast(as_decimal(left.type)), right.cast(as_decimal(right.type))
@@ -307,16 +330,8 @@ class Expressions:
 
     def _comparison(self, node: Binary, lets_through: bool) -> Value:
         operator, left, right = node.operator, self.value(node.left), self.value(node.right)
-        if self.place == "WHERE":
-            left, right = with_moments((node.left, node.right), (left, right))
-        try:
-            left, right = self._comparable(left, right, ordered=operator not in ("=", "<>"))
-        except Refusal as refusal:
-            a, b = (print_tree(part) for part in (node.left, node.right))
-            told = f"Cannot compare {a} ({left.type.sql}) to {b} ({right.type.sql}) with {COMPARISONS[operator]}"
-            if NULL in (left.type, right.type):
-                told = f"Comparison with NULL not supported: {a} {operator} {b}"
-            raise Refusal(refusal.at, f"{refusal.message}: {self.told(told)}", refusal.hint) from refusal
+        left, right = with_moments((node.left, node.right), (left, right))
+        left, right = self._comparable(left, right, ordered=operator not in ("=", "<>"))
         return condition(f"({left.text} {operator} {right.text})", node.at, lets_through)
 
     def _distinct(self, node: Distinct) -> Value:
@@ -331,13 +346,20 @@ class Expressions:
         """The two as they can be compared: a string beside a time is read as one, a date as its midnight."""
         for value in (left, right):
             if value.type == NULL:
-                raise Refusal(value.at, "a comparison with NULL is never true", "use IS NULL or IS NOT NULL")
+                raise reject(
+                    Code.NULL_COMPARISON, value.at, "a comparison with NULL is never true", "use IS NULL or IS NOT NULL"
+                )
             if ordered and value.type == BOOLEAN:
-                raise Refusal(value.at, "booleans have no order", "only = and <> compare booleans")
+                raise reject(
+                    Code.INVALID_COMPARISON, value.at, "BOOLEAN values have no order", "compare them with = or <>"
+                )
         both = common(left.type, right.type)
         if left.type.is_nested or right.type.is_nested:
             if both is None or ordered:
-                raise Refusal(left.at, f"{left.type.sql} cannot be compared", "compare what is in it")
+                message = f"cannot compare {left.type.sql} with {right.type.sql}"
+                if both is not None:
+                    message = f"{both.sql} values have no order"
+                raise reject(Code.INVALID_COMPARISON, left.at, message, "compare individual fields or elements")
             return _as_entries(left, both), _as_entries(right, both)
         if both is not None:
             return left, right
@@ -345,7 +367,9 @@ class Expressions:
             if a.type.is_time and (b.type == STRING or (a.type.kind, b.type.kind) == ("timestamp", "date")):
                 read = Value(b.cast(a.type), a.type, b.at)
                 return (left, read) if b is right else (read, right)
-        raise Refusal(left.at, f"cannot compare {left.type.kind} with {right.type.kind}", "use CAST")
+        raise reject(
+            Code.INVALID_COMPARISON, left.at, f"cannot compare {left.type.sql} with {right.type.sql}", "CAST one side"
+        )
 
     def _sign(self, node: Sign) -> Value:
         inner = node.operand
@@ -355,19 +379,23 @@ class Expressions:
             return number_literal(inner.text, negative=True, at=node.at)
         value = self.value(inner)
         if not value.type.is_number:
-            raise Refusal(value.at, f"- needs a number, this is {value.type.kind}", "use CAST")
+            raise reject(Code.TYPE_MISMATCH, value.at, f"- needs a number, not {value.type.sql}", "use CAST")
         return Value(f"(- {value.text})", value.type, node.at)
 
     def _not(self, node: Not) -> Value:
         value = self.value(node.operand)
         if value.type != BOOLEAN:
-            raise Refusal(value.at, f"NOT needs a condition, this is {value.type.kind}")
+            raise reject(
+                Code.CONDITION_REQUIRED,
+                value.at,
+                f"NOT needs a condition, not {value.type.sql}",
+                "compare it with a value",
+            )
         return negated(Value(value.text, BOOLEAN, node.at), True)
 
     def _between(self, node: Between, lets_through: bool) -> Value:
         value, low, high = self.value(node.operand), self.value(node.low), self.value(node.high)
-        if self.place == "WHERE":
-            value, low, high = with_moments((node.operand, node.low, node.high), (value, low, high))
+        value, low, high = with_moments((node.operand, node.low, node.high), (value, low, high))
         value, low = self._comparable(value, low, ordered=True)
         value, high = self._comparable(value, high, ordered=True)
         plain = lets_through and not node.negated
@@ -376,16 +404,12 @@ class Expressions:
 
     def _in(self, node: In, lets_through: bool) -> Value:
         operand = self.value(node.operand)
-        try:
-            items = [fitted(item, operand.type) for item in node.items]
-            listed = [(value, item) for item in items if (value := self.value(item)).type != NULL]
-            if not listed:
-                return Value("false", BOOLEAN, node.at)
-            found, others = zip(*listed, strict=True)
-            values, type_ = self.coerced((operand, *found), (node.operand, *others))
-        except Refusal as refusal:
-            place = "Invalid Predicate: " if self.place in ("WHERE", "HAVING") else ""
-            raise Refusal(refusal.at, f"{place}{refusal.message}", refusal.hint) from refusal
+        items = [fitted(item, operand.type) for item in node.items]
+        listed = [(value, item) for item in items if (value := self.value(item)).type != NULL]
+        if not listed:
+            return Value("false", BOOLEAN, node.at)
+        found, others = zip(*listed, strict=True)
+        values, type_ = self.coerced((operand, *found), (node.operand, *others))
         texts = [_as_entries(value, type_).text if type_.is_nested else value.cast(type_) for value in values]
         plain = lets_through and not node.negated
         return negated(condition(f"({texts[0]} IN ({', '.join(texts[1:])}))", node.at, plain), node.negated)
@@ -394,31 +418,40 @@ class Expressions:
         escape: str | None = None
         if (mark := node.escape) is not None:
             if not (isinstance(mark, Text) and len(mark.value) == 1):
-                raise Refusal(mark.at, "ESCAPE needs a literal of one character")
+                raise reject(
+                    Code.INVALID_ARGUMENT, mark.at, "ESCAPE needs a literal of one character", "for example ESCAPE '!'"
+                )
             escape = mark.value
         value, pattern = self.value(node.operand), node.pattern
         if value.type != STRING:
-            raise Refusal(value.at, f"LIKE needs a string, this is {value.type.kind}", "use CAST")
+            raise reject(Code.TYPE_MISMATCH, value.at, f"LIKE needs a STRING, not {value.type.sql}", "use CAST")
         if isinstance(pattern, Text):
             text = string_literal(like_pattern(pattern.value, escape, pattern.at))
         else:
             computed = self.value(pattern)
             if computed.type != STRING:
-                raise Refusal(pattern.at, f"LIKE needs a string as its pattern, this is {computed.type.kind}")
+                raise reject(
+                    Code.TYPE_MISMATCH,
+                    pattern.at,
+                    f"the LIKE pattern must be a STRING, not {computed.type.sql}",
+                    "use CAST",
+                )
             text = computed_pattern(computed.text, escape)
         plain = lets_through and not node.negated
         return negated(condition(f"({value.text} LIKE {text})", node.at, plain), node.negated)
 
     def _case(self, node: Case) -> Value:
-        for call in table_calls(node):
-            raise Refusal(call.at, f"Table functions cannot be used in CASE: {print_tree(node)}")
         conditions = [self.boolean(branch.condition, "WHEN") for branch in node.branches]
         results = [self.value(branch.result) for branch in node.branches]
         if node.default is not None:
             results.append(self.value(node.default))
         if all(result.type == NULL for result in results):
-            told = "Invalid Case expression. All case branches have NULL type"
-            raise Refusal(results[0].at, f"CASE has no type: {told}", "give NULL a type: CAST(NULL AS STRING)")
+            raise reject(
+                Code.UNTYPED_VALUE,
+                results[0].at,
+                "CASE has no type because every result is NULL",
+                "give one result a type, as in CAST(NULL AS STRING)",
+            )
         nodes = [branch.result for branch in node.branches]
         results, type_ = self.coerced(results, nodes if node.default is None else [*nodes, node.default])
         texts = [result.cast(type_) for result in results]
@@ -430,9 +463,12 @@ class Expressions:
         target: SqlType = named_type(node.type)
         value = self.value(node.operand)
         if not castable(value.type, target):
-            clause = "Select" if self.place == "SELECT" else "Predicate"
-            message = f"Invalid {clause}: Cast of {value.type.sql} to {target.sql} is not supported"
-            raise Refusal(node.at, f"cannot cast {value.type.kind} to {target.kind}: {message}")
+            raise reject(
+                Code.INVALID_CAST,
+                node.at,
+                f"cannot cast {value.type.sql} to {target.sql}",
+                "convert it with a function or CASE",
+            )
         return Value(value.cast(target), target, node.at)
 
 
@@ -475,9 +511,24 @@ def negated(value: Value, is_negated: bool) -> Value:
 
 def misplaced_bound(name: str, at: int) -> Refusal:
     """Why the start or the end of a window may not stand here."""
-    told = f"Window bounds column {name} can only be used in the SELECT clause of windowed aggregations"
-    told = f"{told} and can not be passed to aggregate functions"
-    return Refusal(at, f"window bound {name} may only stand in SELECT of a windowed aggregation: {told}")
+    return reject(
+        Code.MISPLACED_WINDOW_BOUND,
+        at,
+        f"{name} is not available here because the row has no window",
+        "use it in SELECT or HAVING of a query with WINDOW, outside aggregates",
+    )
+
+
+def ungrouped_aggregate(call: CallNode) -> Refusal:
+    """The error for an aggregate in a query without GROUP BY."""
+    message = f"aggregate {call.function} needs GROUP BY"
+    return reject(Code.GROUP_BY_REQUIRED, call.at, message, "write CREATE TABLE ... AS SELECT ... GROUP BY key")
+
+
+def unknown_qualifier(qualifier: str, alias: str, at: int) -> Refusal:
+    """The error for `qualifier.column` in a query whose source is called `alias`."""
+    hint = f"the source is called {alias} here; a STRUCT field is read with ->"
+    return reject(Code.UNKNOWN_QUALIFIER, at, f"{qualifier} is not a source of this query", hint)
 
 
 def condition(text: str, at: int, lets_through: bool) -> Value:
@@ -504,23 +555,16 @@ class RowExpressions(Expressions):
         """The column's name, which is the source's or ROWTIME."""
         name, at = node.name.text, node.at
         if node.source is not None and node.source.text != self.alias:
-            hint = f"the only source here is {self.alias}"
-            told = f"'{node.source.text}' is not a valid stream/table name or alias."
-            raise Refusal(at, f"{node.source.text} is not a source of this query: {told}", hint)
+            raise unknown_qualifier(node.source.text, self.alias, at)
         if name in self.types or name in ROW_COLUMNS or (name in WINDOW_BOUNDS and self.source.window_type):
             return name
         if name in WINDOW_BOUNDS:
             raise misplaced_bound(name, at)
-        if name in PSEUDO_COLUMNS:
-            raise Refusal(
-                at, f"{self.place} column '{name}' cannot be resolved: it is not supported here", "ROWTIME is"
-            )
         if name in NOT_DETERMINISTIC:
             raise self.unknown_function(name, at)
-        message = f"{self.place} column '{name}' cannot be resolved"
-        if by_case := [f"`{known}`" for known in self.types if known.upper() == name.upper()]:
-            raise Refusal(at, message, f"did you mean {by_case[0]}?")
-        raise Refusal(at, message, nearest(name, [*self.types, ROWTIME]))
+        by_case = [f"did you mean `{known}`?" for known in self.types if known.upper() == name.upper()]
+        hint = by_case[0] if by_case else nearest(name, [*self.types, ROWTIME])
+        raise reject(Code.UNKNOWN_COLUMN, at, f"{self.source.name} has no column {name}", hint)
 
     def column(self, node: Column) -> Value:
         name = self.named(node)
@@ -528,15 +572,19 @@ class RowExpressions(Expressions):
         return Value(quote(name), self.types.get(name, ROW_COLUMNS.get(name, BIGINT)), node.at)
 
     def aggregate(self, node: CallNode) -> Value:
-        told = f"{self.place} does not support aggregate functions: {node.function} is an aggregate function"
-        message = f"an aggregate may not stand in {self.place}: {told}"
         if self.place == "SELECT":
-            message = f"Use of aggregate function {node.function} requires a GROUP BY clause"
-        raise Refusal(node.at, message)
+            raise ungrouped_aggregate(node)
+        message = f"aggregate {node.function} is not allowed in {self.place}"
+        raise reject(Code.MISPLACED_AGGREGATE, node.at, message, "filter on it in HAVING, or use it in a second query")
 
     def table_function(self, node: CallNode) -> Value:
         if self.tables is None:
             return super().table_function(node)
         if self.place != "SELECT":
-            raise Refusal(node.at, f"Table functions cannot be used in {self.place}", "only in SELECT")
+            raise reject(
+                Code.MISPLACED_TABLE_FUNCTION,
+                node.at,
+                f"{node.function} is not allowed in {self.place}",
+                "select it in this query and use the column in a second query",
+            )
         return self.tables.value(node, tuple(self.value(argument) for argument in node.arguments))

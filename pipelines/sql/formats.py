@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from pipelines.plan import Column, Source
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.properties import Given, Properties, read_format, text_property
 from pipelines.sql.types import SqlType, parse_type
 
@@ -40,9 +41,9 @@ def read_formats(properties: Properties, inherited: Formats) -> Formats:
     both = properties.get("FORMAT")
     for name in ("KEY_FORMAT", "VALUE_FORMAT"):
         if both is not None and name in properties:
-            told = f"Cannot supply both '{name}' and 'FORMAT' properties, as 'FORMAT' sets both key and value formats."
-            message = f"{told} Either use just 'FORMAT', or use 'KEY_FORMAT' and 'VALUE_FORMAT'."
-            raise Refusal(properties[name].at, message)
+            message = f"{name} cannot be combined with FORMAT"
+            hint = "FORMAT covers key and value; replace it with KEY_FORMAT and VALUE_FORMAT to set them separately"
+            raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, hint)
     given = properties if both is None else {**properties, "KEY_FORMAT": both, "VALUE_FORMAT": both}
     key = read_format(given, "KEY_FORMAT", KEY_FORMATS)
     value = read_format(given, "VALUE_FORMAT", VALUE_FORMATS)
@@ -67,15 +68,25 @@ def checked(
     given = properties.get("KEY_FORMAT") or properties.get("FORMAT")
     if not keys:
         if computed and "KEY_FORMAT" in properties and formats.key != "none":
-            raise Refusal(given.at if given else at, f"Key format specified for {what} without key columns")
+            raise reject(
+                Code.CONFLICTING_PROPERTIES,
+                given.at if given else at,
+                f"KEY_FORMAT is set, but the {what} has no key",
+                "remove KEY_FORMAT, or add PARTITION BY",
+            )
     elif formats.key == "none":
         if given is not None:
-            raise Refusal(given.value_at, _unwritable("none", keys, KAFKA_KEYS)[0])
+            _check("none", keys, KAFKA_KEYS, given.value_at, "key")
         formats = replace(formats, key="kafka")
     for side in ("key", "value"):
         form = getattr(formats, side)
         if (delimiter := properties.get(f"{side.upper()}_DELIMITER")) is not None and form != "delimited":
-            raise Refusal(delimiter.at, f"{form.upper()} does not support the following configs: [delimiter]")
+            raise reject(
+                Code.CONFLICTING_PROPERTIES,
+                delimiter.at,
+                f"{side.upper()}_DELIMITER applies only to DELIMITED, not {form.upper()}",
+                "remove it, or change the format",
+            )
     _check(formats.key, keys, KAFKA_KEYS, at, "key")
     _check(formats.value, values, KAFKA_VALUES, at, "value")
     wrapping = properties.get("WRAP_SINGLE_VALUE")
@@ -88,48 +99,36 @@ def checked(
 
 def _check_wrapping(formats: Formats, values: Sequence[Column], wrapping: Given) -> None:
     if len(values) != 1:
-        raise Refusal(wrapping.at, "'WRAP_SINGLE_VALUE' is only valid for single-field value schemas")
-    if formats.value in ("delimited", "kafka"):
-        feature = "WRAP_SINGLES" if formats.wrapped else "UNWRAP_SINGLES"
-        if feature == "WRAP_SINGLES":
-            message = f"Format '{formats.value.upper()}' does not support 'WRAP_SINGLE_VALUE' set to 'true'"
-            raise Refusal(wrapping.at, message)
+        raise reject(
+            Code.CONFLICTING_PROPERTIES,
+            wrapping.at,
+            f"WRAP_SINGLE_VALUE needs exactly one value column, not {len(values)}",
+            "remove WRAP_SINGLE_VALUE",
+        )
+    if formats.value in ("delimited", "kafka") and formats.wrapped:
+        message = f"a {formats.value.upper()} value has no object to wrap its column in"
+        raise reject(Code.CONFLICTING_PROPERTIES, wrapping.at, message, "remove WRAP_SINGLE_VALUE")
 
 
 def _check(form: str, columns: Sequence[Column], kafka: tuple[str, ...], at: int, side: str) -> None:
+    """Reject the `side` columns, key or value, if the format cannot hold them."""
+    what, hint = f"{side} format {form.upper()}", f"use {side}_format='json' in WITH"
     for column in columns if side == "key" else ():
         if "map<" in column.type:
-            told = "they may lead to unexpected behavior due to inconsistent serialization"
-            shown = f"Key column name: `{column.name}`. Column type: {parse_type(column.type).sql}"
-            see = "See https://github.com/confluentinc/ksql/issues/6621 for more."
-            message = f"Map keys, including types that contain maps, are not supported as {told}. {shown}. {see}"
-            raise Refusal(at, message)
-    reason, hint = _unwritable(form, columns, kafka)
-    if reason:
-        schema = f"format: {form.upper()} schema: Persistence{{columns={_listed(columns)}, features=[]}}"
-        message = f"{side.capitalize()} format does not support schema. {schema} reason: {reason}"
-        raise Refusal(at, message, f"write WITH ({side}_format='json')" if hint else None)
-
-
-def _listed(columns: Sequence[Column]) -> str:
-    shown = (f"`{column.name}` {parse_type(column.type).sql}{' KEY' if column.key else ''}" for column in columns)
-    return f"[{', '.join(shown)}]"
-
-
-def _unwritable(form: str, columns: Sequence[Column], kafka: tuple[str, ...]) -> tuple[str, bool]:
-    """Why the columns cannot be written in the format, empty if they can, and whether JSON could."""
+            message = f"key column {column.name} contains a MAP, and equal maps can serialize to different bytes"
+            raise reject(Code.INVALID_KEY, at, message, "use a STRUCT, or the sorted array from ENTRIES(map, true)")
     if form == "none" and columns:
-        return f"The 'NONE' format can only be used when no columns are defined. Got: {_listed(columns)}", False
+        raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {columns[0].name}", hint)
     if form == "kafka" and len(columns) > 1:
-        return f"The 'KAFKA' format only supports a single field. Got: {_listed(columns)}", True
+        message = f"{what} holds one column, but the {side} has {len(columns)}"
+        raise reject(Code.FORMAT_MISMATCH, at, message, hint)
     for column in columns:
         type_ = parse_type(column.type)
-        kind = type_.sql.partition("(")[0].partition("<")[0]
         if (form == "kafka" and column.type not in kafka) or (form == "delimited" and type_.is_nested):
-            return f"The '{form.upper()}' format does not support type '{kind}', column: `{column.name}`", True
+            raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {column.name} of type {type_.sql}", hint)
         if form == "json" and any(part.inner[0].kind != "string" for part in _maps(type_)):
-            return f"JSON only supports MAP types with STRING keys, column: `{column.name}`", False
-    return "", False
+            message = f"{what} cannot hold column {column.name}: JSON object keys are strings"
+            raise reject(Code.FORMAT_MISMATCH, at, message, "use MAP<STRING, ...>")
 
 
 def _maps(type_: SqlType) -> Iterator[SqlType]:
@@ -145,7 +144,7 @@ def _wrapped(given: Given | None) -> bool:
         return True
     text = str(given.value).lower()
     if text not in ("true", "false", BARE_IF_SINGLE):
-        raise Refusal(given.value_at, "WRAP_SINGLE_VALUE is true or false")
+        raise reject(Code.INVALID_PROPERTY, given.value_at, "WRAP_SINGLE_VALUE must be true or false")
     return text == "true"
 
 
@@ -155,14 +154,7 @@ def _delimiter(properties: Properties, name: str, default: str) -> str:
         return default
     text, at = found
     text = _DELIMITERS.get(text.upper(), text)
-    if not found[0].strip():
-        told = "Delimiter cannot be empty, if you meant to have a tab or space for delimiter, please use the special values"
-        raise _wrong_delimiter(name, at, f"{told} 'TAB' or 'SPACE'")
-    if len(text) != 1:
-        told = f"Invalid delimiter value: '{found[0]}'. Delimiter must be a single character or TAB,SPACE"
-        raise _wrong_delimiter(name, at, told)
+    if not found[0].strip() or len(text) != 1:
+        hint = "write 'SPACE' for a space and 'TAB' for a tab"
+        raise reject(Code.INVALID_PROPERTY, at, f"{name} must be one visible character, such as '|'", hint)
     return text
-
-
-def _wrong_delimiter(name: str, at: int, told: str) -> Refusal:
-    return Refusal(at, f"Configuration {name} is invalid: {told} Example valid value: ';'")

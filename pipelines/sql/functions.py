@@ -10,7 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from pipelines.sql.casting import cast_text
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, reject
 from pipelines.sql.types import (
     BIGINT,
     BOOLEAN,
@@ -46,8 +47,6 @@ SUMMED_CALLS = ("CORRELATION", "SUM_LIST")
 AGGREGATES = ("COUNT", "SUM", "MIN", "MAX", "AVG", *SUMMED_CALLS, *ORDERED_CALLS)
 # Those that can take a value back, as the aggregation of a table needs it.
 UNDOABLE = ("ATTR", "AVG", "COLLECT_LIST", "COUNT", "HISTOGRAM", "STDDEV_SAMP", "STDDEV_SAMPLE", "SUM", *SUMMED_CALLS)
-# Those whose state is no single plain value in ksqlDB.
-NESTED_STATES = frozenset(("AVG", "CORRELATION", *ORDERED_CALLS))
 NOT_DETERMINISTIC = frozenset(
     [
         "CURRENT_DATE",
@@ -109,9 +108,6 @@ NULLS = {"number": INT, "integer": INT, "string": STRING, "boolean": BOOLEAN, "t
 NULLS |= {"time": TIME, "bytes": BYTES}
 
 
-REGISTERED_UPPER = ("AS_MAP", "AS_VALUE", "COALESCE", "ELT", "FIELD")
-
-
 @dataclass(frozen=True)
 class Call:
     """A call of the function `name` at offset `at`."""
@@ -129,27 +125,33 @@ class Call:
             return Value(value.cast(NULLS[kind]), NULLS[kind], value.at)
         if not KINDS[kind](value.type):
             wanted = f"an {kind}" if kind[0] in "aei" else f"a {kind}"
-            message = f"{self.name} needs {wanted} as argument {index + 1}, not {value.type.kind}"
-            raise Refusal(value.at, f"{message}: {self.unaccepted()}", "use CAST")
+            raise wrong_type(self.name, value, f"{wanted} as argument {index + 1}")
         return value
-
-    def unaccepted(self) -> str:
-        """What ksqlDB says of arguments that a function does not take."""
-        return f"{self.shown()} does not accept parameters ({self._types()})"
-
-    def ambiguous(self) -> str:
-        """What ksqlDB says of arguments that do not tell the function's type."""
-        return f"{self.shown()} cannot be resolved due to ambiguous method parameters ({self._types()})"
-
-    def shown(self) -> str:
-        """The function as ksqlDB's messages name it: by the name it was registered with."""
-        return f"Function '{self.name if self.name in REGISTERED_UPPER else self.name.lower()}'"
-
-    def _types(self) -> str:
-        return ", ".join("null" if a.type.kind == "null" else a.type.sql for a in self.arguments)
 
     def result(self, text: str, type_: SqlType) -> Value:
         return Value(text, type_, self.at)
+
+
+def not_deterministic(name: str, at: int) -> Refusal:
+    """The error for a function that reads the clock or is random."""
+    message = f"{name} would return a different value when a batch is retried"
+    return reject(Code.NONDETERMINISTIC_FUNCTION, at, message, "derive the value from the record, such as ROWTIME")
+
+
+def untyped(at: int, what: str = "NULL") -> Refusal:
+    """The error for a value whose type cannot be inferred because it is a bare NULL."""
+    return reject(Code.UNTYPED_VALUE, at, f"{what} has no type", "give NULL a type, as in CAST(NULL AS STRING)")
+
+
+def wrong_count(name: str, at: int, *, wanted: str, given: int) -> Refusal:
+    """The error for a call with too few or too many arguments."""
+    message = f"{name} takes {wanted} argument{'' if wanted == '1' else 's'}, not {given}"
+    return reject(Code.WRONG_ARGUMENT_COUNT, at, message)
+
+
+def wrong_type(name: str, value: Value, wanted: str, hint: str | None = "use CAST") -> Refusal:
+    """The error for an argument that is not of the `wanted` kind."""
+    return reject(Code.WRONG_ARGUMENT_TYPE, value.at, f"{name} needs {wanted}, not {value.type.sql}", hint)
 
 
 def common_type(values: tuple[Value, ...], what: str) -> SqlType:
@@ -158,10 +160,15 @@ def common_type(values: tuple[Value, ...], what: str) -> SqlType:
     for value in values[1:]:
         found = common(type_, value.type)
         if found is None:
-            raise Refusal(value.at, f"{what} mixes {type_.kind} with {value.type.kind}", "use CAST")
+            raise reject(
+                Code.WRONG_ARGUMENT_TYPE,
+                value.at,
+                f"{what} mixes {type_.sql} with {value.type.sql}",
+                "CAST the arguments to one type",
+            )
         type_ = found
     if type_.kind == "null":
-        raise Refusal(values[0].at, f"{what} has no type", "give NULL a type: CAST(NULL AS STRING)")
+        raise untyped(values[0].at, what)
     return type_
 
 
@@ -193,7 +200,11 @@ def _round(call: Call) -> Value:
         return call.result(f"CAST(floor({x.text} + 0.5BD) AS {type_.spark.upper()})", type_)
     scale = call.want(1, "integer").literal
     if scale is None or abs(scale) > 30:
-        raise Refusal(call.arguments[1].at, "ROUND needs a literal from -30 to 30 as its number of places")
+        raise reject(
+            Code.INVALID_ARGUMENT,
+            call.arguments[1].at,
+            "ROUND needs a literal from -30 to 30 as its number of decimal places",
+        )
     rounded = _rounded(x, scale)
     if x.type.kind != "decimal":
         return call.result(rounded, x.type)
@@ -269,16 +280,9 @@ def _extreme(function: str) -> Callable[[Call], Value]:
         times = [value.type for value in call.arguments if value.type.is_time]
         if times:
             call = replace(call, arguments=tuple(call.want(i, times[0].kind) for i in range(len(call.arguments))))
-        try:
-            type_ = common_type(call.arguments, call.name)
-        except Refusal as refusal:
-            told = call.ambiguous() if all(v.type.kind == "null" for v in call.arguments) else call.unaccepted()
-            raise Refusal(refusal.at, f"{refusal.message}: {told}.", refusal.hint) from refusal
-        exact = {value.type.kind for value in call.arguments if value.type.is_number and value.literal is None}
-        if len(exact) > 1 and "double" not in exact:  # one of them could be any of the others
-            raise Refusal(call.at, f"{call.name} mixes numbers: {call.ambiguous()}.", "use CAST")
+        type_ = common_type(call.arguments, call.name)
         if type_.kind == "boolean":
-            raise Refusal(call.arguments[0].at, f"{call.name} needs numbers or strings, not boolean")
+            raise wrong_type(call.name, call.arguments[0], "numbers, strings or times")
         return call.result(f"{function}({', '.join(value.cast(type_) for value in call.arguments)})", type_)
 
     return build
@@ -288,7 +292,7 @@ def _nullif(call: Call) -> Value:
     left, right = call.arguments
     type_ = common_type(call.arguments, call.name)
     if left.type.kind == "null":
-        raise Refusal(left.at, "NULLIF needs a value as argument 1, not NULL")
+        raise untyped(left.at, "the first argument of NULLIF")
     return call.result(f"CASE WHEN {left.cast(type_)} = {right.cast(type_)} THEN NULL ELSE {left.text} END", left.type)
 
 
@@ -361,8 +365,13 @@ def call_scalar(call: Call) -> Value:
             wanted += " or more"
         elif scalar.most != scalar.least:
             wanted += f" to {scalar.most}"
-        raise Refusal(call.at, f"{call.name} takes {wanted} arguments, not {count}: {call.unaccepted()}.")
+        raise wrong_count(call.name, call.at, wanted=wanted, given=count)
     value = scalar.build(call)
     if len(value.text) > TEXT_LENGTH_MAX:  # some texts repeat their argument, so nesting multiplies
-        raise Refusal(call.at, "the expression is too large", "compute it in steps, or nest fewer functions")
+        raise reject(
+            Code.EXPRESSION_TOO_LARGE,
+            call.at,
+            f"the call expands to more than {TEXT_LENGTH_MAX:,} characters of Spark SQL",
+            "nest fewer functions, or compute part of it in an earlier query",
+        )
     return value

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.functions import Call, Scalar, Value, at_most
 from pipelines.sql.types import BIGINT, BYTES, DOUBLE, INT, STRING, SqlType, array_of
 
@@ -105,7 +106,9 @@ def _coding(call: Call, index: int) -> str | None:
     """The encoding that argument `index` names, None if there is none of that name: then there is no result."""
     name = call.want(index, "string")
     if name.words is None:
-        raise Refusal(name.at, f"{call.name} needs a literal encoding", f"one of {', '.join(_READ)}")
+        raise reject(
+            Code.INVALID_ARGUMENT, name.at, f"{call.name} needs a literal encoding", f"use one of {', '.join(_READ)}"
+        )
     return name.words.lower() if name.words.lower() in _READ else None
 
 

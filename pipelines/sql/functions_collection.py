@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pipelines.sql.casting import comparable
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.functions import Call, Scalar, Value, common_type
 from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 
@@ -99,7 +100,9 @@ def _sort(call: Call) -> Value:
     array = call.want(0, "array")
     order = call.want(1, "string").words if len(call.arguments) == 2 else "ASC"
     if order is None or order.upper() not in ("ASC", "ASCENDING", "DESC", "DESCENDING"):
-        raise Refusal(call.arguments[1].at, "ARRAY_SORT needs a literal direction", "'ASC' or 'DESC'")
+        raise reject(
+            Code.INVALID_ARGUMENT, call.arguments[1].at, "ARRAY_SORT needs a literal direction", "use 'ASC' or 'DESC'"
+        )
     if order.upper().startswith("DESC"):
         return call.result(f"sort_array({array.text}, false)", array.type)
     return call.result(f"array_sort({array.text})", array.type)
@@ -119,7 +122,12 @@ def _as_map(call: Call) -> Value:
     """A key that is NULL is written `null`; a key without a value has NULL."""
     keys, values = call.want(0, "array"), call.want(1, "array")
     if keys.type.inner[0] != STRING:
-        raise Refusal(keys.at, f"AS_MAP needs strings as keys: {call.unaccepted()}", "use CAST")
+        raise reject(
+            Code.WRONG_ARGUMENT_TYPE,
+            keys.at,
+            f"AS_MAP needs ARRAY<STRING> as its keys, not {keys.type.sql}",
+            "use CAST",
+        )
     entries = f"transform({keys.text}, (__k, __i) -> struct(coalesce(__k, 'null'), get({values.text}, __i)))"
     text = f"CASE WHEN {values.text} IS NOT NULL THEN map_from_entries({entries}) END"
     return call.result(text, map_of(STRING, values.type.inner[0]))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.functions import Call, Scalar, Value, at_most, logarithm, shaped
 from pipelines.sql.types import DOUBLE, array_of, decimal
 
@@ -28,7 +29,11 @@ def _trunc(call: Call) -> Value:
     if len(call.arguments) == 2:
         literal = call.want(1, "integer").literal
         if literal is None or abs(literal) > 30:
-            raise Refusal(call.arguments[1].at, "TRUNC needs a literal from -30 to 30 as its number of places")
+            raise reject(
+                Code.INVALID_ARGUMENT,
+                call.arguments[1].at,
+                "TRUNC needs a literal from -30 to 30 as its number of decimal places",
+            )
         places = literal
     towards = f"CASE WHEN {x.text} < 0 THEN ceil({x.text}, {places}) ELSE floor({x.text}, {places}) END"
     if x.type.is_integer:
@@ -53,7 +58,9 @@ def _radius(unit: Value) -> str:
     """The earth's radius in a unit; NULL is kilometres, and of what is no unit there is none."""
     word = f"lower(trim({unit.text}))"
     if unit.words is not None and unit.words.strip().lower() not in (*MILES, *KILOMETRES):
-        raise Refusal(unit.at, "GEO_DISTANCE has no such unit", "'KM' or 'MI'")
+        raise reject(
+            Code.INVALID_ARGUMENT, unit.at, f"GEO_DISTANCE has no unit '{unit.words[:50]}'", "use 'KM' or 'MI'"
+        )
     miles, kilometres = (", ".join(f"'{name}'" for name in names) for names in (MILES, KILOMETRES))
     in_kilometres = f"{unit.text} IS NULL OR {word} IN ({kilometres})"
     return f"CASE WHEN {in_kilometres} THEN {KILOMETRE_RADIUS} WHEN {word} IN ({miles}) THEN {MILE_RADIUS} END"

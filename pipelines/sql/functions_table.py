@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pipelines.plan import Output
-from pipelines.sql.error import Refusal
-from pipelines.sql.functions import Call, Value, at_most
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.functions import Call, Value, at_most, wrong_count
 from pipelines.sql.nodes import Call as CallNode
 from pipelines.sql.nodes import Node, walk
 from pipelines.sql.quoting import quote
@@ -59,9 +60,14 @@ class TableCalls:
         """The item of the call's array that a row has."""
         inner = next((call for argument in node.arguments for call in table_calls(argument)), None)
         if inner is not None:
-            raise Refusal(inner.at, f"Table functions cannot be nested: {node.function}({inner.function}())")
+            raise reject(
+                Code.MISPLACED_TABLE_FUNCTION,
+                inner.at,
+                f"{inner.function} is not allowed inside {node.function}",
+                "use one query for each level",
+            )
         if len(arguments) != 1:
-            raise Refusal(node.at, f"{node.function} takes 1 argument, not {len(arguments)}")
+            raise wrong_count(node.function, node.at, wanted="1", given=len(arguments))
         array = TABLE_FUNCTIONS[node.function](Call(node.function, node.at, arguments))
         made = Output(f"{PREFIX}{len(self._arrays)}", array.text, array.type.ddl)
         found = self._arrays.setdefault(array.text, made)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from zoneinfo import available_timezones
 
-from pipelines.sql.error import Refusal
-from pipelines.sql.functions import Call, Scalar, Value, shaped
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.functions import Call, Scalar, Value, not_deterministic, shaped
 from pipelines.sql.time_pattern import spark_problem
 from pipelines.sql.types import BIGINT, DATE, INT, STRING, TIME, TIMESTAMP, SqlType
 from pipelines.sql.zone_text import shows_zone, zoned_text
@@ -35,7 +36,12 @@ def _pattern(call: Call, *, reads: bool = False) -> Value:
     """The second argument. One that is written out is looked at now."""
     pattern = call.want(1, "string")
     if pattern.words is not None and (problem := spark_problem(pattern.words, reads=reads)):
-        raise Refusal(pattern.at, problem, "text that is no pattern is in quotes: 'yyyy''T''HH'")
+        raise reject(
+            Code.INVALID_TIME_PATTERN,
+            pattern.at,
+            problem,
+            "put literal text in doubled quotes, as in 'yyyy-MM-dd''T''HH'",
+        )
     return pattern
 
 
@@ -102,7 +108,12 @@ def _added(type_: SqlType, sign: int) -> Callable[[Call], Value]:
         unit, count, value = call.want(0, "string"), call.want(1, "integer").text, call.want(2, type_.kind).text
         word = (unit.words or "").upper()
         if word not in UNITS:
-            raise Refusal(unit.at, f"{call.name} needs a unit of time: {call.unaccepted()}", ", ".join(UNITS))
+            raise reject(
+                Code.INVALID_ARGUMENT,
+                unit.at,
+                f"{call.name} needs a time unit as argument 1",
+                "use MILLISECONDS, SECONDS, MINUTES, HOURS, DAYS, WEEKS, MONTHS or YEARS",
+            )
         if sign < 0:
             count = f"(- {count})"
         return call.result(_moved(type_, word.removesuffix("S"), count, value), type_)
@@ -135,15 +146,13 @@ def _convert_tz(call: Call) -> Value:
 
 def _unix_timestamp(call: Call) -> Value:
     if not call.arguments:
-        raise Refusal(
-            call.at, "UNIX_TIMESTAMP gives another result each time, and a batch may run twice", "use ROWTIME"
-        )
+        raise not_deterministic("UNIX_TIMESTAMP()", call.at)
     return call.result(f"({call.want(0, 'timestamp').text})", BIGINT)
 
 
 def _unix_date(call: Call) -> Value:
     if not call.arguments:
-        raise Refusal(call.at, "UNIX_DATE gives another result each time, and a batch may run twice", "use ROWTIME")
+        raise not_deterministic("UNIX_DATE()", call.at)
     return call.result(f"({call.want(0, 'date').text})", INT)
 
 

@@ -6,7 +6,8 @@ import hashlib
 import re
 from dataclasses import dataclass, field
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from statestore.spaces.base import OWN_SPACES
 
 HASH_LENGTH = 8
@@ -92,25 +93,34 @@ class Name:
 def read_name(written: str, *, quoted: bool, at: int) -> Name:
     """The name that the characters `written` stand for. Refuses what no name may be."""
     if written.startswith("__"):
-        raise Refusal(at, "names that begin with __ are the engine's own", "choose another name")
+        raise reject(
+            Code.RESERVED_NAME, at, "names that start with __ are reserved for internal columns", "choose another name"
+        )
     if quoted:
         if not written or len(written) > NAME_LENGTH_MAX:
-            raise Refusal(at, f"a name has 1 to {NAME_LENGTH_MAX} characters")
+            raise reject(Code.INVALID_NAME, at, f"a name must have 1 to {NAME_LENGTH_MAX} characters")
         if "`" in written or "${" in written or not written.isprintable():
-            raise Refusal(at, "a name may not contain a back-quote, ${ or a control character")
+            raise reject(Code.INVALID_NAME, at, "a name may not contain a back quote, ${ or a control character")
         return Name(written, written, at)
     plain = NAME.fullmatch(written) or DIGIT_NAME.fullmatch(written)
     if plain is None or len(written) > NAME_LENGTH_MAX:
-        raise Refusal(at, f"{written[:50]} is not a name", "write other characters in `back-quotes`")
+        raise reject(
+            Code.INVALID_NAME,
+            at,
+            f"{written[:50]} is not a valid name",
+            f"use at most {NAME_LENGTH_MAX} characters, in back quotes unless they are letters, digits or _",
+        )
     if written.upper() in RESERVED:
-        raise Refusal(at, f"{written.upper()} is a reserved word", f"as a name, write `{written}`")
+        raise reject(
+            Code.RESERVED_NAME, at, f"{written.upper()} is a reserved word", f"to use it as a name, write `{written}`"
+        )
     return Name(written.upper(), written, at)
 
 
 def column_name(name: Name) -> str:
     """The name as a column's, which must not be one of ksqlDB's own columns."""
     if name.text.upper() in PSEUDO_COLUMNS:
-        raise Refusal(name.at, f"'{name.text}' is a reserved column name.", "choose another name")
+        raise reject(Code.RESERVED_NAME, name.at, f"{name.text} is the name of a system column", "choose another name")
     return name.text
 
 
@@ -135,7 +145,10 @@ def plan_word(text: str) -> str:
 def topic_name(topic: str, at: int) -> str:
     """The topic, if Kafka accepts it as a name."""
     if not TOPIC_NAME.fullmatch(topic) or topic in (".", ".."):
-        raise Refusal(
-            at, f"'{topic[:50]}' is not a topic name", "1 to 249 of letters, digits, '.', '_' and '-', not '.' or '..'"
+        raise reject(
+            Code.INVALID_NAME,
+            at,
+            f"'{topic[:50]}' is not a valid topic name",
+            "use 1 to 249 letters, digits, '.', '_' or '-'; '.' and '..' are not allowed",
         )
     return topic

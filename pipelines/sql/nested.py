@@ -5,19 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.failing import failure
-from pipelines.sql.functions import Value
+from pipelines.sql.functions import Value, untyped, wrong_type
 from pipelines.sql.nodes import ArrayOf, Call, Field, Index, Lambda, MapOf, Node, StructOf
 from pipelines.sql.quoting import quote, string_literal
-from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, map_of
+from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, duplicate_field, map_of
 
 if TYPE_CHECKING:
     from pipelines.sql.expression import Expressions
 
-# ksqlDB says so too.
-SEE = "(see https://github.com/confluentinc/ksql/issues/4239)."
-CASTED = "As a workaround, you may cast a NULL value to the desired type."
 _Made = TypeVar("_Made")
 LAMBDAS = ("TRANSFORM", "FILTER", "REDUCE")
 
@@ -44,9 +42,11 @@ def _index(node: Index, over: Expressions) -> Value:
         key, value = operand.type.inner
         return Value(f"element_at({operand.text}, {index.cast(key)})", value, node.at)
     if operand.type.kind != "array":
-        raise Refusal(node.at, f"[ ] needs an array or a map, this is {operand.type.sql}")
+        raise reject(Code.TYPE_MISMATCH, node.at, f"[ ] needs an ARRAY or a MAP, not {operand.type.sql}")
     if not index.type.is_integer:
-        raise Refusal(node.index.at, f"an array's index is a whole number, this is {index.type.sql}")
+        raise reject(
+            Code.TYPE_MISMATCH, node.index.at, f"an ARRAY index must be an integer, not {index.type.sql}", "use CAST"
+        )
     place = index.cast(INT)
     found = f"element_at({operand.text}, {place})"
     if index.literal == 0:
@@ -59,39 +59,36 @@ def _index(node: Index, over: Expressions) -> Value:
 def _field(node: Field, over: Expressions) -> Value:
     operand = over.value(node.operand)
     if operand.type.kind != "struct":
-        raise Refusal(node.at, f"-> needs a struct, this is {operand.type.sql}")
+        raise reject(Code.TYPE_MISMATCH, node.at, f"-> needs a STRUCT, not {operand.type.sql}")
     fields = dict(zip(operand.type.names, operand.type.inner, strict=True))
     if node.name.text not in fields:
         hint = nearest(node.name.text, fields)
-        raise Refusal(node.name.at, f"Could not find field '{node.name.text}' in a struct", hint)
+        raise reject(Code.UNKNOWN_FIELD, node.name.at, f"the STRUCT has no field {node.name.text}", hint)
     return Value(f"{operand.text}.{quote(node.name.text)}", fields[node.name.text], node.at)
 
 
 def _array(node: ArrayOf, over: Expressions) -> Value:
     if not node.items:
-        raise Refusal(node.at, f"Array constructor cannot be empty. Please supply at least one element {SEE}")
+        raise reject(Code.UNTYPED_VALUE, node.at, "ARRAY[] has no element type", "list at least one element")
     values = [over.value(item) for item in node.items]
     values, type_ = over.coerced(values, node.items)
     if type_.kind == "null":
-        told = f"Cannot construct an array with all NULL elements {SEE} {CASTED}"
-        raise Refusal(values[0].at, told, "give NULL a type: CAST(NULL AS STRING)")
+        raise untyped(values[0].at, "an ARRAY of only NULLs")
     return Value(f"array({', '.join(value.cast(type_) for value in values)})", array_of(type_), node.at)
 
 
 def _map(node: MapOf, over: Expressions) -> Value:
     if not node.keys:
-        told = f"Map constructor cannot be empty. Please supply at least one key value pair {SEE}"
-        raise Refusal(node.at, told)
+        raise reject(
+            Code.UNTYPED_VALUE, node.at, "MAP() has no value type", "list at least one entry, as in MAP('a' := 1)"
+        )
     keys, values = (tuple(over.value(part) for part in parts) for parts in (node.keys, node.values))
     for each in keys:
         if each.type != STRING:
-            raise Refusal(
-                each.at, f"Only STRING keys are supported in maps but got: [{', '.join(k.type.sql for k in keys)}]"
-            )
+            raise reject(Code.TYPE_MISMATCH, each.at, f"a MAP key must be a STRING, not {each.type.sql}", "use CAST")
     items, value = over.coerced(values, node.values)
     if value.kind == "null":
-        hint = "give NULL a type: CAST(NULL AS STRING)"
-        raise Refusal(items[0].at, f"Cannot construct a map with all NULL values {SEE} {CASTED}", hint)
+        raise untyped(items[0].at, "a MAP whose values are all NULL")
     # A key that is null is the text `null`, as JSON writes it.
     names = (k.text if k.words is not None else f"coalesce({k.text}, 'null')" for k in keys)
     pairs = (f"{name}, {v.cast(value)}" for name, v in zip(names, items, strict=True))
@@ -102,12 +99,12 @@ def _struct(node: StructOf, over: Expressions) -> Value:
     values = [over.value(part) for part in node.values]
     names = tuple(name.text for name in node.names)
     if alike(names):
-        raise Refusal(node.at, "Duplicate field names found in STRUCT")
+        raise duplicate_field(node.at)
     for value in values:
         if value.type.kind == "null":
-            raise Refusal(value.at, "NULL has no type", "give it one: CAST(NULL AS STRING)")
+            raise untyped(value.at)
     if not names:
-        raise Refusal(node.at, "STRUCT needs a field", "STRUCT(name := value)")
+        raise reject(Code.UNTYPED_VALUE, node.at, "STRUCT() has no fields", "list at least one, as in STRUCT(a := 1)")
     pairs = (f"{string_literal(name)}, {value.text}" for name, value in zip(names, values, strict=True))
     type_ = SqlType("struct", inner=tuple(value.type for value in values), names=names)
     return Value(f"named_struct({', '.join(pairs)})", type_, node.at)
@@ -116,23 +113,37 @@ def _struct(node: StructOf, over: Expressions) -> Value:
 def build_lambda_call(node: Call, over: Expressions) -> Value:
     """TRANSFORM, FILTER or REDUCE of an array or a map."""
     if len(node.arguments) < 2 or isinstance(node.arguments[0], Lambda):
-        raise Refusal(node.at, f"{node.function} takes an array or a map, and lambda functions")
+        raise reject(
+            Code.WRONG_ARGUMENT_COUNT,
+            node.at,
+            f"{node.function} takes an ARRAY or a MAP, followed by a lambda",
+            "a lambda looks like x => x + 1",
+        )
     operand = over.value(node.arguments[0])
     if operand.type.kind not in ("array", "map"):
-        raise Refusal(operand.at, f"{node.function} needs an array or a map, this is {operand.type.sql}")
+        raise wrong_type(node.function, operand, "an ARRAY or a MAP", None)
     rest = node.arguments[1:]
     if node.function == "REDUCE":
         return _reduce(node, operand, rest, over)
     lambdas = [argument for argument in rest if isinstance(argument, Lambda)]
     wanted = 2 if node.function == "TRANSFORM" and operand.type.kind == "map" else 1
     if len(lambdas) != len(rest) or len(rest) != wanted:
-        raise Refusal(node.at, f"{node.function} of {operand.type.sql} takes {wanted} lambda functions")
+        raise reject(
+            Code.WRONG_ARGUMENT_COUNT,
+            node.at,
+            f"{node.function} of {operand.type.sql} takes {'two lambdas, for key and value' if wanted == 2 else 'one lambda'}",
+        )
     if wanted == 2:
         return _transformed_map(node, operand, lambdas, over)
     bodies = [_body(each, operand.type.inner, over) for each in lambdas]
     texts = [f"{_listed(names)} -> {body.text}" for names, body in bodies]
     if node.function == "FILTER" and bodies[0][1].type != BOOLEAN:
-        raise Refusal(lambdas[0].at, "FILTER needs a condition")
+        raise reject(
+            Code.CONDITION_REQUIRED,
+            lambdas[0].at,
+            f"the lambda of FILTER must return a condition, not {bodies[0][1].type.sql}",
+            "compare it with a value",
+        )
     if node.function == "TRANSFORM":
         name, type_ = "transform", array_of(bodies[0][1].type)
     else:
@@ -175,7 +186,12 @@ def _listed(names: list[str]) -> str:
 
 def _reduce(node: Call, operand: Value, rest: tuple[Node, ...], over: Expressions) -> Value:
     if len(rest) != 2 or not isinstance(rest[1], Lambda) or isinstance(rest[0], Lambda):
-        raise Refusal(node.at, "REDUCE takes an array or a map, a first value and a lambda function")
+        raise reject(
+            Code.WRONG_ARGUMENT_COUNT,
+            node.at,
+            "REDUCE takes an ARRAY or a MAP, an initial value and a lambda",
+            "for example REDUCE(a, 0, (total, x) => total + x)",
+        )
     state = over.value(rest[0])
     inner, lambda_ = operand.type.inner, rest[1]
     over.depth += 1
@@ -210,7 +226,11 @@ def _bound(
 ) -> _Made:
     """What is made of the body while the function's names stand for `texts`."""
     if len(node.names) != len(types):
-        raise Refusal(node.at, f"the lambda function takes {len(types)} values, not {len(node.names)}")
+        raise reject(
+            Code.WRONG_ARGUMENT_COUNT,
+            node.at,
+            f"the lambda must have {len(types)} parameter{'s' if len(types) > 1 else ''}, not {len(node.names)}",
+        )
     outer = dict(over.bound)
     over.bound |= {
         name.text: Value(text, type_, node.at) for name, text, type_ in zip(node.names, texts, types, strict=True)

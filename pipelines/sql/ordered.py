@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pipelines.plan import EARLIEST, LATEST, Aggregate
-from pipelines.sql.error import Refusal
-from pipelines.sql.functions import Value
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.functions import Value, untyped, wrong_count, wrong_type
 from pipelines.sql.nodes import Call, Node, Number, Truth, unwrapped
-from pipelines.sql.printer import print_tree
 from pipelines.sql.types import BIGINT, BYTES, DOUBLE, NULL, STRING, SqlType, array_of, map_of
 
 # Behind the value they take how many values they keep at most: what a session's setting says is written so.
@@ -34,7 +34,7 @@ def plan_ordered(call: Call, arguments: Sequence[Value]) -> Ordered:
     argument = arguments[0]
     name, type_ = call.function, argument.type
     if type_ == NULL:
-        raise Refusal(argument.at, f"{name} of NULL has no type")
+        raise untyped(argument.at, f"{name} of NULL")
     if name in _BY_OFFSET:
         return _by_offset(call, argument)
     if name in ("TOPK", "TOPKDISTINCT"):
@@ -46,12 +46,12 @@ def plan_ordered(call: Call, arguments: Sequence[Value]) -> Ordered:
     match name:
         case "STDDEV_SAMP" | "STDDEV_SAMPLE":
             if not type_.is_number:
-                raise Refusal(argument.at, f"{name} needs a number, this is {type_.sql}", "use CAST")
+                raise wrong_type(name, argument, "a number")
             summed = BIGINT if type_.is_integer else DOUBLE
             return Ordered(Aggregate("", name.lower(), argument.text, summed.spark), DOUBLE)
         case "HISTOGRAM":
             if type_ != STRING:
-                raise Refusal(argument.at, f"HISTOGRAM needs a string, this is {type_.sql}", "use CAST")
+                raise wrong_type(name, argument, "a string")
             result = map_of(STRING, BIGINT)
         case "COUNT_DISTINCT":
             result = BIGINT
@@ -59,7 +59,7 @@ def plan_ordered(call: Call, arguments: Sequence[Value]) -> Ordered:
             result = type_
         case "COLLECT_MAP":
             if type_.kind != "map":
-                raise Refusal(argument.at, f"COLLECT_MAP needs a map, this is {type_.sql}")
+                raise wrong_type(name, argument, "a map", None)
             value = "substring(to_json(struct(__v AS v)), 6, length(to_json(struct(__v AS v))) - 6)"
             texts = f"transform_values({argument.text}, (__k, __v) -> coalesce(nullif({value}, ''), 'null'))"
             return Ordered(Aggregate("", name.lower(), texts, type_.spark), type_)
@@ -75,7 +75,7 @@ def _largest(call: Call, arguments: Sequence[Value]) -> Ordered:
         _require_count(call, 2)
     plain = first.type.is_number or first.type.is_time or first.type == STRING
     if not plain and (others or first.type != BYTES):
-        raise Refusal(first.at, f"{name} needs numbers, times, strings or bytes, this is {first.type.sql}")
+        raise wrong_type(name, first, "numbers, times, strings or bytes")
     text, type_ = first.text, first.type
     if others:
         names = ("sort_col", *(f"col{number}" for number in range(len(others))))
@@ -88,7 +88,7 @@ def _largest(call: Call, arguments: Sequence[Value]) -> Ordered:
 
 
 def _untyped(value: Value) -> Value:
-    raise Refusal(value.at, "NULL has no type", "give it one: CAST(NULL AS STRING)")
+    raise untyped(value.at)
 
 
 def _by_offset(call: Call, argument: Value) -> Ordered:
@@ -100,12 +100,15 @@ def _by_offset(call: Call, argument: Value) -> Ordered:
         flag = options.pop(0)
         if not isinstance(flag, Truth):
             place = len(call.arguments) - len(options)
-            told = f"Parameter {place} passed to function {call.function} must be a literal constant"
-            message = f"{told}, but was expression: '{print_tree(flag)}'"
-            raise Refusal(flag.at, message, "a literal number of values, then true or false")
+            raise reject(
+                Code.INVALID_ARGUMENT,
+                flag.at,
+                f"argument {place} of {call.function} must be a literal",
+                "after the value come an optional count, then true or false",
+            )
         nulls = not flag.value
     if options:
-        raise Refusal(options[0].at, f"{call.function} takes at most 3 arguments")
+        raise wrong_count(call.function, options[0].at, wanted="at most 3", given=len(call.arguments))
     function = one if most is None else several
     aggregate = Aggregate("", function, argument.text, argument.type.spark, most=most, nulls=nulls)
     return Ordered(aggregate, argument.type if most is None else array_of(argument.type))
@@ -113,12 +116,13 @@ def _by_offset(call: Call, argument: Value) -> Ordered:
 
 def _require_count(call: Call, count: int) -> None:
     if len(call.arguments) != count:
-        plural = "" if count == 1 else "s"
-        raise Refusal(call.at, f"{call.function} takes {count} argument{plural}, not {len(call.arguments)}")
+        raise wrong_count(call.function, call.at, wanted=str(count), given=len(call.arguments))
 
 
 def _how_many(node: Node) -> int:
     bare = unwrapped(node)
     if not isinstance(bare, Number) or not bare.text.isdecimal() or int(bare.text) < 1:
-        raise Refusal(node.at, "a literal whole number of at least 1 says how many values are kept")
+        raise reject(
+            Code.INVALID_ARGUMENT, node.at, "the number of values to keep must be an integer literal of at least 1"
+        )
     return int(bare.text)

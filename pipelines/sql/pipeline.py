@@ -7,26 +7,27 @@ from dataclasses import dataclass
 from pipelines import names
 from pipelines.plan import Query, Source
 from pipelines.sql.catalogue import Relations
+from pipelines.sql.codes import Code
 from pipelines.sql.define import define
-from pipelines.sql.error import Refusal, locate, nearest
+from pipelines.sql.error import Refusal, locate, nearest, reject
 from pipelines.sql.named_types import OWN, with_types
 from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.planner import Planned, plan_create, plan_insert, plan_name
 from pipelines.sql.printer import print_tree
-from pipelines.sql.read_statement import read_statement
+from pipelines.sql.read_statement import NOT_YET, READERS, read_statement
 from pipelines.sql.script import Cursor, read_statements
 from pipelines.sql.tree import CreateAs, CreateSource, CreateType, InsertSelect
-from pipelines.sql.types import named_type
+from pipelines.sql.types import CASE_HINT, named_type
 
 TOPIC_LENGTH_MAX = 249
+TOPIC_HINT = "choose another topic with KAFKA_TOPIC"
+SHELL_HINT = "run it in `rollforward sql`"
 OTHER_STATEMENTS = {
-    "ALTER": "ALTER is not supported",
-    "DEFINE": "variables are not supported",
-    "DROP": "DROP is not supported in a file: use `rollforward drop`, or DROP in `rollforward sql`",
-    "PRINT": "PRINT is not supported here",
-    "SELECT": "a query needs CREATE TABLE … AS before it",
-    "SET": "SET is not supported",
-    "WITH": "subqueries are not supported",
+    "ALTER": SHELL_HINT,
+    "DEFINE": "variables work only in `rollforward sql`",
+    "DROP": "use `rollforward drop`, or run it in `rollforward sql`",
+    "SELECT": "put CREATE STREAM name AS or CREATE TABLE name AS before it",
+    "SET": "write the setting as a WITH property",
 }
 
 
@@ -47,9 +48,9 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
     is not of `[a-z0-9_]+` or `default_tasks` is below 1.
     """
     if not PLAN_NAME.fullmatch(pipeline):
-        raise ValueError(f"a pipeline's name is of a-z, 0-9 and _, pipeline={pipeline!r}")
+        raise ValueError(f"a pipeline name may contain only a-z, 0-9 and _, pipeline={pipeline!r}")
     if default_tasks < 1:
-        raise ValueError(f"a query has at least one task, default_tasks={default_tasks}")
+        raise ValueError(f"a query needs at least one task, default_tasks={default_tasks}")
     try:
         return _Reader(pipeline, default_tasks).read(text)
     except Refusal as refusal:
@@ -73,7 +74,12 @@ class _Reader:
         for cursor in read_statements(text):
             self._statement(cursor)
         if not self.queries:
-            raise Refusal(0, "the text has no query", "add CREATE TABLE … AS SELECT … EMIT CHANGES;")
+            raise reject(
+                Code.NO_QUERY,
+                0,
+                "the file contains no query",
+                "add a CREATE STREAM or CREATE TABLE ... AS SELECT statement",
+            )
         self._check_own_topics()
         return Pipeline(self.pipeline, tuple(self.sources), tuple(self.queries))
 
@@ -88,10 +94,15 @@ class _Reader:
             self._type(statement)
             return
         if not isinstance(statement, CreateSource | CreateAs):
-            raise Refusal(statement.at, "only CREATE and INSERT INTO … SELECT define a pipeline")
+            raise reject(
+                Code.STATEMENT_NOT_ALLOWED,
+                statement.at,
+                "a pipeline file may contain only CREATE and INSERT INTO ... SELECT",
+                SHELL_HINT,
+            )
         name = statement.name
         if self.relations.find(name.text) is not None:
-            raise Refusal(name.at, f"{name.text} is defined twice")
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
         if isinstance(statement, CreateAs):
             self._create_as(statement)
         else:
@@ -102,7 +113,7 @@ class _Reader:
     def _type(self, statement: CreateType) -> None:
         name = statement.name
         if name.text in self.types or name.text in OWN:
-            raise Refusal(name.at, f"{name.text} is defined twice")
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
         named_type(statement.type)
         self.types[name.text] = print_tree(statement.type)
 
@@ -110,9 +121,14 @@ class _Reader:
         name = statement.name
         query_name = plan_name(name)
         if any(query.name == query_name for query in self.queries):
-            raise Refusal(name.at, f"{name.text} is defined twice", "names that differ only in case are one name")
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", CASE_HINT)
         if len(names.changelog_topic(self.pipeline, query_name)) > TOPIC_LENGTH_MAX:
-            raise Refusal(name.at, f"the name is too long: its topics would exceed {TOPIC_LENGTH_MAX} characters")
+            raise reject(
+                Code.INVALID_NAME,
+                name.at,
+                f"the name is too long: its topic names would exceed {TOPIC_LENGTH_MAX} characters",
+                "shorten it",
+            )
         topic = f"{self.pipeline}-{query_name}"
         planned = plan_create(statement, self.relations, topic=topic, tasks=self.default_tasks)
         self._check_topic(planned.query, name.at)
@@ -121,9 +137,19 @@ class _Reader:
 
     def _query(self, planned: Planned, at: int) -> None:
         if planned.query.source.topic == planned.query.output_topic:
-            raise Refusal(at, f"topic '{planned.query.output_topic}' is the query's own source")
+            raise reject(
+                Code.TOPIC_CONFLICT,
+                at,
+                f"the query would write to its own input topic '{planned.query.output_topic}'",
+                "write to another topic",
+            )
         if any(query.name == planned.query.name for query in self.queries):
-            raise Refusal(at, f"two queries are called {planned.query.name}")
+            raise reject(
+                Code.ALREADY_EXISTS,
+                at,
+                f"two queries are named {planned.query.name}",
+                "rename one, for INSERT INTO with QUERY_ID",
+            )
         self.queries.append(planned.query)
         self.places.append(at)
 
@@ -131,32 +157,55 @@ class _Reader:
         """A result topic is nobody else's: two writers would mix their records, a reader would feed on itself."""
         topic = query.output_topic
         if topic.startswith("_"):
-            raise Refusal(at, f"topic '{topic}' is reserved", "result topics do not start with _")
+            raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is reserved because it starts with _", TOPIC_HINT)
         for other in self.queries:
             if topic == other.output_topic:
-                raise Refusal(at, f"topic '{topic}' is already the result of {other.name}")
+                raise reject(
+                    Code.TOPIC_CONFLICT, at, f"topic '{topic}' is already the output of {other.name}", TOPIC_HINT
+                )
         if topic in (source.topic for source in self.sources):
-            raise Refusal(at, f"topic '{topic}' is a stream of this pipeline", "a query must not feed itself")
+            raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is an input of this pipeline", TOPIC_HINT)
 
     def _check_own_topics(self) -> None:
         """When all queries are known: a result among the state of any of them would be read as state."""
         own = names.own_topics(self.pipeline, (query.name for query in self.queries))
         for query, at in zip(self.queries, self.places, strict=True):
             if query.output_topic in own:
-                raise Refusal(at, f"topic '{query.output_topic}' holds state or dead letters of {self.pipeline}")
+                raise reject(
+                    Code.TOPIC_CONFLICT,
+                    at,
+                    f"topic '{query.output_topic}' holds state or dead letters of {self.pipeline}",
+                    TOPIC_HINT,
+                )
 
 
 def _check_words(cursor: Cursor) -> None:
     """Refuse at once what a file that is its own definition does not hold."""
     at, word = cursor.at, cursor.word()
     if word not in ("CREATE", "INSERT"):
-        hint = nearest(word, ["CREATE"]) if word else None
-        raise Refusal(at, OTHER_STATEMENTS.get(word, f"expected CREATE, found {cursor.shown}"), hint)
+        if word in NOT_YET:
+            raise reject(Code.UNSUPPORTED_FEATURE, at, *NOT_YET[word])
+        if word in READERS:
+            message = f"{word} is not allowed in a pipeline file"
+            raise reject(Code.STATEMENT_NOT_ALLOWED, at, message, OTHER_STATEMENTS.get(word, SHELL_HINT))
+        raise cursor.unexpected("CREATE", nearest(word, ["CREATE"]))
     if word == "INSERT" and "VALUES" in (cursor.word(ahead) for ahead in range(len(cursor.tokens))):
-        raise Refusal(at, "INSERT INTO … VALUES is not supported in a pipeline", "use `rollforward sql`")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED, at, "INSERT INTO ... VALUES is not allowed in a pipeline file", SHELL_HINT
+        )
     if cursor.word(1) == "OR":
         place = cursor.tokens[1].start
-        raise Refusal(place, "CREATE OR REPLACE is not supported: the file is the definition")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            place,
+            "OR REPLACE is not allowed in a pipeline file",
+            "remove it; a file is always deployed as a whole",
+        )
     if cursor.word(2) == "IF" and cursor.word(3) == "NOT":
         place = cursor.tokens[2].start
-        raise Refusal(place, "IF NOT EXISTS is not supported: the file is the definition")
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            place,
+            "IF NOT EXISTS is not allowed in a pipeline file",
+            "remove it; deploying the same file again changes nothing",
+        )

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from pipelines.plan import EVERY_RECORD, LISTS, Column, Output, Query, Source
-from pipelines.sql.aggregation import require_plain_state, require_undoable
+from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
+from pipelines.sql.aggregation import require_undoable
 from pipelines.sql.casting import cast_text
 from pipelines.sql.catalogue import Catalogue, Relation, require
+from pipelines.sql.codes import Code
 from pipelines.sql.define import read_timestamp
-from pipelines.sql.error import Refusal
-from pipelines.sql.expression import RowExpressions
-from pipelines.sql.formats import Formats, checked, formats_of, read_formats
+from pipelines.sql.error import reject
+from pipelines.sql.expression import RowExpressions, ungrouped_aggregate
+from pipelines.sql.formats import checked, formats_of, read_formats
 from pipelines.sql.functions import AGGREGATES
 from pipelines.sql.functions_table import table_calls
 from pipelines.sql.names import PLAN_NAME, Name, plan_word
@@ -54,9 +55,12 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
     at = computed.key_at[min(1, len(computed.key_at) - 1)] if computed.key_at else statement.query.at
     what = statement.kind.lower()
-    formats = _checked(read_formats(properties, formats_of(source)), computed, properties, at, what)
+    formats = checked(
+        read_formats(properties, formats_of(source)), computed.columns, properties, at, what, computed=True
+    )
     given_topic = read_topic(properties)
     stateless = not computed.aggregates
+    kept_type, kept_ms = _kept_window(statement.query, source)
     emission = read_emission(properties)
     query = Query(
         name=name,
@@ -80,7 +84,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         wrapped=formats.wrapped,
         changelog=relation.kind == TABLE,
         timestamp=_timestamp(properties, computed),
-        keeps_window=bool(source.window_type),
+        keeps_window=bool(kept_type),
         on_error=read_on_error(properties),
         base64_keys=_in_base64(formats.key, computed),
     )
@@ -94,26 +98,18 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         formats.key_delimiter,
         formats.value_delimiter,
         formats.wrapped,
-        window_type=window.kind if window is not None else source.window_type,
-        window_ms=window.size_ms if window is not None else source.window_ms,
+        window_type=window.kind if window is not None else kept_type,
+        window_ms=window.size_ms if window is not None else kept_ms,
     )
     windowed = bool(result.window_type)
     relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
     return Planned(query, relation)
 
 
-def _checked(formats: Formats, computed: Computation, properties: Properties, at: int, what: str) -> Formats:
-    """The formats if the result can be written in them; of an aggregation ksqlDB blames the function."""
-    try:
-        return checked(formats, computed.columns, properties, at, what, computed=True)
-    except Refusal as refusal:
-        if formats.value != "delimited" or not any(a.function in LISTS for a in computed.aggregates):
-            raise
-        told = (
-            "One of the functions used in the statement has an intermediate type that the value format can not handle."
-        )
-        message = f"{refusal.message}. {told} Please remove the function or change the format."
-        raise Refusal(refusal.at, message, refusal.hint) from None
+def _kept_window(select: Select, source: Source) -> tuple[str, int]:
+    """The type and size of the source's window if results stay in it. A new key replaces the key and its window."""
+    rekeyed = select.group_by is not None or select.partition_by is not None
+    return ("", 0) if rekeyed else (source.window_type, source.window_ms)
 
 
 def _timestamp(properties: Properties, computed: Computation) -> str | None:
@@ -122,13 +118,18 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
     if name is None:
         return None
     if computed.aggregates:
-        raise Refusal(properties["TIMESTAMP"].at, "TIMESTAMP of an aggregation's result is not supported yet")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            properties["TIMESTAMP"].at,
+            "the TIMESTAMP property is not supported on an aggregation",
+            "set it on the source instead",
+        )
     texts = {output.name: output.expression for output in computed.outputs}
     texts |= {key.name: key.expression for key in computed.keys}
     if pattern is None:
         return texts[name]
     if problem := spark_problem(pattern, reads=True):
-        raise Refusal(properties["TIMESTAMP_FORMAT"].at, problem)
+        raise reject(Code.INVALID_TIME_PATTERN, properties["TIMESTAMP_FORMAT"].at, problem)
     return f"unix_millis(try_to_timestamp({texts[name]}, {string_literal(pattern)}))"
 
 
@@ -136,15 +137,22 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
     """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given."""
     target = require(catalogue, statement.name, "stream")
     if target.kind == TABLE:
-        raise Refusal(
-            statement.name.at, f"INSERT INTO can only be used to insert into a stream. {target.name} is a table"
+        raise reject(
+            Code.WRONG_SOURCE_KIND,
+            statement.name.at,
+            f"{target.name} is a table, and INSERT INTO ... SELECT writes to streams",
+            "use CREATE TABLE ... AS SELECT",
         )
     computed, relation = _compute(statement.query, STREAM, catalogue, target.name)
     _require_same(computed.columns, target, statement)
     sink = target.source
-    if (sink.window_type, sink.window_ms) != (relation.source.window_type, relation.source.window_ms):
-        told = "Incompatible windowing between results and sink"
-        raise Refusal(statement.query.at, f"{target.name} and {relation.name} are not windowed alike: {told}")
+    if (sink.window_type, sink.window_ms) != _kept_window(statement.query, relation.source):
+        raise reject(
+            Code.INSERT_MISMATCH,
+            statement.query.at,
+            f"the query's rows and {target.name} differ in window type or size",
+            "insert into a stream with the same window as the rows",
+        )
     properties = check_properties(statement.properties, INSERT_PROPERTIES)
     query_id = text_property(properties, "QUERY_ID")
     if query_id is not None:
@@ -204,9 +212,11 @@ def plan_name(name: Name) -> str:
 def _given_name(name: str, at: int) -> str:
     """The name that QUERY_ID gives."""
     if not PLAN_NAME.fullmatch(name.lower()):
-        raise Refusal(at, f"a query's name is of letters, digits and _, not {name[:50]}")
+        raise reject(Code.INVALID_NAME, at, f"QUERY_ID may contain only letters, digits and _, not '{name[:50]}'")
     if name.lower() in OWN_SPACES:
-        raise Refusal(at, f"a query must not be called {name}: its store would lie where others are kept")
+        raise reject(
+            Code.RESERVED_NAME, at, f"query id {name} is reserved for an internal store", "choose another QUERY_ID"
+        )
     return name.lower()
 
 
@@ -218,42 +228,67 @@ def _compute(select: Select, kind: str, catalogue: Catalogue, target: str) -> tu
         rows = RowExpressions(relation.source, alias.text)
         plan = plan_projection if select.group_by is None else plan_table
         computed = plan(select, rows, target=target)
-        _refuse_final(select)
     except RecursionError:
-        raise Refusal(select.at, "an expression is nested too deeply") from None
+        raise reject(
+            Code.NESTING_TOO_DEEP,
+            select.at,
+            "an expression is nested too deeply",
+            "compute part of it in an earlier query",
+        ) from None
     return computed, replace(relation, source=replace(relation.source, places=rows.places))
 
 
 def _check_clauses(select: Select, kind: str, relation: Relation) -> None:
     is_table = select.group_by is not None or relation.kind == TABLE
     if relation.windowed and not relation.source.window_type:
-        raise Refusal(select.source.name.at, f"{relation.name} is windowed, by a statement of before: make it again")
-    if relation.source.window_type and (clause := select.group_by or select.partition_by) is not None:
-        told = "Implicit repartitioning of windowed sources is not supported."
-        told = f"{told} See https://github.com/confluentinc/ksql/issues/4385."
-        raise Refusal(clause.at, f"{relation.name} is windowed: {told}", "its rows keep their key and their window")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.source.name.at,
+            f"{relation.name} was created by an older version that did not record its window",
+            "drop it and create it again",
+        )
+    if relation.source.window_type and relation.kind == TABLE and (clause := select.group_by) is not None:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            clause.at,
+            f"GROUP BY is not supported over the windowed table {relation.name}",
+            "aggregate its source, or declare a stream over its topic with WINDOW_TYPE",
+        )
     if kind == STREAM and is_table:
         at = select.group_by.at if select.group_by is not None else select.source.name.at
-        told = "Your SELECT query produces a TABLE. Please use CREATE TABLE AS SELECT statement instead"
-        raise Refusal(
-            at, f"GROUP BY and tables give a table: Invalid result type. {told}", "write CREATE TABLE … AS SELECT"
+        raise reject(
+            Code.WRONG_RESULT_KIND,
+            at,
+            "a query that has GROUP BY or reads a table yields a table, not a stream",
+            "write CREATE TABLE ... AS SELECT",
         )
     for call in _aggregates(select) if select.group_by is None else ():
-        told = ": Non-aggregate SELECT expression(s) not part of GROUP BY" if select.window is not None else ""
-        raise Refusal(call.at, f"Use of aggregate function {call.function} requires a GROUP BY clause{told}")
+        raise ungrouped_aggregate(call)
     if kind == TABLE and not is_table:
-        told = "Your SELECT query produces a STREAM. Please use CREATE STREAM AS SELECT statement instead"
-        raise Refusal(select.tail_at, f"a table needs GROUP BY: Invalid result type. {told}", "GROUP BY its key")
+        raise reject(
+            Code.WRONG_RESULT_KIND,
+            select.tail_at,
+            "a table over a stream needs GROUP BY",
+            "add GROUP BY, or write CREATE STREAM ... AS SELECT",
+        )
     if select.group_by is not None and relation.kind == TABLE:
         if select.window is not None:
-            raise Refusal(select.window.at, "Windowing not supported for table aggregations.")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE,
+                select.window.at,
+                f"WINDOW needs a stream, and {relation.name} is a table",
+                "remove WINDOW, or aggregate a stream",
+            )
         require_undoable(select)
-    if select.group_by is not None:
-        require_plain_state(select, relation.source)
     if relation.kind == TABLE:
         _refuse_table_functions(select)
     if kind == TABLE and select.partition_by is not None:
-        raise Refusal(select.partition_by.at, "PARTITION BY is not supported here", "a table's key is its GROUP BY")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.partition_by.at,
+            "PARTITION BY is not supported for tables",
+            "use GROUP BY to change a table's key",
+        )
     _check_end(select)
 
 
@@ -266,20 +301,24 @@ def _aggregates(select: Select) -> Iterator[Call]:
 def _refuse_table_functions(select: Select) -> None:
     for item in select.items:
         for call in table_calls(item.expression) if isinstance(item, Item) else ():
-            raise Refusal(call.at, "Table source is not supported with table functions")
-
-
-def _refuse_final(select: Select) -> None:
-    """After all that ksqlDB would refuse, too."""
-    if select.emit == FINAL:
-        raise Refusal(select.emit_at, "EMIT FINAL is not supported", "only EMIT CHANGES is")
+            raise reject(
+                Code.MISPLACED_TABLE_FUNCTION,
+                call.at,
+                f"{call.function} cannot read a table, because it would yield several rows for one key",
+                "read the topic as a stream",
+            )
 
 
 def _check_end(select: Select) -> None:
-    if select.emit == FINAL and select.window is None:
-        raise Refusal(select.emit_at, "EMIT FINAL is only supported for windowed aggregations.", "only EMIT CHANGES is")
+    if select.emit == FINAL:
+        raise reject(Code.UNSUPPORTED_FEATURE, select.emit_at, "EMIT FINAL is not supported", "use EMIT CHANGES")
     if select.limit is not None:
-        raise Refusal(select.limit_at, "LIMIT is not supported: a result is never complete")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.limit_at,
+            "LIMIT is not supported in a continuous query",
+            "remove it; only pull queries take LIMIT",
+        )
 
 
 def _require_same(columns: Sequence[Column], target: Relation, statement: InsertSelect) -> None:
@@ -287,20 +326,33 @@ def _require_same(columns: Sequence[Column], target: Relation, statement: Insert
     found = {column.name: column for column in columns}
     wanted = {column.name: column for column in target.source.columns}
     at = statement.query.at
-    told = "Incompatible schema between results and sink"
     for name in (*wanted, *found):
         if name not in found:
-            reason = f"column {name} of {target.name} is not selected: {told}"
-            raise Refusal(at, reason, "name it with AS, or CAST(NULL AS type)")
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} of {target.name} is not selected",
+                f"select a value AS {name}, or CAST(NULL AS type) AS {name}",
+            )
         if name not in wanted:
-            raise Refusal(at, f"{target.name} has no column {name}: {told}", f"it has {', '.join(wanted)}")
+            raise reject(
+                Code.INSERT_MISMATCH, at, f"{target.name} has no column {name}", f"its columns are {', '.join(wanted)}"
+            )
         is_, shall = found[name], wanted[name]
         if is_.key != shall.key:
-            is_key = "the key" if is_.key else "no key"
-            raise Refusal(at, f"column {name} is {is_key}, in {target.name} the opposite: {told}")
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} is a key in {'the query' if is_.key else target.name} only",
+                f"give the query the key of {target.name} with PARTITION BY",
+            )
         if is_.type != shall.type and (is_.key or not _widens(parse_type(is_.type), parse_type(shall.type))):
-            reason = f"column {name} is {is_.type}, in {target.name} it is {shall.type}: {told}"
-            raise Refusal(at, reason, "use CAST")
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} is {parse_type(is_.type).sql} in the query but {parse_type(shall.type).sql} in {target.name}",
+                "use CAST",
+            )
 
 
 def _widens(source: SqlType, target: SqlType) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from pipelines.plan import Column, GroupKey, Output
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.expression import RowExpressions
 from pipelines.sql.functions import Value
 from pipelines.sql.functions_table import TableCalls
@@ -12,7 +13,7 @@ from pipelines.sql.nodes import Column as ColumnNode
 from pipelines.sql.nodes import Node, Null, unwrapped
 from pipelines.sql.printer import print_tree
 from pipelines.sql.quoting import quote
-from pipelines.sql.table import Computation, expanded, keys_missing, name_columns, typed
+from pipelines.sql.table import Computation, expanded, key_twice, keys_missing, name_columns, typed
 from pipelines.sql.tree import Item, Select
 from pipelines.sql.types import parse_type
 
@@ -20,9 +21,14 @@ from pipelines.sql.types import parse_type
 def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -> Computation:
     """The plan of a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result."""
     if select.having is not None:
-        raise Refusal(select.tail_at, "HAVING needs GROUP BY", "use WHERE")
+        raise reject(Code.GROUP_BY_REQUIRED, select.tail_at, "HAVING needs GROUP BY", "use WHERE to filter rows")
     if select.window is not None:
-        raise Refusal(select.window.at, "WINDOW clause requires a GROUP BY clause.")
+        raise reject(
+            Code.GROUP_BY_REQUIRED,
+            select.window.at,
+            "WINDOW needs GROUP BY",
+            "add GROUP BY and an aggregate, or remove WINDOW",
+        )
     rows.tables = TableCalls()
     rows.place = "WHERE"
     where = rows.boolean(select.where, "WHERE") if select.where is not None else None
@@ -37,7 +43,7 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
     for item, name in zip(items, name_columns(items, rows), strict=True):
         value = typed(rows.value(item.expression))
         if value.text in found:
-            raise Refusal(item.at, _twice(found[value.text], name), "AS_VALUE(key) AS name copies a key into the value")
+            raise key_twice(found[value.text].name, item.at)
         if value.text in texts:
             found[value.text] = GroupKey(name, value.text, value.type.spark)
         else:
@@ -45,8 +51,12 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
         columns.append(Column(name, name, value.type.spark, key=value.text in texts))
     _require_keys(wanted, found, select, target)
     if not outputs:
-        hint = "select a column beside the key, or AS_VALUE(key)"
-        raise Refusal(select.at, "The projection contains no value columns: the stream has no value column", hint)
+        raise reject(
+            Code.NO_VALUE_COLUMNS,
+            select.at,
+            "the query selects only its key",
+            "select another column, or copy the key with AS_VALUE(key)",
+        )
     keys = tuple(found[key.text] for key, _ in wanted)
     ordered = sorted(columns, key=lambda column: not column.key)
     return Computation(
@@ -54,23 +64,13 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
     )
 
 
-def _twice(key: GroupKey, again: str) -> str:
-    """What ksqlDB says of a key that is selected twice."""
-    told = f"The projection contains a key column (`{key.name}`) more than once, aliased as: {key.name} and {again}"
-    return f"key {key.name} is selected twice: {told}"
-
-
 def _require_keys(wanted: list[tuple[Value, int]], found: dict[str, GroupKey], select: Select, target: str) -> None:
     clause = select.partition_by
     missing = [number for number, (key, _) in enumerate(wanted) if key.text not in found]
     if not missing:
         return
-    if clause is not None:
-        shown = [print_tree(clause.expressions[number]) for number in missing]
-        told = keys_missing(target, "partitioning expression", shown)
-    else:
-        told = keys_missing(target, "key column", [key.text.strip("`") for key, _ in wanted])
-    raise Refusal(wanted[missing[0]][1], told, "the result's key must also be selected")
+    shown = [wanted[n][0].text.strip("`") if clause is None else print_tree(clause.expressions[n]) for n in missing]
+    raise keys_missing(target, shown, wanted[missing[0]][1])
 
 
 def _keys(select: Select, rows: RowExpressions) -> list[tuple[Value, int]]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.names import topic_name
 from pipelines.sql.nodes import Node, Number, Text, Truth
 from pipelines.sql.read_type import whole_number
@@ -56,10 +57,15 @@ def check_properties(properties: TreeProperties | None, known: tuple[str, ...]) 
         if item.name not in known:
             if item.name in NOT_YET:
                 hint = f"supported: {', '.join(known)}"
-                raise Refusal(item.at, f"property {item.name} is not supported here", hint)
-            raise Refusal(item.at, f"unknown property {item.name[:50]}", nearest(item.name, known))
+                raise reject(Code.UNSUPPORTED_FEATURE, item.at, f"property {item.name} is not supported here", hint)
+            raise reject(
+                Code.UNKNOWN_PROPERTY,
+                item.at,
+                f"unknown property {item.name[:50]}",
+                nearest(item.name, known) or f"supported: {', '.join(known)}",
+            )
         if item.name in found:
-            raise Refusal(item.at, f"property {item.name} is given twice")
+            raise reject(Code.CONFLICTING_PROPERTIES, item.at, f"property {item.name} is set twice", "remove one")
         found[item.name] = Given(_plain(item.value), item.at, item.value.at)
     return found
 
@@ -78,7 +84,7 @@ def text_property(properties: Properties, name: str) -> tuple[str, int] | None:
     if found is None:
         return None
     if not isinstance(found.value, str):
-        raise Refusal(found.value_at, f"{name} needs a string")
+        raise reject(Code.INVALID_PROPERTY, found.value_at, f"{name} needs a string", "put the value in single quotes")
     return found.value, found.value_at
 
 
@@ -98,8 +104,10 @@ def read_format(properties: Properties, name: str, supported: tuple[str, ...]) -
         return text.lower()
     allowed = " or ".join(f"'{f}'" for f in supported)
     if text.upper() in FORMATS:
-        raise Refusal(at, f"{name} '{text.lower()}' is not supported here", f"supported: {allowed}")
-    raise Refusal(at, f"Unknown format: {text[:50].upper()}", nearest(text, supported) or f"supported: {allowed}")
+        raise reject(Code.UNSUPPORTED_FEATURE, at, f"{name} '{text.lower()}' is not supported", f"use {allowed}")
+    raise reject(
+        Code.INVALID_PROPERTY, at, f"'{text[:50]}' is not a format", nearest(text, supported) or f"use {allowed}"
+    )
 
 
 def read_partitions(properties: Properties) -> int | None:
@@ -108,7 +116,7 @@ def read_partitions(properties: Properties) -> int | None:
     if found is None:
         return None
     if not isinstance(found.value, int) or not 1 <= found.value <= PARTITIONS_MAX:
-        raise Refusal(found.value_at, f"PARTITIONS needs a whole number from 1 to {PARTITIONS_MAX}")
+        raise reject(Code.INVALID_PROPERTY, found.value_at, f"PARTITIONS must be an integer from 1 to {PARTITIONS_MAX}")
     return found.value
 
 
@@ -117,42 +125,44 @@ def read_window(properties: Properties) -> tuple[str, int]:
     type_, size = text_property(properties, "WINDOW_TYPE"), text_property(properties, "WINDOW_SIZE")
     if type_ is None:
         if size is not None:
-            raise Refusal(size[1], "WINDOW_SIZE needs WINDOW_TYPE")
+            raise reject(
+                Code.MISSING_PROPERTY,
+                size[1],
+                "WINDOW_SIZE needs WINDOW_TYPE",
+                "add window_type='TUMBLING' or 'HOPPING'",
+            )
         return "", 0
     kind, at = type_[0].upper(), type_[1]
     if kind not in WINDOW_TYPES:
-        told = f"Configuration WINDOW_TYPE is invalid: Invalid value {type_[0][:50]} for configuration WINDOW_TYPE"
-        raise Refusal(
-            at, f"{told}: String must be one of: {', '.join(WINDOW_TYPES)}, null", nearest(kind, WINDOW_TYPES)
+        raise reject(
+            Code.INVALID_PROPERTY, at, "WINDOW_TYPE must be TUMBLING, HOPPING or SESSION", nearest(kind, WINDOW_TYPES)
         )
     if kind == "SESSION":
         if size is not None:
-            raise Refusal(size[1], "'WINDOW_SIZE' should not be set for SESSION windows.")
+            raise reject(
+                Code.CONFLICTING_PROPERTIES, size[1], "SESSION windows have no fixed size", "remove WINDOW_SIZE"
+            )
         return "session", 0
     if size is None:
-        told = f"{kind} windows require 'WINDOW_SIZE' to be provided in the WITH clause."
-        raise Refusal(at, f"{told} For example: 'WINDOW_SIZE'='10 SECONDS'")
+        raise reject(
+            Code.MISSING_PROPERTY,
+            at,
+            f"WINDOW_TYPE {kind} needs WINDOW_SIZE",
+            "add the size the topic was written with, such as window_size='1 HOUR'",
+        )
     return kind.lower(), _duration_ms(*size)
 
 
 def _duration_ms(text: str, at: int) -> int:
     words = text.split()
-    if len(words) != 2:
-        raise _wrong_duration(text, at, f"Expected 2 tokens, got: {len(words)}")
-    if not (words[0].isascii() and words[0].isdigit()):
-        raise _wrong_duration(text, at, f"Size must be numeric: '{words[0]}'")
-    unit = words[1].upper()
-    if unit.removesuffix("S") not in UNITS_MS:
-        raise _wrong_duration(text, at, f"Unknown time unit: '{unit}'")
-    size = whole_number(words[0], at) * UNITS_MS[unit.removesuffix("S")]
+    unit = words[-1].upper().removesuffix("S") if words else ""
+    if len(words) != 2 or not (words[0].isascii() and words[0].isdigit()) or unit not in UNITS_MS:
+        hint = f"write a number and a unit, such as '5 MINUTES'; the units are {', '.join(UNITS_MS)}"
+        raise reject(Code.INVALID_PROPERTY, at, f"WINDOW_SIZE '{text[:50]}' is not a duration", hint)
+    size = whole_number(words[0], at) * UNITS_MS[unit]
     if size < 1:
-        raise _wrong_duration(text, at, "A window's size is at least 1 millisecond")
+        raise reject(Code.INVALID_WINDOW, at, "WINDOW_SIZE must be at least 1 millisecond")
     return size
-
-
-def _wrong_duration(text: str, at: int, told: str) -> Refusal:
-    hint = f"units are {', '.join(UNITS_MS)}"
-    return Refusal(at, f"Configuration WINDOW_SIZE is invalid: Invalid duration: '{text[:50]}'. {told}", hint)
 
 
 def read_emission(properties: Properties) -> str:
@@ -172,6 +182,6 @@ def _one_of(properties: Properties, name: str, allowed: tuple[str, ...]) -> str:
         return ""
     text, at = found
     if text.lower() not in allowed:
-        told = " or ".join(f"'{one}'" for one in allowed)
-        raise Refusal(at, f"{name} is {told}", nearest(text, allowed))
+        choices = " or ".join(f"'{one}'" for one in allowed)
+        raise reject(Code.INVALID_PROPERTY, at, f"{name} must be {choices}", nearest(text, allowed))
     return text.lower()

@@ -1,4 +1,4 @@
-"""A literal string beside ROWTIME, WINDOWSTART or WINDOWEND in WHERE: the moment that it begins, in ms.
+"""A literal string beside ROWTIME, WINDOWSTART or WINDOWEND: the moment that it begins, in ms.
 
 `2020`, `2020-02`, `2020-02-10`, each also with `T` and a time of as many parts as are given, and behind it `Z` or a
 zone like `+0100`. Without a zone it is UTC.
@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.functions import Value
 from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.nodes import Column, Node, unwrapped
@@ -21,12 +22,12 @@ _DATE = r"(?P<year>\d{4})(?:-(?P<month>\d{1,2})(?:-(?P<day>\d{1,2}))?)?"
 _TIME = r"(?:(?P<hour>\d{1,2})(?::(?P<minute>\d{1,2})(?::(?P<second>\d{1,2})(?:\.(?P<fraction>\d{1,3}))?)?)?)?"
 _ZONE = r"(?:Z|(?P<sign>[+-])(?P<hours>\d{2}):?(?P<minutes>\d{2}))?"
 _MOMENT = re.compile(f"{_DATE}(?:T{_TIME}{_ZONE})?")
-HINT = "yyyy-MM-ddTHH:mm:ss.SSS, with a zone like +0100 behind it or without"
+HINT = "write '2026-03-14', '2026-03-14T09:30:00.000' or '2026-03-14T09:30+0100'"
 
 
 def with_moments(nodes: Sequence[Node], values: Sequence[Value]) -> list[Value]:
     """The values that are compared; if one of them is a row's own time, literal strings are read as moments."""
-    if not any(_is_time(node) for node in nodes):
+    if not any(_is_time(node) and value.type == BIGINT for node, value in zip(nodes, values, strict=True)):
         return list(values)
     return [value if value.words is None else _moment(value, value.words) for value in values]
 
@@ -43,7 +44,7 @@ def _moment(value: Value, words: str) -> Value:
     except ValueError:
         ms = None
     if ms is None:
-        raise Refusal(value.at, f"Failed to parse timestamp '{words[:50]}'", HINT)
+        raise reject(Code.INVALID_LITERAL, value.at, f"'{words[:50]}' is not a date or time", HINT)
     return replace(value, text=f"{ms}L", type=BIGINT, literal=ms, words=None)
 
 

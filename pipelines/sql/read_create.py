@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from sqlglot.tokenizer_core import TokenType
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.nodes import Null, Number, Text, Truth
 from pipelines.sql.read_select import read_select
 from pipelines.sql.read_type import read_type
@@ -22,7 +23,7 @@ from pipelines.sql.tree import (
 )
 
 REFUSED = {
-    "SOURCE": "SOURCE is not supported",
+    "SOURCE": "CREATE SOURCE is not supported",
     "SINK": "connectors are not supported",
 }
 
@@ -33,11 +34,16 @@ def read_create(cursor: Cursor, at: int) -> Statement:
         return _create_type(cursor, at)
     or_replace = cursor.accept("OR", "REPLACE")
     if (refused := REFUSED.get(cursor.word())) is not None:
-        raise Refusal(cursor.at, refused)
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            cursor.at,
+            refused,
+            "declare a stream or table over a topic with CREATE STREAM or CREATE TABLE",
+        )
     kind = cursor.word()
     if kind not in ("STREAM", "TABLE"):
         hint = nearest(kind, ["STREAM", "TABLE"])
-        raise Refusal(cursor.at, f"expected STREAM or TABLE, found {cursor.shown}", hint)
+        raise cursor.unexpected("STREAM or TABLE", hint)
     cursor.index += 1
     if_not_exists = cursor.accept("IF", "NOT", "EXISTS")
     name = cursor.name("a name")
@@ -47,15 +53,20 @@ def read_create(cursor: Cursor, at: int) -> Statement:
     properties = read_properties_if_any(cursor)
     if cursor.accept("AS"):
         if columns is not None:
-            raise Refusal(columns_at, "a query gives the columns itself", "leave the columns out")
+            raise reject(
+                Code.SYNTAX_ERROR,
+                columns_at,
+                "CREATE ... AS SELECT takes no column list",
+                "remove it; the query defines the columns",
+            )
         query = read_select(cursor, wanted="GROUP BY" if kind == TABLE else "EMIT CHANGES")
         return CreateAs(kind, name, properties, query, or_replace, if_not_exists, at=at)
     if columns is None and properties is None and kind == TABLE:
-        raise Refusal(cursor.at, f"expected AS SELECT, found {cursor.shown}", "or ( and the table's columns")
+        raise cursor.unexpected("AS SELECT", "or list the table's columns in parentheses")
     if cursor.token is not None and properties is not None:
-        raise Refusal(cursor.at, f"expected ; found {cursor.shown}")
+        raise cursor.unexpected("a semicolon")
     if cursor.token is not None:
-        raise Refusal(cursor.at, f"expected WITH, found {cursor.shown}")
+        raise cursor.unexpected("WITH")
     return CreateSource(
         kind, name, columns, properties, or_replace, if_not_exists, columns_at=columns_at, end=end, at=at
     )
@@ -63,7 +74,7 @@ def read_create(cursor: Cursor, at: int) -> Statement:
 
 def _create_type(cursor: Cursor, at: int) -> Statement:
     if_not_exists = cursor.accept("IF", "NOT", "EXISTS")
-    name = cursor.name("a type's name")
+    name = cursor.name("a type name")
     cursor.expect("AS")
     return CreateType(name, read_type(cursor), if_not_exists, at=at)
 
@@ -73,7 +84,7 @@ def read_alter(cursor: Cursor, at: int) -> Statement:
     kind = cursor.word()
     if kind not in ("STREAM", "TABLE"):
         hint = nearest(kind, ["STREAM", "TABLE"])
-        raise Refusal(cursor.at, f"expected STREAM or TABLE, found {cursor.shown}", hint)
+        raise cursor.unexpected("STREAM or TABLE", hint)
     cursor.index += 1
     name = cursor.name("a stream or table")
     columns: list[ColumnDef] = []
@@ -110,10 +121,12 @@ def _column(cursor: Cursor, kind: str) -> ColumnDef:
     elif cursor.accept("HEADER"):
         role = "HEADERS"
         cursor.expect_type(TokenType.L_PAREN, "(")
-        header = cursor.expect_type(TokenType.STRING, "a header's name in 'quotes'").text
+        header = cursor.expect_type(TokenType.STRING, "a header name in single quotes").text
         cursor.expect_type(TokenType.R_PAREN, ")")
     elif cursor.word() == "NOT":
-        raise Refusal(cursor.at, "NOT NULL is not supported")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE, cursor.at, "NOT NULL is not supported", "remove it; every column is nullable"
+        )
     return ColumnDef(name, name.written, type_, role, header, role_at=role_at, at=name.at)
 
 

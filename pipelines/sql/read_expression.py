@@ -9,7 +9,8 @@ from collections.abc import Callable
 
 from sqlglot.tokenizer_core import Token, TokenType
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.names import RESERVED, Name, read_name
 from pipelines.sql.nodes import (
     ArrayOf,
@@ -64,17 +65,27 @@ LITERALS: dict[TokenType, Node] = {TokenType.NULL: Null(), TokenType.TRUE: Truth
 NAMES = (TokenType.VAR, TokenType.IDENTIFIER)
 
 
-def read_expression(cursor: Cursor, *, value: bool = False) -> Node:
-    """The expression at the cursor, which goes past it; with `value` no condition, which ends before AND or `=`."""
+def read_expression(cursor: Cursor) -> Node:
+    """The expression at the cursor, which goes past it."""
     if cursor.token is None:
-        raise Refusal(cursor.at, f"expected an expression, found {cursor.shown}")
+        raise cursor.unexpected("an expression")
     start = cursor.at
     try:
-        node = _Reader(cursor).value() if value else _Reader(cursor).condition()
+        node = _Reader(cursor).condition()
     except RecursionError:
-        raise Refusal(start, "the expression is nested too deeply") from None
+        raise reject(
+            Code.NESTING_TOO_DEEP,
+            start,
+            "the expression is nested too deeply",
+            f"use at most {DEPTH_MAX} levels; a function call counts as two",
+        ) from None
     if height(node) > HEIGHT_MAX:
-        raise Refusal(start, "the expression is nested too deeply", f"at most {HEIGHT_MAX} operations in a row")
+        raise reject(
+            Code.NESTING_TOO_DEEP,
+            start,
+            f"the expression is nested too deeply: it chains more than {HEIGHT_MAX} operations",
+            "group the terms with parentheses, or compute part of it in an earlier query",
+        )
     return node
 
 
@@ -87,10 +98,6 @@ class _Reader:
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
         self.depth = 0
-
-    def value(self) -> Node:
-        """Anything but a condition, unless it stands in parentheses."""
-        return self._operand(0)
 
     def condition(self) -> Node:
         """The weakest level: OR, then AND."""
@@ -140,7 +147,7 @@ class _Reader:
             escape = self._operand(0) if cursor.accept_type(TokenType.ESCAPE) else None
             return Like(left, pattern, escape, negated, at=at)
         if negated:
-            raise Refusal(cursor.at, f"expected BETWEEN, IN or LIKE behind NOT, found {cursor.shown}")
+            raise cursor.unexpected("BETWEEN, IN or LIKE after NOT")
         return left
 
     def _operand(self, level: int) -> Node:
@@ -185,7 +192,7 @@ class _Reader:
         if token := cursor.accept_type(TokenType.DOT):  # the tokenizer cuts .5 into a dot and 5
             digits = cursor.expect_type(TokenType.NUMBER, "a digit")
             if digits.start != token.end + 1 or "." in digits.text:
-                raise Refusal(at, "expected an expression, found .")
+                raise reject(Code.SYNTAX_ERROR, at, "expected an expression, found .")
             return Number("0." + digits.text, at=at)
         if token := cursor.accept_type(TokenType.STRING):
             return Text(token.text, at=at)
@@ -197,7 +204,9 @@ class _Reader:
         if cursor.accept_type(TokenType.L_PAREN):
             inner = self.condition()
             if cursor.token is not None and cursor.token.token_type == TokenType.COMMA:
-                raise Refusal(cursor.at, "a list in parentheses is not supported here", "drop the parentheses")
+                raise reject(
+                    Code.SYNTAX_ERROR, cursor.at, "a list in parentheses is not allowed here", "remove the parentheses"
+                )
             cursor.expect_type(TokenType.R_PAREN, ")")
             return Paren(inner, at=at)
         return self._named(at)
@@ -207,9 +216,16 @@ class _Reader:
         cursor, start = self.cursor, self.cursor.token
         word = cursor.word()
         if word == "SELECT":
-            raise Refusal(at, "subqueries are not supported")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE,
+                at,
+                "subqueries are not supported",
+                "create a stream or table for the inner query",
+            )
         if word == "DISTINCT":
-            raise Refusal(at, "DISTINCT is not supported")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE, at, "DISTINCT is not supported", "use COUNT_DISTINCT, COLLECT_SET or GROUP BY"
+            )
         if word == "CAST" and cursor.next_is(TokenType.L_PAREN):
             cursor.index += 2
             return self._cast(at)
@@ -221,8 +237,7 @@ class _Reader:
             return self._map(at) if word == "MAP" else self._struct(at)
         called = word in ("LEFT", "RIGHT") and cursor.next_is(TokenType.L_PAREN)
         if not called and not _is_operand_name(start):
-            told = f"mismatched input '{cursor.shown}' expecting an expression"
-            raise Refusal(at, f"expected an expression, found {cursor.shown}: {told}")
+            raise cursor.unexpected("an expression")
         cursor.index += 1
         if word and cursor.accept_type(TokenType.L_PAREN):
             return Call(word, self._arguments(), at=at)
@@ -231,14 +246,16 @@ class _Reader:
         while cursor.accept_type(TokenType.DOT):
             part = cursor.token
             if part is not None and part.token_type == TokenType.STAR:
-                raise Refusal(at, "SELECT * is not supported here", "name the columns")
+                raise reject(Code.SYNTAX_ERROR, at, ".* is not allowed inside an expression", "name a column")
             if part is None or part.token_type not in NAMES:
-                raise Refusal(cursor.at, f"expected a column, found {cursor.shown}")
+                raise cursor.unexpected("a column")
             cursor.index += 1
             parts.append(part)
         names = [read_name(p.text, quoted=p.token_type == TokenType.IDENTIFIER, at=p.start) for p in parts]
         if len(names) > 2:
-            raise Refusal(at, "a column has at most a source before it", "struct fields are not supported")
+            raise reject(
+                Code.SYNTAX_ERROR, at, "a column name has at most one qualifier", "read a STRUCT field with ->"
+            )
         return Column(names[-1], names[0] if len(names) == 2 else None, at=at)
 
     def _array(self, at: int) -> Node:
@@ -321,7 +338,12 @@ class _Reader:
     def _case(self, at: int) -> Node:
         cursor = self.cursor
         if cursor.token is None or cursor.token.token_type != TokenType.WHEN:
-            raise Refusal(cursor.at, "CASE with an operand is not supported", "write CASE WHEN x = … THEN …")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE,
+                cursor.at,
+                "CASE with an operand is not supported",
+                "write CASE WHEN x = ... THEN ...",
+            )
         branches = []
         while (when := cursor.accept_type(TokenType.WHEN)) is not None:
             condition = self.condition()
@@ -341,7 +363,12 @@ class _Reader:
     def _enter(self, at: int) -> None:
         self.depth += 1
         if self.depth > DEPTH_MAX:
-            raise Refusal(at, "the expression is nested too deeply")
+            raise reject(
+                Code.NESTING_TOO_DEEP,
+                at,
+                "the expression is nested too deeply",
+                f"use at most {DEPTH_MAX} levels; a function call counts as two",
+            )
 
 
 def _is_operand_name(token: Token | None) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from sqlglot.tokenizer_core import TokenType
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.names import Name
 from pipelines.sql.nodes import Node
 from pipelines.sql.read_expression import read_expression
@@ -21,24 +22,26 @@ UNSUPPORTED = {
     "INTERSECT": "INTERSECT is not supported",
     "JOIN": "joins are not supported",
     "LEFT": "joins are not supported",
-    "LIMIT": "LIMIT is not supported: a table is never complete",
-    "ORDER": "ORDER BY is not supported: a table is never complete",
+    "ORDER": "ORDER BY is not supported",
     "OUTER": "joins are not supported",
     "OVER": "window functions are not supported",
-    "PARTITION": "PARTITION BY is not supported here",
     "RIGHT": "joins are not supported",
     "UNION": "UNION is not supported",
-    "WINDOW": "WINDOW stands before WHERE",
     "WITHIN": "joins are not supported",
+}
+MISPLACED = {
+    "LIMIT": "LIMIT comes last",
+    "PARTITION": "PARTITION BY comes after WHERE and cannot be combined with GROUP BY",
+    "WINDOW": "WINDOW comes before WHERE",
 }
 WINDOWS = ("TUMBLING", "HOPPING", "SESSION")
 
 
 def unexpected(cursor: Cursor, expected: str) -> Refusal:
     """Why the token at the cursor is not what may come here."""
-    message = UNSUPPORTED.get(cursor.word())
-    told = f"mismatched input '{cursor.shown}' expecting ';'"
-    return Refusal(cursor.at, message or f"expected {expected}, found {cursor.shown}: {told}")
+    if message := UNSUPPORTED.get(cursor.word()):
+        return reject(Code.UNSUPPORTED_FEATURE, cursor.at, message)
+    return cursor.unexpected(expected, MISPLACED.get(cursor.word()))
 
 
 def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
@@ -46,7 +49,7 @@ def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
     at = cursor.at
     cursor.expect("SELECT")
     if cursor.word() == "DISTINCT":
-        raise Refusal(cursor.at, "DISTINCT is not supported", "GROUP BY makes rows distinct")
+        raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "DISTINCT is not supported", "use GROUP BY")
     items = [_item(cursor)]
     while cursor.accept_type(TokenType.COMMA):
         items.append(_item(cursor))
@@ -67,7 +70,7 @@ def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
     limit_at = cursor.at
     limit = _limit(cursor)
     if cursor.token is not None:
-        raise unexpected(cursor, ";")
+        raise unexpected(cursor, "a semicolon")
     return Select(
         tuple(items),
         source,
@@ -110,11 +113,13 @@ def _alias(cursor: Cursor, *following: str) -> Name | None:
 def _from(cursor: Cursor) -> From:
     at = cursor.at
     if cursor.is_type(TokenType.L_PAREN):
-        raise Refusal(at, "subqueries are not supported", "FROM takes the name of a stream")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE, at, "subqueries are not supported", "create a stream or table for the inner query"
+        )
     name = cursor.name("a stream")
     alias = _alias(cursor, "GROUP", "EMIT")
     if cursor.is_type(TokenType.COMMA):
-        raise Refusal(cursor.at, "a query has one source", "joins are not supported")
+        raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "joins are not supported", "name one source in FROM")
     return From(name, alias, at=at)
 
 
@@ -127,7 +132,7 @@ def _clause(cursor: Cursor, word: str) -> Clause | None:
     while not expressions or cursor.accept_type(TokenType.COMMA):
         if listed and expressions and cursor.is_type(TokenType.R_PAREN):
             break
-        expressions.append(read_expression(cursor, value=True))
+        expressions.append(read_expression(cursor))
     if listed:
         cursor.expect_type(TokenType.R_PAREN, ", or )")
     return Clause(tuple(expressions), at=at)
@@ -167,9 +172,9 @@ def _window(cursor: Cursor) -> Window:
     """WINDOW TUMBLING (SIZE 1 HOUR, RETENTION 7 DAYS, GRACE PERIOD 10 MINUTES) and its two relatives."""
     at = cursor.at
     cursor.expect("WINDOW")
-    kind_at, kind = cursor.at, cursor.word()
+    kind = cursor.word()
     if kind not in WINDOWS:
-        raise Refusal(kind_at, f"expected {', '.join(WINDOWS)}, found {cursor.shown}", nearest(kind, WINDOWS))
+        raise cursor.unexpected(f"{', '.join(WINDOWS)}", nearest(kind, WINDOWS))
     cursor.index += 1
     cursor.expect_type(TokenType.L_PAREN, "(")
     if kind != "SESSION":
@@ -199,9 +204,9 @@ def _option(cursor: Cursor, *words: str) -> Duration | None:
 def _duration(cursor: Cursor) -> Duration:
     at = cursor.at
     count = whole_number(cursor.expect_type(TokenType.NUMBER, "a number").text, at)
-    unit_at, word = cursor.at, cursor.word()
+    word = cursor.word()
     unit = word.removesuffix("S")
     if unit not in UNITS_MS:
-        raise Refusal(unit_at, f"expected a unit of time, found {cursor.shown}", nearest(unit, UNITS_MS))
+        raise cursor.unexpected("a time unit", nearest(unit, UNITS_MS))
     cursor.index += 1
     return Duration(count, unit, at=at)

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from sqlglot.tokenizer_core import TokenType
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
 from pipelines.sql.names import Name
 from pipelines.sql.read_create import read_alter, read_create, read_properties_if_any
 from pipelines.sql.read_expression import read_expression
@@ -29,10 +30,10 @@ from pipelines.sql.tree import (
 
 SHOWN = ("STREAMS", "TABLES", "QUERIES", "TOPICS", "PROPERTIES", "FUNCTIONS", "TYPES", "VARIABLES")
 NOT_YET = {
-    "ASSERT": "ASSERT is not supported here, it belongs into a test: mismatched input 'ASSERT'",
-    "PRINT": "PRINT is not supported yet",
-    "RUN": "RUN SCRIPT is not supported here: give the file with -f",
-    "WITH": "subqueries are not supported",
+    "ASSERT": ("ASSERT is not supported", "check results with `rollforward test`"),
+    "PRINT": ("PRINT is not supported", "read the topic with a Kafka consumer"),
+    "RUN": ("RUN SCRIPT is not supported", "run the file with `rollforward sql -f`"),
+    "WITH": ("subqueries are not supported", "create a stream or table for the inner query"),
 }
 
 
@@ -40,13 +41,14 @@ def read_statement(cursor: Cursor) -> Statement:
     """The statement of the cursor, which must hold nothing else."""
     at, word = cursor.at, cursor.word()
     reader = READERS.get(word)
+    if word in NOT_YET:
+        raise reject(Code.UNSUPPORTED_FEATURE, at, *NOT_YET[word])
     if reader is None:
-        message = NOT_YET.get(word) or f"expected a statement, found {cursor.shown}"
-        raise Refusal(at, message, None if word in NOT_YET else nearest(word, READERS))
+        raise cursor.unexpected("a statement", nearest(word, READERS))
     cursor.index += 1
     statement = reader(cursor, at)
     if cursor.token is not None:
-        raise Refusal(cursor.at, f"expected ; found {cursor.shown}")
+        raise cursor.unexpected("a semicolon")
     return statement
 
 
@@ -66,10 +68,10 @@ def _insert(cursor: Cursor, at: int) -> Statement:
         cursor.expect_type(TokenType.R_PAREN, ") or ,")
         return InsertValues(name, tuple(columns) or None, tuple(values), at=at)
     if columns:
-        raise Refusal(cursor.at, f"expected VALUES, found {cursor.shown}")
+        raise cursor.unexpected("VALUES")
     properties = read_properties_if_any(cursor)
     if cursor.word() != "SELECT":
-        raise Refusal(cursor.at, f"expected VALUES or SELECT, found {cursor.shown}")
+        raise cursor.unexpected("VALUES or SELECT")
     return InsertSelect(name, properties, read_select(cursor), at=at)
 
 
@@ -77,10 +79,10 @@ def _drop(cursor: Cursor, at: int) -> Statement:
     if cursor.accept("TYPE"):
         if_exists = cursor.accept("IF", "EXISTS")
         return DropType(cursor.name("a type"), if_exists, at=at)
-    kind_at, kind = cursor.at, cursor.word()
+    kind = cursor.word()
     if kind not in ("STREAM", "TABLE"):
         hint = nearest(kind, ["STREAM", "TABLE", "TYPE"])
-        raise Refusal(kind_at, f"expected STREAM or TABLE, found {cursor.shown}", hint)
+        raise cursor.unexpected("STREAM or TABLE", hint)
     cursor.index += 1
     if_exists = cursor.accept("IF", "EXISTS")
     name = cursor.name("a stream" if kind == "STREAM" else "a table")
@@ -89,18 +91,16 @@ def _drop(cursor: Cursor, at: int) -> Statement:
 
 def _control(action: str) -> Callable[[Cursor, int], Statement]:
     def read(cursor: Cursor, at: int) -> Statement:
-        return Control(
-            action, None if cursor.accept("ALL") else cursor.name("a query's id, or ALL").text.upper(), at=at
-        )
+        return Control(action, None if cursor.accept("ALL") else cursor.name("a query id, or ALL").text.upper(), at=at)
 
     return read
 
 
 def _show(cursor: Cursor, at: int) -> Statement:
     cursor.accept("ALL")
-    what_at, what = cursor.at, cursor.word()
+    what = cursor.word()
     if what not in SHOWN:
-        raise Refusal(what_at, f"expected one of {', '.join(SHOWN)}, found {cursor.shown}", nearest(what, SHOWN))
+        raise cursor.unexpected(f"one of {', '.join(SHOWN)}", nearest(what, SHOWN))
     cursor.index += 1
     return Show(what, cursor.accept("EXTENDED"), at=at)
 
@@ -119,10 +119,10 @@ def _describe(cursor: Cursor, at: int) -> Statement:
 
 def _explain(cursor: Cursor, at: int) -> Statement:
     if cursor.word() == "EXPLAIN":
-        raise Refusal(cursor.at, "EXPLAIN explains another statement")
+        raise reject(Code.SYNTAX_ERROR, cursor.at, "EXPLAIN cannot be nested", "remove one EXPLAIN")
     if cursor.word() in READERS:
         return Explain(read_statement(cursor), None, at=at)
-    return Explain(None, cursor.name("a statement or a query's id").text.upper(), at=at)
+    return Explain(None, cursor.name("a statement or a query id").text.upper(), at=at)
 
 
 def _select(cursor: Cursor, at: int) -> Statement:
@@ -131,19 +131,19 @@ def _select(cursor: Cursor, at: int) -> Statement:
 
 
 def _set(cursor: Cursor, at: int) -> Statement:
-    name = cursor.expect_type(TokenType.STRING, "a property in 'quotes'").text
+    name = cursor.expect_type(TokenType.STRING, "a property in single quotes").text
     cursor.expect_type(TokenType.EQ, "=")
-    return SetProperty(name, cursor.expect_type(TokenType.STRING, "a value in 'quotes'").text, at=at)
+    return SetProperty(name, cursor.expect_type(TokenType.STRING, "a value in single quotes").text, at=at)
 
 
 def _unset(cursor: Cursor, at: int) -> Statement:
-    return SetProperty(cursor.expect_type(TokenType.STRING, "a property in 'quotes'").text, None, at=at)
+    return SetProperty(cursor.expect_type(TokenType.STRING, "a property in single quotes").text, None, at=at)
 
 
 def _define(cursor: Cursor, at: int) -> Statement:
     name = cursor.name("a variable").written
     cursor.expect_type(TokenType.EQ, "=")
-    return Define(name, cursor.expect_type(TokenType.STRING, "a value in 'quotes'").text, at=at)
+    return Define(name, cursor.expect_type(TokenType.STRING, "a value in single quotes").text, at=at)
 
 
 def _undefine(cursor: Cursor, at: int) -> Statement:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from sqlglot.tokenizer_core import TokenType
 
-from pipelines.sql.error import Refusal
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
 from pipelines.sql.names import RESERVED, Name
 from pipelines.sql.nodes import TypeName
 from pipelines.sql.script import Cursor
@@ -17,12 +18,10 @@ def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
     at, word = cursor.at, cursor.word()
     if cursor.is_type(TokenType.IDENTIFIER):
         return TypeName(cursor.name("a type").text, at=at)
-    if not word:
-        raise Refusal(at, f"expected a type, found {cursor.shown}")
-    if word in RESERVED:
-        raise Refusal(at, f"{word} is no type: mismatched input '{word}'")
+    if not word or word in RESERVED:
+        raise cursor.unexpected("a type")
     if depth > NESTING_MAX:
-        raise Refusal(at, "the type is nested too deeply")
+        raise reject(Code.NESTING_TOO_DEEP, at, "the type is nested too deeply", f"use at most {NESTING_MAX} levels")
     cursor.index += 1
     if word in ("ARRAY", "MAP", "STRUCT") and cursor.accept_type(TokenType.LT):
         names: list[Name] = []
@@ -51,5 +50,5 @@ def read_numbers(cursor: Cursor) -> tuple[int, ...] | None:
 def whole_number(text: str, at: int) -> int:
     """The value of a literal of at most 9 digits."""
     if not (text.isascii() and text.isdigit()) or len(text) > 9:
-        raise Refusal(at, f"expected a whole number, found {text[:50]}")
+        raise reject(Code.INVALID_LITERAL, at, f"expected an integer of at most 9 digits, found {text[:50]}")
     return int(text)

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 
 from sqlglot.tokenizer_core import Token, TokenType
 
+from pipelines.sql.codes import Code
 from pipelines.sql.dialect import Ksql
-from pipelines.sql.error import Refusal
+from pipelines.sql.error import Refusal, reject
 from pipelines.sql.names import RESERVED, Name, read_name
 
 TEXT_LENGTH_MAX = 1_000_000
@@ -26,18 +27,23 @@ PIECE = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 NOT_IN_DIALECT: dict[str, tuple[str, str | None]] = {
-    "'": ("the string does not end", "close it with a single quote; write '' for a quote inside"),
-    "`": ("the name does not end", "close it with a back-quote"),
-    '"': ("the name does not end", "close it with a double quote; 'text' is in single quotes"),
-    "{": ("templates are not supported", "a struct is STRUCT(name := value)"),
-    "/": ("the comment does not end", "close it with */"),
+    "'": ("unterminated string", "close it with a single quote; write '' for a quote inside it"),
+    "`": ("unterminated name", "close it with a back quote"),
+    '"': ("unterminated name", "close it with a double quote; strings use single quotes"),
+    "{": ("unexpected character '{'", "write a struct as STRUCT(name := value)"),
+    "/": ("unterminated comment", "close it with */"),
 }
 
 
 def check_characters(text: str) -> None:
     """Refuses the first character that starts nothing of this dialect."""
     if len(text) > TEXT_LENGTH_MAX:
-        raise Refusal(TEXT_LENGTH_MAX, f"the text has more than {TEXT_LENGTH_MAX} characters")
+        raise reject(
+            Code.SCRIPT_TOO_LARGE,
+            TEXT_LENGTH_MAX,
+            f"the SQL text has more than {TEXT_LENGTH_MAX:,} characters",
+            "split it",
+        )
     at = 0
     while at < len(text):
         rest = NOT_IN_DIALECT["/"] if text.startswith("/*", at) else None
@@ -45,11 +51,18 @@ def check_characters(text: str) -> None:
         if piece is None or (rest and piece.lastgroup == "operator"):
             char = text[at]
             if char.isascii() and (char.isalnum() or char == "_"):
-                raise Refusal(at, "a number or name runs into what follows it", "separate them with a space")
+                raise reject(
+                    Code.SYNTAX_ERROR, at, "a number or name runs into the text after it", "separate them with a space"
+                )
             message, hint = rest or NOT_IN_DIALECT.get(char, (f"unexpected character {char!r}", None))
-            raise Refusal(at, message, hint)
+            raise reject(Code.SYNTAX_ERROR, at, message, hint)
         if any("\ud800" <= c <= "\udfff" or c == "\0" for c in piece.group()):
-            raise Refusal(at, "a NUL or half a surrogate pair is not text")
+            raise reject(
+                Code.SYNTAX_ERROR,
+                at,
+                "the text contains a NUL character or an unpaired surrogate",
+                "save the file as UTF-8",
+            )
         at = piece.end()
 
 
@@ -76,6 +89,10 @@ class Cursor:
         """The token at the cursor as an error names it."""
         return show(self.token)
 
+    def unexpected(self, expected: str, hint: str | None = None) -> Refusal:
+        """The syntax error for the token at the cursor."""
+        return reject(Code.SYNTAX_ERROR, self.at, f"expected {expected}, found {self.shown}", hint)
+
     def word(self, ahead: int = 0) -> str:
         """The word at the cursor in upper case, empty if there is something else."""
         index = self.index + ahead
@@ -91,7 +108,7 @@ class Cursor:
     def expect(self, word: str) -> None:
         """Goes past `word` or refuses what is there instead."""
         if not self.accept(word):
-            raise Refusal(self.at, f"expected {word}, found {self.shown}")
+            raise self.unexpected(word)
 
     def accept_type(self, kind: TokenType) -> Token | None:
         """Goes past a token of this kind if there is one."""
@@ -105,7 +122,7 @@ class Cursor:
         """Goes past a token of this kind or refuses what is there instead."""
         token = self.accept_type(kind)
         if token is None:
-            raise Refusal(self.at, f"expected {what}, found {self.shown}")
+            raise self.unexpected(what)
         return token
 
     def is_type(self, kind: TokenType) -> bool:
@@ -125,7 +142,7 @@ class Cursor:
         """Goes past a name or refuses what is there instead."""
         token = self.token
         if token is None or (token.token_type != TokenType.IDENTIFIER and not word_of(token)):
-            raise Refusal(self.at, f"expected {what}, found {self.shown}")
+            raise self.unexpected(what)
         self.index += 1
         return read_name(token.text, quoted=token.token_type == TokenType.IDENTIFIER, at=token.start)
 
@@ -172,7 +189,7 @@ def read_statements(text: str) -> list[Cursor]:
     try:
         tokens = Ksql().tokenize(text)
     except Exception as error:  # the tokenizer is foreign: whatever it raises is about the text
-        raise Refusal(0, f"the text cannot be read: {error}") from error
+        raise reject(Code.SYNTAX_ERROR, 0, f"the text cannot be tokenized: {error}") from error
     tokens = _joined(tokens, text)
     statements: list[Cursor] = []
     start = 0

@@ -10,7 +10,8 @@ import re
 from collections.abc import Iterator, MutableMapping
 from dataclasses import dataclass
 
-from pipelines.sql.error import Refusal, locate, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, locate, nearest, reject
 from pipelines.sql.read_statement import read_statement
 from pipelines.sql.script import PIECE, read_statements
 from pipelines.sql.tree import Define, Statement
@@ -46,11 +47,16 @@ def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -
             if not cursors:
                 continue
             if len(cursors) > 1:
-                raise Refusal(cursors[1].at, "a variable holds more than one statement")
+                raise reject(
+                    Code.SYNTAX_ERROR,
+                    cursors[1].at,
+                    "a variable expands to more than one statement",
+                    "remove the semicolon from its value",
+                )
             first = cursors[0].at
             statement = read_statement(cursors[0])
         except Refusal as refusal:
-            there = Refusal(_original(places, refusal.at, end), refusal.message, refusal.hint)
+            there = refusal.moved(_original(places, refusal.at, end))
             error = locate(text, there)
         else:
             if isinstance(statement, Define):
@@ -67,7 +73,7 @@ def parse_statement(text: str) -> Parsed:
     """The one statement of the text. Raises SqlError for none or more than one."""
     found = list(parse_script(text))
     if len(found) != 1:
-        raise locate(text, Refusal(0, f"expected one statement, found {len(found)}"))
+        raise locate(text, reject(Code.SYNTAX_ERROR, 0, f"expected one statement, found {len(found)}"))
     return found[0]
 
 
@@ -109,7 +115,15 @@ def _substituted(text: str, start: int, end: int, variables: MutableMapping[str,
         for match in VARIABLE.finditer(text, start, end):
             name = match.group(1)
             if name not in variables:
-                raise locate(text, Refusal(match.start(), f"unknown variable {name}", nearest(name, variables)))
+                raise locate(
+                    text,
+                    reject(
+                        Code.UNKNOWN_VARIABLE,
+                        match.start(),
+                        f"unknown variable {name}",
+                        nearest(name, variables) or f"run DEFINE {name} = '...' first",
+                    ),
+                )
             places.append((len(out), at, True))
             out += text[at : match.start()]
             places.append((len(out), match.start(), False))

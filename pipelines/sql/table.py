@@ -8,15 +8,17 @@ from dataclasses import dataclass
 from pipelines.plan import Aggregate, Column, GroupKey, Output, Window
 from pipelines.sql import tree
 from pipelines.sql.aggregation import CONSTANTS, ResultExpressions, has_aggregate
-from pipelines.sql.error import Refusal
-from pipelines.sql.expression import RowExpressions
-from pipelines.sql.functions import Value
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, reject
+from pipelines.sql.expression import RowExpressions, unknown_qualifier
+from pipelines.sql.functions import Value, untyped
 from pipelines.sql.functions_table import table_calls
 from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, WINDOW_BOUNDS, Name
 from pipelines.sql.nodes import Column as ColumnNode
 from pipelines.sql.nodes import Field, Node, Sign, unwrapped
 from pipelines.sql.printer import print_tree
 from pipelines.sql.tree import Item, Select
+from pipelines.sql.types import CASE_HINT
 
 DAY_MS = 86_400_000
 
@@ -40,10 +42,15 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
     """The plan of an aggregation, in the order WHERE, GROUP BY, SELECT, HAVING. `target` names it in errors."""
     items = _items(select, rows)
     for call in (call for item in items for call in table_calls(item.expression)):
-        raise Refusal(call.at, "Table functions cannot be used with aggregations.")
+        raise reject(
+            Code.MISPLACED_TABLE_FUNCTION,
+            call.at,
+            f"{call.function} is not allowed in a query with GROUP BY",
+            "call it in a CREATE STREAM query and aggregate that stream",
+        )
     rows.place = "WHERE"
     if select.group_by is None:
-        raise Refusal(select.tail_at, "a table needs GROUP BY", "a table is an aggregation: GROUP BY its key")
+        raise reject(Code.GROUP_BY_REQUIRED, select.tail_at, "a table over a stream needs GROUP BY", "add GROUP BY")
     where = rows.boolean(select.where, "WHERE") if select.where is not None else None
     rows.place = "GROUP BY"
     groups = [(rows.value(node), node) for node in select.group_by.expressions]
@@ -53,8 +60,12 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
     if not any(
         has_aggregate(node) for node in (*(item.expression for item in items), select.having) if node is not None
     ):
-        told = "GROUP BY requires aggregate functions in either the SELECT or HAVING clause: the query has no aggregate"
-        raise Refusal(select.at, told, "select one, for example COUNT(*)")
+        raise reject(
+            Code.AGGREGATE_REQUIRED,
+            select.at,
+            "the query has GROUP BY but no aggregate",
+            "select one, for example COUNT(*)",
+        )
     _check_items(items, groups, rows, windowed=windowed)
     names = name_columns(items, rows, bounds=WINDOW_BOUNDS if windowed else ())
     keys = group_keys(groups, items, rows, names, windowed=windowed, target=target)
@@ -71,8 +82,12 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
     rows.place = result.place = "HAVING"
     having = result.boolean(select.having, "HAVING") if select.having is not None else None
     if not outputs:
-        told = "The projection contains no value columns: the table has no value column"
-        raise Refusal(select.at, told, "select an aggregate, for example COUNT(*)")
+        raise reject(
+            Code.NO_VALUE_COLUMNS,
+            select.at,
+            "the query selects only its key",
+            "select an aggregate, for example COUNT(*)",
+        )
     window = plan_window(select.window) if select.window is not None else None
     places = tuple(node.at for _, node in groups)
     return Computation(where, keys, places, result.aggregates, having, tuple(outputs), tuple(columns), window)
@@ -82,7 +97,7 @@ def _refuse_twice(groups: list[tuple[Value, Node]], clause: str) -> None:
     seen: set[str] = set()
     for value, node in groups:
         if value.text in seen:
-            raise Refusal(node.at, f"the key is given twice: Duplicate {clause} expression: {print_tree(node)}")
+            raise reject(Code.DUPLICATE_KEY, node.at, f"{clause} lists {print_tree(node)} twice", "remove one")
         seen.add(value.text)
 
 
@@ -93,14 +108,13 @@ def _check_items(
     plain = {value.text: GroupKey("", value.text, value.type.spark) for value, _ in groups}
     for item in items:
         result = ResultExpressions(rows, plain, windowed=windowed)
-        result.item = item.expression
         result.value(item.expression)
 
 
 def typed(value: Value) -> Value:
     """The value, unless it is a bare NULL."""
     if value.type.kind == "null":
-        raise Refusal(value.at, "NULL has no type", "give it one: CAST(NULL AS STRING)")
+        raise untyped(value.at)
     return value
 
 
@@ -117,12 +131,10 @@ def expanded(item: tree.AllColumns, rows: RowExpressions, columns: Iterable[Colu
     if item.of is not None:
         value = rows.value(item.of)
         if value.type.kind != "struct":
-            raise Refusal(item.of.at, f"->* needs a struct, this is {value.type.sql}")
+            raise reject(Code.TYPE_MISMATCH, item.of.at, f"->* needs a STRUCT, not {value.type.sql}")
         return [Item(Field(item.of, Name(name, name, item.of.at), at=item.of.at), None) for name in value.type.names]
     if item.source is not None and item.source.text != rows.alias:
-        hint = f"the only source here is {rows.alias}"
-        told = f"'{item.source.text}' is not a valid stream/table name or alias."
-        raise Refusal(item.source.at, f"{item.source.text} is not a source of this query: {told}", hint)
+        raise unknown_qualifier(item.source.text, rows.alias, item.source.at)
     names = (Name(column.name, column.name, item.at) for column in columns)
     return [Item(ColumnNode(name, at=item.at), None, at=item.at) for name in names]
 
@@ -130,18 +142,25 @@ def expanded(item: tree.AllColumns, rows: RowExpressions, columns: Iterable[Colu
 def plan_window(window: tree.Window) -> Window:
     """The window with ksqlDB's defaults: grace is 24 h less the size, retention is size and grace."""
     if window.kind == "SESSION":
-        raise Refusal(window.at, "SESSION windows are not supported yet", "TUMBLING and HOPPING are")
+        raise reject(
+            Code.UNSUPPORTED_FEATURE, window.at, "SESSION windows are not supported", "use TUMBLING or HOPPING"
+        )
     size = window.size.ms
     advance = window.advance.ms if window.advance is not None else size
     if size < 1:
-        raise Refusal(window.size.at, "a window's size is at least 1 millisecond")
+        raise reject(Code.INVALID_WINDOW, window.size.at, "SIZE must be at least 1 millisecond")
     if not 1 <= advance <= size:
         at = window.advance.at if window.advance is not None else window.at
-        raise Refusal(at, "a window advances by at least 1 millisecond and at most its size")
+        raise reject(Code.INVALID_WINDOW, at, "ADVANCE BY must be at least 1 millisecond and at most SIZE")
     grace = window.grace.ms if window.grace is not None else max(DAY_MS - size, 0)
     retention = window.retention.ms if window.retention is not None else size + grace
     if window.retention is not None and retention < size + grace:
-        raise Refusal(window.retention.at, "RETENTION is shorter than the window's size and grace period")
+        raise reject(
+            Code.INVALID_WINDOW,
+            window.retention.at,
+            "RETENTION is shorter than SIZE plus GRACE PERIOD",
+            f"set it to at least {size + grace} ms, or shorten GRACE PERIOD",
+        )
     return Window(window.kind.lower(), size, advance, grace, retention)
 
 
@@ -161,13 +180,14 @@ def name_columns(items: tuple[Item, ...], rows: RowExpressions, bounds: tuple[st
             name = _free_field(bare.name.text, taken)
         at = alias.at if alias else item.at
         if name is not None and name.upper() in PSEUDO_COLUMNS:
-            told = f"Reserved column name in select: `{name}`. Please remove or alias the column."
-            if alias is not None:
-                told = f"`{name}` is a reserved column name. You cannot use it as an alias for a column."
-            raise Refusal(at, f"{name} is a reserved column name: {told}", "give it another with AS")
+            raise reject(
+                Code.RESERVED_NAME,
+                at,
+                f"{name} is a system column and cannot name a result column",
+                "give it another name with AS",
+            )
         if name is not None and name.upper() in taken:
-            hint = "names that differ only in case are one name"
-            raise Refusal(at, f"column {name} is in the result twice", hint)
+            raise reject(Code.DUPLICATE_COLUMN, at, f"column {name} is in the result twice", CASE_HINT)
         taken.update([name.upper()] if name else [])
         given.append(name)
     taken.update(name.upper() for name in rows.types)
@@ -181,12 +201,16 @@ def _free_field(name: str, taken: set[str]) -> str:
     return next(each for each in numbered if each.upper() not in taken)
 
 
-def keys_missing(target: str, what: str, keys: Sequence[str]) -> str:
-    """What ksqlDB says of keys that are not selected."""
-    plural = "s" if len(keys) > 1 else ""
-    listed = " and ".join(filter(None, [", ".join(keys[:-1]), keys[-1]]))
-    told = f"The query used to build `{target}` must include the {what}{plural} {listed} in its projection"
-    return f"key missing from projection: Key{plural} missing from projection. {told} (eg, SELECT {', '.join(keys)}...)"
+def keys_missing(target: str, keys: Sequence[str], at: int) -> Refusal:
+    """The error for parts of the result's key that SELECT omits."""
+    listed = ", ".join(keys)
+    message = f"the key of {target or 'the result'} includes {listed}, which the query does not select"
+    return reject(Code.KEY_NOT_SELECTED, at, message, f"add {listed} to SELECT")
+
+
+def key_twice(name: str, at: int) -> Refusal:
+    """The error for a key that SELECT lists a second time."""
+    return reject(Code.DUPLICATE_KEY, at, f"key {name} is selected twice", "wrap the copy in AS_VALUE(...)")
 
 
 def group_keys(
@@ -208,21 +232,27 @@ def group_keys(
             continue
         at = item.alias.at if item.alias else item.at
         if key.expression in named:
-            hint = "AS_VALUE(key) AS name copies a key into the value"
-            first = named[key.expression]
-            told = f"The projection contains a key column (`{first}`) more than once, aliased as: {first} and {name}"
-            raise Refusal(at, f"group key {first} is selected twice: {told}", hint)
+            raise key_twice(named[key.expression], at)
         if AGGREGATE_NAME.fullmatch(name):
-            raise Refusal(at, f"a group key cannot be called {name}", "names like A0 are the aggregates'")
+            raise reject(
+                Code.RESERVED_NAME,
+                at,
+                f"a group key cannot be named {name}: A0, A1 and so on name the stored aggregates",
+                "give it another name with AS",
+            )
         named[key.expression] = name
     missing = [node for value, node in groups if value.text not in named and value.type.kind != "null"]
     if missing:
-        told = keys_missing(target, "grouping expression", [print_tree(node) for node in missing])
-        raise Refusal(missing[0].at, told, "every group key must also be selected")
+        raise keys_missing(target, [print_tree(node) for node in missing], missing[0].at)
     keys: list[GroupKey] = []
     for value, node in groups:
         if value.type.kind == "null":
-            raise Refusal(value.at, "NULL cannot be a group key")
+            raise reject(
+                Code.INVALID_KEY,
+                value.at,
+                "NULL cannot be a group key",
+                "to aggregate all rows together, group by a constant such as 1",
+            )
         # A bare literal would be read as a position by Spark's GROUP BY.
         constant = isinstance(unwrapped(node), (*CONSTANTS, Sign))
         text = f"CAST({value.text} AS {value.type.spark.upper()})" if constant else value.text

@@ -29,11 +29,13 @@ def python_pattern(pattern: str) -> str:
             out.append(text.replace("%", "%%"))
         elif text[0] in "zV":
             # Their names mean what the machine's zone makes of them.
-            raise ValueError(f"pattern letter {text[0]} is not supported: a zone is written as an offset, by X, x or Z")
+            raise ValueError(f"pattern letter {text[0]} is not supported: use X, x or Z for a zone offset")
         elif text[0] not in _PYTHON:
             raise ValueError(f"pattern letter {text[0]} is not supported")
         elif text[0] == "S" and len(text) > _FRACTION_MAX:
-            raise ValueError(f"pattern {text} is not supported: at most {_FRACTION_MAX} digits of a second")
+            raise ValueError(
+                f"pattern {text} is not supported: use at most {_FRACTION_MAX} digits for fractions of a second"
+            )
         else:
             out.append(_LONG.get(text, _PYTHON[text[0]]))
     return "".join(out)
@@ -43,7 +45,7 @@ def spark_problem(pattern: str, *, reads: bool) -> str:
     """Why Spark does not take the pattern, to read or to write text; empty if it does."""
     found = {match["letter"] or match["other"] for match in _LETTERS.finditer(pattern)} - {None}
     wrong = sorted(found & (_NOT_SPARKS | _ONLY_WRITTEN if reads else _NOT_SPARKS))
-    return f"pattern letter {wrong[0]} is not supported{' where text is read' if reads else ''}" if wrong else ""
+    return f"pattern letter {wrong[0]} is not supported{' for parsing' if reads else ''}" if wrong else ""
 
 
 def time_reader(pattern: str | None) -> Callable[[Any], int]:

@@ -12,11 +12,13 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from pipelines.sql.error import Refusal, nearest
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.nodes import TypeName
 
 PRECISION_MAX = 38
 SCALE_MIN_KEPT = 6
+CASE_HINT = "rename one; names that differ only in case count as the same name"
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,7 @@ class SqlType:
 
     @property
     def sql(self) -> str:
-        """The type as ksqlDB's messages name it."""
+        """The type as error messages name it."""
         if self.kind == "decimal":
             return f"DECIMAL({self.precision}, {self.scale})"
         parts = [inner.sql for inner in self.inner]
@@ -147,16 +149,20 @@ def named_type(written: TypeName) -> SqlType:
         return _named_nested(written)
     if name == "DECIMAL":
         if arguments is None or len(arguments) != 2:
-            raise Refusal(at, "DECIMAL needs precision and scale", "for example DECIMAL(10, 2)")
+            raise reject(Code.INVALID_TYPE, at, "DECIMAL needs precision and scale", "for example DECIMAL(10, 2)")
         precision, scale = arguments
         if not 1 <= precision <= PRECISION_MAX or not 0 <= scale <= precision:
-            raise Refusal(at, f"DECIMAL({precision}, {scale}) is not possible", "1 <= precision <= 38, 0 <= scale <= p")
+            raise reject(
+                Code.INVALID_TYPE,
+                at,
+                f"DECIMAL({precision}, {scale}) is out of range",
+                "use a precision of 1 to 38 and a scale no larger than the precision",
+            )
         return SqlType("decimal", precision, scale)
     if name not in BY_NAME:
-        told = f"unknown type {name[:50]}: Cannot resolve unknown type: {name[:50]}"
-        raise Refusal(at, told, nearest(name, [*BY_NAME, "DECIMAL", *NESTED]))
+        raise reject(Code.UNKNOWN_TYPE, at, f"unknown type {name[:50]}", nearest(name, [*BY_NAME, "DECIMAL", *NESTED]))
     if arguments is not None and name not in ("VARCHAR", "STRING"):
-        raise Refusal(at, f"type {name} takes no arguments")
+        raise reject(Code.INVALID_TYPE, at, f"type {name} takes no parameters", "remove the parentheses")
     return BY_NAME[name]
 
 
@@ -164,12 +170,22 @@ def _named_nested(written: TypeName) -> SqlType:
     wanted = {"ARRAY": 1, "MAP": 2}.get(written.word, len(written.inner) or 1)
     if len(written.inner) != wanted:
         hint = {"ARRAY": "ARRAY<INT>", "MAP": "MAP<STRING, INT>"}.get(written.word, "STRUCT<a INT, b STRING>")
-        raise Refusal(written.at, f"{written.word} needs its types", f"for example {hint}")
+        raise reject(
+            Code.INVALID_TYPE,
+            written.at,
+            f"{written.word} has the wrong number of type parameters",
+            f"for example {hint}",
+        )
     inner = tuple(named_type(part) for part in written.inner)
     names = tuple(name.text for name in written.names)
     if alike(names):
-        raise Refusal(written.at, "Duplicate field names found in STRUCT")
+        raise duplicate_field(written.at)
     return SqlType(written.word.lower(), inner=inner, names=names)
+
+
+def duplicate_field(at: int) -> Refusal:
+    """The error for a STRUCT type or constructor that repeats a field name."""
+    return reject(Code.DUPLICATE_FIELD, at, "the STRUCT has two fields with the same name", CASE_HINT)
 
 
 def alike(names: Collection[str]) -> bool:

@@ -124,7 +124,7 @@ def test_a_session_from_definitions_to_rows(sql: Shell, settings: Settings, kafk
     sql("ALTER STREAM @plain ADD COLUMN extra STRING;")
     assert "EXTRA" in str(sql("DESCRIBE @plain;"))
     sql("DROP STREAM @plain;")
-    with pytest.raises(SqlError, match="changed, missing or reordered"):
+    with pytest.raises(SqlError, match="INCOMPATIBLE_REPLACEMENT"):
         sql("CREATE OR REPLACE STREAM @in (a INT) WITH (kafka_topic='@in', value_format='json');")
 
     # Rows, with a variable, and as a driver that runs to the end makes results of them.
@@ -134,7 +134,7 @@ def test_a_session_from_definitions_to_rows(sql: Shell, settings: Settings, kafk
     assert {"item": "tea", "price": 1.5, "n": 5} in [
         json.loads(present(m.value())) for m in read_topic(kafka, f"{unique}in")
     ]
-    with pytest.raises(SqlError, match="column N is int"):
+    with pytest.raises(SqlError, match="does not fit INTEGER in column N"):
         sql("INSERT INTO @in (shop, n) VALUES ('x', 1.5);")
     control_ids = [row["query"] for row in sql("SHOW QUERIES;")]
     assert [f"CSAS_{name}LARGE", f"CTAS_{name}TOTALS"] == control_ids
@@ -159,7 +159,7 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
         sql("SELECT twice FROM @totals;")
     with pytest.raises(SqlError, match="push queries"):
         sql("SELECT * FROM @totals EMIT CHANGES;")
-    with pytest.raises(SqlError, match="cannot be pulled from"):
+    with pytest.raises(SqlError, match="NOT_QUERYABLE"):
         sql("SELECT * FROM @in;")
 
     plan = {row["property"]: row["value"] for row in sql("EXPLAIN ctas_@totals;")}
@@ -172,7 +172,7 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
     assert {"property": "column", "value": "SHOP STRING PRIMARY KEY"} in described
 
     # Two writers of one topic: the second is a query of its own, and goes without taking the topic's owner with it.
-    with pytest.raises(SqlError, match="column N is bigint"):
+    with pytest.raises(SqlError, match="column N is BIGINT"):
         sql("INSERT INTO @large SELECT shop, item, CAST(n AS BIGINT) AS n FROM @in EMIT CHANGES;")
     sql("INSERT INTO @large SELECT shop, item, n FROM @in WHERE n = 1 EMIT CHANGES;")
     assert "INSERTQUERY_0" in [row["query"] for row in sql("SHOW QUERIES;")]
@@ -181,7 +181,7 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
     with metastore(settings) as opened:
         assert [] == find_drift(opened, settings)
     sql("TERMINATE insertquery_0;")
-    with pytest.raises(SqlError, match="another stream's or table's"):
+    with pytest.raises(SqlError, match="TOPIC_CONFLICT"):
         sql("CREATE STREAM @other WITH (kafka_topic='@in') AS SELECT shop, n FROM @large EMIT CHANGES;")
 
     # What is used is not dropped; a paused query keeps its place, a terminated one is gone.
@@ -220,7 +220,7 @@ def test_one_query_of_several_is_neither_paused_nor_ended_and_nothing_stops_for_
     before = desired(bare)
     assert {f"{unique.upper()}.{query}": "running" for query in ("ONE", "TWO")} == before
     for action in ("TERMINATE", "PAUSE", "RESUME"):
-        with pytest.raises(InvalidInput, match=f"one of a pipeline of several.*drop {unique}"):
+        with pytest.raises(InvalidInput, match=f"QUERY_IN_PIPELINE.*drop {unique}"):
             bare.sql(f"{action} `{unique.upper()}.ONE`;")
     assert (before, []) == (desired(bare), bare.ended)
     bare.sql("PAUSE ALL;")
@@ -236,7 +236,7 @@ def test_what_may_not_be_dropped_goes_on(bare: Bare, unique: str) -> None:
         f"{COUNTED.format('@totals')} CREATE TABLE @again (shop VARCHAR PRIMARY KEY, n BIGINT)"
         f" WITH (kafka_topic='{unique.upper()}TOTALS', value_format='json');"
     )
-    with pytest.raises(InvalidInput, match="Refusing to delete topic"):
+    with pytest.raises(InvalidInput, match=r"SOURCE_IN_USE.*topic cannot be deleted"):
         bare.sql("DROP TABLE @totals DELETE TOPIC;")
     assert ({f"CTAS_{unique.upper()}TOTALS": "running"}, []) == (desired(bare), bare.ended)
 

@@ -175,7 +175,7 @@ def test_no_group_has_the_key_of_an_entry_of_the_tasks_own() -> None:
     assert [False] == are_local(key_bytes_of(of_bytes)([pa.array([PREFIX + b"1"])])).to_pylist()
     number = key_bytes_of(replace(QUERY, group_by=(GroupKey("G", "`G`", "bigint"),)))([pa.array([-1])])
     assert [False] == are_local(store_keys(number, np.array([0]))).to_pylist()
-    with pytest.raises(SqlError, match="does not support type 'BYTES'"):
+    with pytest.raises(SqlError, match=r"FORMAT_MISMATCH.*BYTES"):
         parse_pipeline(BY_BYTES, pipeline="p")
 
 

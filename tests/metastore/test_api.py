@@ -33,6 +33,7 @@ def test_a_statement_over_http_and_what_is_told_of_it(serve: Serve, unique: str)
     assert shown == server.get(f"/pipelines/{unique}").json()
     wrong = server.post("CREATE TABEL x", unique)
     assert (400, "SqlError") == (wrong.status_code, wrong.json()["error"]["kind"])
+    assert "SYNTAX_ERROR" == server.post("CREATE TABEL x").json()["error"]["code"]
     assert "SqlError" == server.post("CREATE TABEL x").json()["error"]["kind"], "one statement needs no pipeline"
     assert "script has no pipeline" in server.post(text).json()["error"]["message"]
     assert 400 == server.http.post(server.url + "/statements", json={"x": 1}, timeout=60).status_code

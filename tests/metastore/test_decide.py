@@ -42,7 +42,7 @@ def log() -> Log:
 def test_a_topic_of_two_streams_is_not_deleted_with_one(log: Log) -> None:
     log.stream("orders2", "orders")
     log(COUNTED)
-    with pytest.raises(InvalidInput, match=r"Refusing to delete topic.*ORDERS, CTAS_TOTALS.*using topic orders"):
+    with pytest.raises(InvalidInput, match=r"SOURCE_IN_USE.*topic=`orders` users=`ORDERS, CTAS_TOTALS"):
         log("DROP STREAM orders2 DELETE TOPIC")
     log("DROP STREAM orders2")
     assert {} == log.definitions.all(DROPPED)
@@ -50,14 +50,14 @@ def test_a_topic_of_two_streams_is_not_deleted_with_one(log: Log) -> None:
 
 def test_a_topic_that_a_pipeline_of_a_file_reads_is_not_deleted(log: Log) -> None:
     log(deploy_script(FILE, "flights"))
-    with pytest.raises(InvalidInput, match=r"Refusing to delete topic.*\(FLIGHTS\)"):
+    with pytest.raises(InvalidInput, match=r"SOURCE_IN_USE.*users=`FLIGHTS`"):
         log("DROP STREAM orders DELETE TOPIC")
 
 
 def test_a_topic_that_another_pipeline_writes_is_not_deleted(log: Log) -> None:
     log(deploy_script(FILE, "flights"))
     log.stream("results", "flights-totals")
-    with pytest.raises(InvalidInput, match=r"read from this source or write to it: \[FLIGHTS\]"):
+    with pytest.raises(InvalidInput, match=r"SOURCE_IN_USE.*queries=`FLIGHTS`"):
         log("DROP STREAM results DELETE TOPIC")
 
 
@@ -80,7 +80,7 @@ def test_what_a_pipeline_or_the_metastore_keeps_is_read_and_neither_written_nor_
     log("CREATE STREAM copy AS SELECT * FROM kept EMIT CHANGES")
     log(stop_pipeline("csas_copy"))
     log("DROP STREAM copy")
-    with pytest.raises(InvalidInput, match="Refusing to delete topic"):
+    with pytest.raises(InvalidInput, match="SOURCE_IN_USE"):
         log("DROP STREAM kept DELETE TOPIC")
     log("DROP STREAM kept")
 
@@ -156,5 +156,5 @@ def test_the_format_of_a_stream_in_use_stays(log: Log, changed: str) -> None:
     log("INSERT INTO s SELECT * FROM orders EMIT CHANGES")
     create(given)
     name, _, value = changed.partition("=")
-    with pytest.raises(SqlError, match="Its topic, format or window would be another"):
+    with pytest.raises(SqlError, match=r"INCOMPATIBLE_REPLACEMENT.*topic, format and window"):
         create({**given, name: value})

@@ -171,7 +171,7 @@ class TestNames:
     @pytest.mark.parametrize("name", sorted(OWN_SPACES))
     def test_an_insert_may_not_be_called_so(self, name: str) -> None:
         text = f"{STREAM} CREATE STREAM o AS SELECT k, a FROM s; INSERT INTO o WITH (query_id='{name}') SELECT k, a FROM s;"
-        with pytest.raises(SqlError, match=f"must not be called {name}"):
+        with pytest.raises(SqlError, match=f"RESERVED_NAME.*{name}"):
             parse_pipeline(text, pipeline="p")
 
 

@@ -182,7 +182,7 @@ class TestWindows:
         assert [("x",), ("xy",)] == list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED))
 
     def test_what_is_no_time_is_refused(self, made: tuple[Relation, Any]) -> None:
-        with pytest.raises(SqlError, match="'noon' is no time"):
+        with pytest.raises(SqlError, match="'noon' is not a date or time"):
             plan("SELECT k FROM t WHERE windowstart > 'noon'", made)
 
     def test_without_windows_there_are_none(self) -> None:
@@ -284,17 +284,17 @@ class TestWhatIsRead:
     [
         ("SELECT x FROM t", "unknown column X"),
         ("SELECT nn FROM t", "did you mean N?"),
-        ("SELECT n + 1 FROM t", "only columns can be pulled yet"),
+        ("SELECT n + 1 FROM t", "cannot compute expressions"),
         ("SELECT twice FROM t", "is computed from aggregates"),
         ("SELECT n FROM t WHERE twice = 2", "is computed from aggregates"),
-        ("SELECT n FROM t WHERE k = 'x' OR k = 'y'", "the condition cannot be pulled by yet"),
+        ("SELECT n FROM t WHERE k = 'x' OR k = 'y'", "cannot evaluate this condition"),
         ("SELECT n FROM t WHERE k = NULL", "use IS NOT NULL"),
-        ("SELECT n FROM t WHERE k = 1", "cannot compare string with int"),
-        ("SELECT n FROM t WHERE n = '1'", "cannot compare bigint with str"),
-        ("SELECT n FROM t WHERE n > 1e999", "too large for a double"),
-        (f"SELECT n FROM t WHERE mean > 1{'0' * 400}", "too large for a double"),
-        ("SELECT n FROM t WHERE mean = true", "cannot compare double with bool"),
-        ("SELECT n FROM t GROUP BY k", "a pull query has no GROUP BY"),
+        ("SELECT n FROM t WHERE k = 1", "cannot compare STRING with a number"),
+        ("SELECT n FROM t WHERE n = '1'", "cannot compare BIGINT with a string"),
+        ("SELECT n FROM t WHERE n > 1e999", "too large for DOUBLE"),
+        (f"SELECT n FROM t WHERE mean > 1{'0' * 400}", "too large for DOUBLE"),
+        ("SELECT n FROM t WHERE mean = true", "cannot compare DOUBLE with a boolean"),
+        ("SELECT n FROM t GROUP BY k", "a pull query cannot have GROUP BY"),
         ("SELECT y.n FROM t", "Y is not a source"),
     ],
 )
@@ -307,7 +307,7 @@ def test_what_cannot_be_pulled_is_refused(text: str, fragment: str) -> None:
 @pytest.mark.parametrize("where", ["xs > 1", "xs <> 1", "xs IN (1)", "bb < 1", "bb BETWEEN 1 AND 2", "1 = bb"])
 def test_what_has_no_order_with_a_literal_is_refused_and_may_be_looked_for(where: str) -> None:
     made = table("k", select="COLLECT_LIST(a) AS xs, LATEST_BY_OFFSET(y) AS bb")
-    with pytest.raises(SqlError, match=r"cannot compare (ARRAY<INTEGER>|BYTES) by a pull query"):
+    with pytest.raises(SqlError, match=r"cannot compare (ARRAY<INTEGER>|BYTES) values"):
         plan(f"SELECT * FROM t WHERE {where}", made)
     plan("SELECT * FROM t WHERE xs IS NOT NULL AND bb IS NOT NULL", made)
 

@@ -113,25 +113,25 @@ def test_a_tree_holds_what_the_statement_says() -> None:
 REFUSED = [
     ("ALTER ▼STREM s ADD COLUMN a INT;", "did you mean STREAM?"),
     ("ALTER STREAM s ▼DROP COLUMN a;", "expected ADD"),
-    ("ALTER STREAM s ADD a INT ▼KEY;", "expected ; found KEY"),
+    ("ALTER STREAM s ADD a INT ▼KEY;", "expected a semicolon, found KEY"),
     ("▼DORP STREAM s;", "did you mean DROP?"),
     ("▼x;", "expected a statement, found X"),
     ("DROP ▼STREM s;", "did you mean STREAM?"),
-    ("DROP STREAM s ▼DELETE;", "expected ; found DELETE"),
+    ("DROP STREAM s ▼DELETE;", "expected a semicolon, found DELETE"),
     ("DROP STREAM ▼;", "expected a stream"),
     ("SHOW ▼STREAM;", "did you mean STREAMS?"),
-    ("SET ▼a = 'b';", "a property in 'quotes'"),
-    ("SET 'a' = ▼1;", "a value in 'quotes'"),
+    ("SET ▼a = 'b';", "a property in single quotes"),
+    ("SET 'a' = ▼1;", "a value in single quotes"),
     ("INSERT INTO s (▼SELECT a FROM s);", "SELECT is a reserved word"),
     ("INSERT INTO s (a) ▼SELECT a FROM s;", "expected VALUES, found SELECT"),
     ("INSERT INTO s ▼;", "expected VALUES or SELECT"),
-    ("TERMINATE ▼;", "expected a query's id, or ALL"),
-    ("EXPLAIN ▼;", "expected a statement or a query's id"),
+    ("TERMINATE ▼;", "expected a query id, or ALL"),
+    ("EXPLAIN ▼;", "expected a statement or a query id"),
     ("CREATE STREAM s (a ARRAY<▼);", "expected a type"),
     ("CREATE STREAM s (a INT PRIMARY ▼x);", "expected KEY"),
     ("CREATE STREAM s (a BYTES HEADER▼);", "expected ("),
-    ("CREATE STREAM s ▼(a INT) WITH (x=1) AS SELECT a FROM s EMIT CHANGES;", "a query gives the columns itself"),
-    ("EXPLAIN ▼EXPLAIN SHOW STREAMS;", "EXPLAIN explains another statement"),
+    ("CREATE STREAM s ▼(a INT) WITH (x=1) AS SELECT a FROM s EMIT CHANGES;", "takes no column list"),
+    ("EXPLAIN ▼EXPLAIN SHOW STREAMS;", "EXPLAIN cannot be nested"),
     ("SELECT a FROM s LIMIT ▼x;", "expected a number"),
     ("SHOW STREAMS;\n  -- second\n  DROP ▼x;", "expected STREAM or TABLE"),
     ("DEFINE a = 'STREAMS'; SHOW ${a}; SHOW ▼${b};", "unknown variable b"),
@@ -164,7 +164,7 @@ class TestScripts:
     def test_variables_stand_for_their_values_until_undefined(self) -> None:
         variables = {"n": "3"}
         script = "DEFINE t='x''y'; INSERT INTO s VALUES ('${t}', ${n}); UNDEFINE t;"
-        with pytest.raises(SqlError, match="runs into what follows"):
+        with pytest.raises(SqlError, match="runs into the text after it"):
             list(parse_script(script, variables))  # the quote in the value ends the string, as in ksqlDB
         script = "DEFINE t='x'; INSERT INTO s VALUES ('${t}', ${n}); UNDEFINE t; SHOW TABLES;"
         texts = [parsed.text for parsed in parse_script(script, variables)]

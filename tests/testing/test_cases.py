@@ -77,7 +77,7 @@ def test_the_command_tells_of_each_case_in_a_line_and_fails_if_one_does(tmp_path
     assert "not of the format" in told["crashes"]["error"]
     assert "no statement is refused" == told["accepted"]["error"]
     assert "not the last one" in told["early"]["error"]
-    assert "does not say" in told["other"]["error"] and "SELECT column 'B'" in told["other"]["error"]
+    assert "does not say" in told["other"]["error"] and "UNKNOWN_COLUMN" in told["other"]["error"]
 
 
 def test_the_command_takes_three_files(tmp_path: Path) -> None:
