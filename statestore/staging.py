@@ -46,7 +46,8 @@ class Staged:
     `order` is the task's stream time after it and how many records of the batch came too late, where it has one.
     `expired` are stored keys that the batch deletes because their windows are out of retention by then; `swept` is the
     segment of which it deletes a part, and the last key of that. `changed` are the keys that it changes, each once, with
-    their states. `digest` is the store's after it, None if it is not known.
+    their states. `digest` is the store's after it, None if it is not known. `keys_added` is the change in the
+    number of stored keys; it is known whenever the digest is.
     """
 
     batch: int
@@ -63,6 +64,7 @@ class Staged:
     closed: bool = False
     changed: list[tuple[pa.BinaryArray, pa.BinaryArray]] = field(default_factory=list)
     digest: str | None = None
+    keys_added: int = 0
     # The same changes as `keys` and `states`, with their times.
     _columns: list[pa.RecordBatch] = field(default_factory=list)
 

@@ -66,6 +66,8 @@ _COMMIT_WAIT_S = 60.0
 _SURELY_TAKEN = 500_000
 # So many windows may expire in any batch, though it writes few itself: it takes some tenths of a second.
 EXPIRED_AT_ONCE = 100_000
+# A store is scanned for so many keys when it opens. The key count of a larger one starts from RocksDB's estimate.
+COUNTED_KEYS_MAX = 100_000
 
 
 class TaskState(Enum):
@@ -130,6 +132,8 @@ class Task:
         self._database: TaskDatabase | None = None
         self._store: IndexedBatchTransaction | None = None
         self._placement = Placement(spec.store)
+        # Committed keys; None for a store without a digest, whose batches do not look up the entries that they replace.
+        self._keys: int | None = None
         # Stream time of the store's version by its batch; also of the one being written. Replaced, never changed.
         self._stream_times: dict[int, int] = {}
         # The segment of which a part has expired and is deleted, and the last key of that.
@@ -262,9 +266,23 @@ class Task:
         checkpoint = self._database.checkpoint()
         self._stream_times = {_batch_of(checkpoint): self.order.stream_time_ms}
         self._swept = None
+        self._keys = None if self.digest is None else self._count_keys()
         self.steps.begin(self._position, checkpoint)
         self.token = secrets.randbits(62)
         self.state = TaskState.RUNNING
+
+    def _count_keys(self) -> int:
+        """RocksDB's estimate counts each overwritten version of a key too, so a small store is scanned."""
+        assert self._database is not None
+        database = self._database.database
+        spaces = self._placement.spaces(database.spaces())
+        count = 0
+        for space in spaces:
+            for keys, _ in database.columns(space, 1 << 20):
+                count += len(keys)
+                if count > COUNTED_KEYS_MAX:
+                    return max(count, sum(map(database.estimate, spaces)))
+        return count
 
     def _release(self) -> None:
         """Let go of everything, the store first, and of each whatever the one before says: on a full disk it may say a lot."""
@@ -446,15 +464,21 @@ class Task:
         return gone
 
     def _digest_after(self, staged: Staged, gone: list[int]) -> str | None:
-        """The digest of the version that the attempt makes; `gone` are hashes of entries that have expired."""
+        """The digest of the version that the attempt makes; `gone` are hashes of entries that have expired.
+
+        Also sets `staged.keys_added`, which follows from the same hashes.
+        """
         if self.digest is None:
             return None
+        staged.keys_added = -len(gone)
         pieces = staged.changed
         if not pieces:
             return changed(self.digest, added=(), taken=gone)
         added = sum(int(column_hashes(keys, states).sum()) for keys, states in pieces)
-        taken = int(self._hashes.of(pa.concat_arrays([keys for keys, _ in pieces]), self._committed).sum())
-        return changed(self.digest, added=[added], taken=[taken, *gone])
+        replaced = self._hashes.of(pa.concat_arrays([keys for keys, _ in pieces]), self._committed)
+        written = sum(len(states) - states.null_count for _, states in pieces)
+        staged.keys_added += written - int((replaced != 0).sum())
+        return changed(self.digest, added=[added], taken=[int(replaced.sum()), *gone])
 
     def _put(self, staged: Staged) -> None:
         changes = ChangeColumns(staged.keys, staged.states)
@@ -637,6 +661,8 @@ class Task:
         self.token = secrets.randbits(62)
         self._staged = None
         self._swept = staged.swept or self._swept
+        if self._keys is not None:
+            self._keys = max(0, self._keys + staged.keys_added)
         try:
             reach("apply.before-write")
             self.store.commit(*self._database.entries(position.checkpoint(self.spec.tasks, at_ms)))
@@ -700,7 +726,7 @@ class Task:
             if self.state is TaskState.RUNNING and self._database is not None:
                 database, order = self._database.database, self.order
                 spaces = self._placement.spaces(database.spaces())
-                figures["keys"] = sum(map(database.estimate, spaces))
+                figures["keys"] = sum(map(database.estimate, spaces)) if self._keys is None else self._keys
                 figures["bytes"] = sum(
                     database.property(space, name)
                     for space in spaces
