@@ -191,7 +191,7 @@ class Broker:
                 f"the broker's folder could not be formatted:{log_tail(self.log)}",
                 folder=self.home,
                 code=code,
-                hint="free the disk or choose another home, then run the same again",
+                hint="free disk space or choose another data directory, then repeat the command",
             )
 
 

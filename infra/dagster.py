@@ -119,7 +119,7 @@ class Dagster:
         write_atomic(self.home / "dagster.yaml", content)
         if len(missing) == 2 and not self._has_storage():
             if on_step:
-                on_step("making the storage of runs and events")
+                on_step("creating the run and event storage")
             self._make_storage(module, env)
         if on_step:
             on_step(f"starting {' and '.join(missing)} on {self.url}")
@@ -221,7 +221,7 @@ class Dagster:
             raise StartFailed(
                 f"dagster cannot load the definitions:{indented(reason)}",
                 module=module,
-                hint="mend that module, then run the same again",
+                hint="fix that module, then repeat the command",
             )
 
     def _spec(self, name: str, module: str, env: Mapping[str, str]) -> ProcessSpec:

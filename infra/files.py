@@ -72,7 +72,7 @@ class FileLock:
                     lock=self._path,
                     pid=self._owner(),
                     waited_s=self._timeout_s,
-                    hint="wait for it to end, or stop that process and try again",
+                    hint="wait for it to finish, or stop that process and try again",
                 )
             time.sleep(LOCK_POLL_S)
         self._fd = fd

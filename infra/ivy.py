@@ -75,7 +75,7 @@ def fetch(request: Request, *, into: Path, work: Path, java: JavaHome) -> dict[C
         raise JarsUnavailable(
             f"some jars were not found:{log_tail(log)}",
             missing=missing,
-            hint="check the network, then run the same again",
+            hint="check the network, then repeat the command",
         )
     return files
 
@@ -87,7 +87,7 @@ def ivy_jar() -> Path:
     found = sorted(jar for folder in folders for jar in (Path(folder) / "jars").glob("ivy-*.jar"))
     if not found:
         raise InfraError(
-            "pyspark's ivy jar is not there", looked_in=folders, hint="install the project's dependencies again"
+            "PySpark's Ivy jar is missing", looked_in=folders, hint="install the project's dependencies again"
         )
     return found[-1]
 

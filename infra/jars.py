@@ -216,11 +216,11 @@ def _make(folder: Path, name: str, pinned: list[Jar], java: JavaHome, progress: 
 def _refuse_other_content(folder: Path, pinned: list[Jar]) -> None:
     for jar in _bad(folder, pinned):
         raise JarsDamaged(
-            "a fetched jar is not the pinned one",
+            "a downloaded jar does not match its pinned checksum",
             jar=jar.coordinate,
             expected=jar.sha256,
             found=_sha256(folder / jar.file),
-            hint="try again; if it stays, something between you and the repository changes files: do not use them",
+            hint="try again; if the error persists, a proxy or mirror is changing the files, so do not use them",
         )
 
 

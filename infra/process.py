@@ -155,11 +155,11 @@ def require_own(path: Path) -> None:
     leader = None if record is None else _leader(record)
     if leader is not None and _is_copied(path, leader):
         raise CopiedHome(
-            "process was started for another home, of which this one is a copy",
+            "this data directory is a copy of another one whose processes are running",
             pid=leader.pid,
             record=path,
             original=_mark(leader),
-            hint="run `rollforward down` with the original as the home; the copy can be used when nothing of it runs",
+            hint="run `rollforward down` on the original directory, then use the copy",
         )
 
 
@@ -173,11 +173,11 @@ def await_ready(spec: ProcessSpec, record: ProcessRecord, probe: Callable[[], bo
             time.sleep(POLL_S)
             continue
         raise StartFailed(
-            f"{spec.name} {'did not answer in time' if alive else 'ended while starting'}:{log_tail(spec.log)}",
+            f"{spec.name} {'did not answer in time' if alive else 'exited while starting'}:{log_tail(spec.log)}",
             pid=record.pid,
             waited_s=round(waited, 1),
             log=spec.log,
-            hint="read the log, then run the same again",
+            hint="read the log, then repeat the command",
         )
 
 
@@ -217,10 +217,10 @@ def stop(path: Path, *, grace_s: float = 10.0) -> bool:
             if time.monotonic() > deadline:
                 pids = ",".join(str(process.pid) for process in left)
                 raise StopFailed(
-                    "processes survive being killed",
+                    "some processes are still running after SIGKILL",
                     pids=pids,
                     record=path,
-                    hint="look at them with ps; end them as their owner",
+                    hint="inspect them with ps, and kill them as their owner",
                 )
     path.unlink(missing_ok=True)
     return bool(victims)

@@ -157,7 +157,7 @@ class Stack:
                     started += self._up_dagster(dagster_module, dagster_yaml, full_env, dagster_port, tell)
             except BaseException:
                 for name in reversed(started):
-                    tell(name, "stopping again, as another component failed")
+                    tell(name, "stopping, because another component failed")
                     process.stop(self._record(name))
                 raise
             status = self._status(java_home=str(java.home), started=tuple(started))
@@ -189,7 +189,7 @@ class Stack:
             if wipe:
                 self._wipe()
                 left = what_is_left(self.home)
-                tell("data", f"of {self.home} is left: {left}" if left else f"deleted {self.home}")
+                tell("data", f"left in {self.home}: {left}" if left else f"deleted {self.home}")
         return self._status(java_home=None)
 
     def require_own(self) -> None:
@@ -205,7 +205,7 @@ class Stack:
         before = self.broker.port
         files = jars.resolve("kafka", java, tell, cache=self.cache)
         self.broker.start(java, files, port=port, on_step=lambda detail: tell(KAFKA, detail))
-        tell(KAFKA, f"answers on {self.broker.address}")
+        tell(KAFKA, f"ready on {self.broker.address}")
         if before not in (None, self.broker.port) and self._dagster.stop():
             tell(DAGSTER, "stopped, as the broker's address has changed")
         return [KAFKA]
@@ -217,13 +217,13 @@ class Stack:
             return []
         files = jars.resolve("s3proxy", java, tell, cache=self.cache)
         self.s3.start(java, files, port=port, on_step=lambda detail: tell(S3, detail))
-        tell(S3, f"answers on {self.s3.endpoint}")
+        tell(S3, f"ready on {self.s3.endpoint}")
         return [S3]
 
     def _up_monitoring(self, monitored: Monitored, tell: Progress) -> list[str]:
         started = self.monitoring.start(monitored, on_step=lambda detail: tell(MONITORING, detail))
         urls = f"{self.monitoring.url(PROMETHEUS)} and {self.monitoring.url(ALERTMANAGER)}"
-        tell(MONITORING, f"{'answers' if started else 'already running'} on {urls}")
+        tell(MONITORING, f"{'ready' if started else 'already running'} on {urls}")
         return started
 
     def _up_dagster(
@@ -232,7 +232,7 @@ class Stack:
         started = self._dagster.start(
             module=module, config=config, env=env, port=port, on_step=lambda detail: tell(DAGSTER, detail)
         )
-        tell(DAGSTER, f"answers on {self._dagster.url}" if started else f"already running on {self._dagster.url}")
+        tell(DAGSTER, f"ready on {self._dagster.url}" if started else f"already running on {self._dagster.url}")
         return started
 
     def _env(self, java: JavaHome) -> dict[str, str]:

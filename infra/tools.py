@@ -22,7 +22,7 @@ from infra.jars import default_cache
 PROMETHEUS, ALERTMANAGER, PROMTOOL = "prometheus", "prometheus-alertmanager", "promtool"
 # The packages and the programs that each brings.
 PACKAGES = {PROMETHEUS: (PROMETHEUS, PROMTOOL), ALERTMANAGER: (ALERTMANAGER, "amtool")}
-HINT = "`rollforward up --fetch-monitoring` fetches them for you alone, `apt-get install prometheus prometheus-alertmanager` for all"
+HINT = "`rollforward up --fetch-monitoring` downloads them for this user; `apt-get install prometheus prometheus-alertmanager` installs them system-wide"
 FETCH_TIMEOUT_S = 300.0
 
 # Of one length, since the program knows where in itself its texts lie. The second is relative to its working folder.

@@ -54,9 +54,9 @@ class Gate:
         headers = Headers(scope=scope)
         host, origin, method = headers.get("host", "").lower(), headers.get("origin"), scope.get("method")
         if _name(f"//{host}") not in self._hosts:
-            return f"host is not this server's; hint: name it in {HOSTS} before `rollforward up`"
+            return f"unknown Host header; hint: add the host to {HOSTS} before `rollforward up`"
         if origin is not None and method != "GET" and not self._is_own(origin.lower(), host):
-            return f"request is from another site's page; hint: a proxy has to pass Host on, named in {HOSTS}"
+            return f"request is from another site's page; hint: a proxy must forward the Host header, and the host must be in {HOSTS}"
         # With text/html the answer is a page to write GraphQL in, whatever the query.
         if method == "GET" and scope["path"] == GRAPHQL and "text/html" not in headers.get("accept", ""):
             return "GraphQL is not executed by GET; hint: use POST"

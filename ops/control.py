@@ -173,7 +173,7 @@ def _why_recover(desired: str, driver: DriverRow | None, alive: bool, age: float
         return f"driver {driver.pid} failed: {driver.error}"
     if driver.state in _LIVING and age is not None and age > HEARTBEAT_STALE_S:
         where = f" on {driver.host}" if elsewhere else ""
-        return f"driver {driver.pid}{where} has not been heard of for {age:.0f} s"
+        return f"driver {driver.pid}{where} has sent no heartbeat for {age:.0f} s"
     return ""
 
 
@@ -227,7 +227,7 @@ def launch(
         running = _running(registry, name, on_progress)
         if running is not None:
             return running
-        on_progress("driver", "resolving Java and jars")
+        on_progress("driver", "looking for Java")
         settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
         environment = driver_environment(with_spark(settings, on_progress))
         # Whoever ends the local stack's processes, as Dagster's, must not take a driver that one of them started.
@@ -258,7 +258,7 @@ def _running(registry: Registry, name: str, on_progress: Progress) -> int | None
             pipeline=name,
             host=driver.host,
             pid=driver.pid,
-            hint=f"`rollforward stop {name}` ends it there; one that is dead counts for {HEARTBEAT_STALE_S:.0f} s",
+            hint=f"`rollforward stop {name}` stops it there; a dead one is detected after {HEARTBEAT_STALE_S:.0f} s",
         )
     seen = status(registry, name)
     # A deployment never changes: it is dropped and made anew, and a driver of before may not have noticed.
@@ -378,7 +378,7 @@ def end_running(
             return ended
         on_progress(name, "its driver is being started, waiting for it")
         if time.monotonic() >= deadline:
-            hint = "it ends when it comes up and finds that it is not to run; ask again"
+            hint = "it will exit when it sees that the pipeline is stopped; repeat the command"
             raise Unavailable("driver is still being started", pipeline=name, seconds=_LAUNCH_S, hint=hint)
         time.sleep(_LOOK_S)
 
@@ -420,16 +420,16 @@ def end_drivers_of(home: Path, *, timeout_s: float = 60.0) -> list[str]:
 def _await_end(registry: Registry, driver: DriverRow, timeout_s: float) -> None:
     where = {"pipeline": driver.pipeline, "host": driver.host, "pid": driver.pid}
     if _is_desired(registry, driver.pipeline):
-        hint = f"run `rollforward stop {driver.pipeline}`, or end it on that machine"
-        raise Unavailable("driver runs on another machine and is to run", **where, hint=hint)
+        hint = f"run `rollforward stop {driver.pipeline}`, or kill it on that machine"
+        raise Unavailable("driver runs on another machine and the pipeline is marked as running", **where, hint=hint)
     deadline = time.monotonic() + timeout_s
     while True:
         now = registry.driver(driver.pipeline)
         if now is None or now.started_at != driver.started_at or not is_alive(now):
             return
         if time.monotonic() >= deadline:
-            hint = "it ends behind its batch; ask again, or end it on that machine"
-            raise Unavailable("driver on another machine has not ended", **where, seconds=timeout_s, hint=hint)
+            hint = "it exits after its current batch; repeat the command, or kill it on that machine"
+            raise Unavailable("driver on another machine has not stopped", **where, seconds=timeout_s, hint=hint)
         time.sleep(_LOOK_S)
 
 

@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command(
-        epilog="[bold]rollforward up[/] starts what is missing and leaves the rest alone. With bootstrap_servers "
-        "configured it starts Dagster only, for your Kafka."
+        epilog="[bold]rollforward up[/] starts only the processes that are not running. If bootstrap_servers "
+        "is set, it uses your Kafka and starts no broker or S3 server."
     )(up)
     app.command(epilog="[bold]rollforward status --json | jq .pipelines[/]")(status)
     app.command(
-        epilog="[bold]rollforward down[/] keeps the data; [bold]rollforward up[/] finds it again. "
+        epilog="[bold]rollforward down[/] keeps the data for the next [bold]rollforward up[/]. "
         "[bold]rollforward down --wipe[/] deletes it."
     )(down)
 
@@ -46,12 +46,12 @@ def up(
     fetch_monitoring: Annotated[
         bool,
         typer.Option(
-            "--fetch-monitoring", help="Fetch Prometheus and Alertmanager with apt, for you alone, without root."
+            "--fetch-monitoring", help="Download Prometheus and Alertmanager with apt for this user; needs no root."
         ),
     ] = False,
     json: Json = False,
 ) -> None:
-    """Start the local stack: a Kafka broker, an S3 server and Dagster; Prometheus and Alertmanager if they are there."""
+    """Start the local stack: Kafka, an S3 server, Dagster and, if installed, Prometheus and Alertmanager."""
     settings = configured()
     with progress("Starting the local stack") as tell:
         if fetch_monitoring:
@@ -69,7 +69,7 @@ def up(
     if now.prometheus_url:
         say(f"Alerts   {now.prometheus_url} (Prometheus), {now.alertmanager_url} (Alertmanager)")
     else:
-        say("Alerts   no: Prometheus is not installed; rollforward up --fetch-monitoring")
+        say("Alerts   off: Prometheus is not installed. To get it: rollforward up --fetch-monitoring")
     say("Next: rollforward deploy FILE --pipeline NAME")
 
 
@@ -107,7 +107,7 @@ def monitored(settings: Settings) -> Monitored:
 
 
 def status(json: Json = False) -> None:
-    """Show what runs: the stack's processes and every pipeline."""
+    """Show the state of the local stack's processes and of every pipeline."""
     settings = settings_of_here()
     stack = stack_of(settings).status()
     pipelines = pipeline_statuses(settings)
@@ -116,13 +116,13 @@ def status(json: Json = False) -> None:
         answer({"stack": stack.to_json(), "bootstrap_servers": kafka, "pipelines": [p.to_json() for p in pipelines]})
         return
     if settings.bootstrap_servers and not stack.bootstrap_servers:
-        say(f"Kafka is elsewhere: {settings.bootstrap_servers}\n")
+        say(f"External Kafka: {settings.bootstrap_servers}\n")
     table(
         ("process", "state", "address", "pid", "up for"),
         [(c.name, c.state, c.address, c.pid and str(c.pid), duration(c.uptime_s)) for c in stack.components],
     )
     if not any(component.state == "running" for component in stack.components):
-        say("\nThe local stack does not run: rollforward up")
+        say("\nThe local stack is not running. Start it with: rollforward up")
     if pipelines:
         say()
         table(
@@ -155,12 +155,12 @@ def pipeline_statuses(settings: Settings) -> list[PipelineStatus]:
 
 
 def down(
-    wipe: Annotated[bool, typer.Option("--wipe", help="Delete the data too: topics, stores, history.")] = False,
+    wipe: Annotated[bool, typer.Option("--wipe", help="Also delete the topics, stores and run history.")] = False,
     json: Json = False,
 ) -> None:
-    """Stop the pipelines of this home and the local stack.
+    """Stop the pipelines on this machine, then the local stack.
 
-    Leaves no process; where the metastore does not answer, none of the stack and no detached driver.
+    If the metastore is unreachable, a foreground `rollforward run` is not stopped.
     """
     settings = settings_of_here()
     with progress("Stopping") as tell:
@@ -170,7 +170,7 @@ def down(
         return
     for name in stopped["stopped_pipelines"]:
         say(f"pipeline {name} stopped")
-    say(f"Nothing runs any more. {_data_text(settings.home, wipe=wipe)}")
+    say(f"Everything is stopped. {_data_text(settings.home, wipe=wipe)}")
 
 
 def _data_text(home: Path, *, wipe: bool) -> str:
@@ -220,7 +220,7 @@ def _stop_without_registry(settings: Settings, tell: Progress, error: Exception)
 
     reason = str(error).partition("\n")[0]
     tell("pipelines", f"the metastore does not answer: {reason}")
-    tell("pipelines", "ending the detached drivers of this home; end a `rollforward run` in its own terminal")
+    tell("pipelines", "stopping the detached drivers; stop a `rollforward run` in its own terminal")
     ended = control.end_drivers_of(settings.home)
     stack_of(settings).down(on_progress=tell)
     names = sorted({*ended, *control.end_drivers_of(settings.home)})
@@ -254,7 +254,7 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
                 _want_stopped(settings, registry, name, tell)
             driver = registry.driver(name)
             if driver is not None and control.is_alive(driver):
-                tell(name, f"driver {driver.pid} finishes its batch")
+                tell(name, f"driver {driver.pid} is finishing its batch")
             if _end(settings, registry, name, tell):
                 stopped.append(name)
     return stopped
@@ -271,9 +271,9 @@ def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progr
         want(name, STOPPED, settings, registry, quickly=True)
     except (InvalidConfig, Unavailable, Unrecoverable) as error:
         if control.is_running(settings, registry, name):
-            tell(name, f"is ended, but the metastore may still want it to run: {error.message}")
+            tell(name, f"is stopped, but the metastore may still mark it as running: {error.message}")
         elif registry.pipeline(name).desired != STOPPED:
-            tell(name, f"does not run, but the metastore may still want it to: {error.message}")
+            tell(name, f"is not running, but the metastore may still mark it as running: {error.message}")
 
 
 def _end(settings: Settings, registry: Registry, name: str, tell: Progress) -> bool:

@@ -74,7 +74,7 @@ def launch(settings: Settings, work: Path) -> Future[None]:
     global _launched
     with _launching:
         if _ended:
-            raise Unavailable("no jvm is launched any more: the driver ends")
+            raise Unavailable("cannot launch the JVM because the driver is shutting down")
         if _launched is None:
             conf = spark_conf(settings, work)
             _launched = beside("jvm-launch", lambda: SparkContext._ensure_initialized(conf=conf))
@@ -182,7 +182,7 @@ def _worker_sockets() -> dict[str, str]:
     remove_left(socket_folder(), SPARK_SOCKETS)
     folder = spark_socket_folder()
     if len(os.fsencode(folder)) + _SOCKET_NAME > _SOCKET_PATH_MAX:
-        log.info("python workers are reached by TCP, which is slower: TMPDIR is too long", folder=str(folder))
+        log.info("TMPDIR is too long for a Unix socket; Python workers use TCP, which is slower", folder=str(folder))
         return {}
     folder.mkdir(mode=0o700, exist_ok=True)
     # Not of a driver, which ends without.

@@ -61,7 +61,7 @@ class SparkStart:
         with self._asking:
             if self._until is None:
                 self._until = time.monotonic()
-        late = SparkNotStarted("it takes too long, or the driver ends", hint="see the driver's log")
+        late = SparkNotStarted("the start timed out, or the driver is shutting down", hint="see the driver's log")
         with suppress(InvalidStateError):
             self._session.set_exception(late)
 

@@ -125,7 +125,7 @@ def test_one_that_takes_too_long_is_given_up(monkeypatch: pytest.MonkeyPatch) ->
     may_end = threading.Event()
     found = SparkStart(lambda: MagicMock(may_end.wait(20)))
     for waits in (found.session, found.news):
-        with pytest.raises(SparkNotStarted, match="it takes too long"):
+        with pytest.raises(SparkNotStarted, match="timed out"):
             waits()
     assert (None, False) == (found.news(), found.is_awaited)
     may_end.set()

@@ -247,7 +247,7 @@ def test_second_start_replaces_the_first(tmp_path: Path, leftovers: Leftovers) -
 
 def test_process_that_ends_while_starting_shows_its_last_lines(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sh", "-c", "echo first; echo the reason >&2; exit 1")
-    with pytest.raises(StartFailed, match=r"test ended while starting:\n  first\n  the reason\n"):
+    with pytest.raises(StartFailed, match=r"test exited while starting:\n  first\n  the reason\n"):
         process.await_ready(spec, process.start(spec), lambda: False, timeout_s=60)
 
 

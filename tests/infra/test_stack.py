@@ -54,7 +54,7 @@ def test_stack_comes_up_once_and_goes_down_whole(
     assert {"running"} == {component.state for component in first.components}
     assert first.bootstrap_servers == first.component("kafka").address
     assert first.dagster_url == first.component(WEBSERVER).address
-    assert ("dagster", f"answers on {first.dagster_url}") == steps[-1]
+    assert ("dagster", f"ready on {first.dagster_url}") == steps[-1]
     assert first.to_json() == json.loads((stack.home / "stack.json").read_text())
     environ = psutil.Process(first.component(DAEMON).pid).environ()
     assert first.bootstrap_servers == environ["ROLLFORWARD_BOOTSTRAP_SERVERS"]
@@ -167,7 +167,7 @@ def test_wipe_leaves_what_may_be_of_others_and_says_so(stack: Stack, theirs: lis
     steps: list[tuple[str, str]] = []
     stack.down(wipe=True, on_progress=lambda *step: steps.append(step))
     assert left == sorted(path.name for path in stack.home.iterdir())
-    assert ("data", f"of {stack.home} is left: {', '.join(left)}") == steps[-1]
+    assert ("data", f"left in {stack.home}: {', '.join(left)}") == steps[-1]
 
 
 def test_of_many_that_a_wipe_leaves_some_are_named(tmp_path: Path) -> None:

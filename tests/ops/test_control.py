@@ -131,7 +131,7 @@ def test_a_driver_of_another_machine_lives_while_its_heart_beats(world: World) -
     world.log.desire("sales", RUNNING)
     silent = control.status(world.registry, "sales")
     assert (False, "dead") == (silent.alive, silent.state)
-    assert f"driver {pid} on {ELSEWHERE} has not been heard of for" in silent.needs_recovery
+    assert f"driver {pid} on {ELSEWHERE} has sent no heartbeat for" in silent.needs_recovery
     raises(lambda: launch(world), Unavailable, "a driver would be started")
 
 
@@ -143,9 +143,9 @@ def test_nobody_kills_a_process_here_for_a_driver_of_another_machine(
     world.driver_row("sales", living_driver, host=ELSEWHERE)
     change(world, process_started=0.0)
     raises(lambda: launch(world), Unavailable, "runs on another machine")
-    raises(lambda: control.end_driver(world.registry, "sales"), Unavailable, "is to run")
+    raises(lambda: control.end_driver(world.registry, "sales"), Unavailable, "is marked as running")
     world.log.desire("sales", STOPPED)
-    ended = raises(lambda: control.end_driver(world.registry, "sales", timeout_s=0.3), Unavailable, "has not ended")
+    ended = raises(lambda: control.end_driver(world.registry, "sales", timeout_s=0.3), Unavailable, "has not stopped")
     assert ELSEWHERE == ended["host"]
     change(world, heartbeat_at=0.0)
     raises(lambda: launch(world), Unavailable, "a driver would be started")
@@ -250,7 +250,7 @@ def test_whoever_stops_waits_for_a_slow_broker_and_down_and_a_start_of_what_runs
     assert [whole_s, look_s, look_s, look_s, whole_s] == waited
 
 
-@pytest.mark.parametrize(("is_up", "told"), [(False, []), (True, ["is ended, but the metastore may still want"])])
+@pytest.mark.parametrize(("is_up", "told"), [(False, []), (True, ["is stopped, but the metastore may still mark"])])
 def test_down_tells_what_may_be_started_again_of_what_ran_alone(
     world: World, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch, is_up: bool, told: list[str]
 ) -> None:
@@ -264,7 +264,7 @@ def test_down_tells_what_may_be_started_again_of_what_ran_alone(
     monkeypatch.setattr(embedded, "metastore", away)
     texts: list[str] = []
     stopped = stop_pipelines(settings_now(), lambda _name, detail: texts.append(detail))
-    assert told == [text[:42] for text in texts if "may still" in text]
+    assert told == [text[:44] for text in texts if "may still" in text]
     assert (["sales"] if is_up else []) == stopped
 
 
@@ -321,7 +321,7 @@ def test_down_of_a_copied_home_leaves_the_drivers_of_the_original_alone(
     try:
         shutil.copytree(world.home, tmp_path / "copy")
         monkeypatch.setenv("ROLLFORWARD_HOME", str(tmp_path / "copy"))
-        with pytest.raises(CopiedHome, match="of which this one is a copy"):
+        with pytest.raises(CopiedHome, match="is a copy of another"):
             stop_everything(settings_now(), lambda *_: None, wipe=True)
     finally:
         assert process.stop(record)
