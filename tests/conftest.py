@@ -10,6 +10,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
 from infra.stack import Stack
@@ -29,6 +30,18 @@ hypothesis.settings.load_profile("rollforward")
 
 # Half of what a start of a driver costs is Spark's, and most tests' batches are small. Those of crashes ask for it.
 os.environ.setdefault("ROLLFORWARD_SPARK_START", "when-needed")
+
+SHARED_SPARK = "shared by tests"
+_sharing_spark: set[Path] = set()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the modules that use the `spark` fixture first and one after the other."""
+    for item in items:
+        if isinstance(item, pytest.Function) and "spark" in item.fixturenames and not hasattr(item.module, "spark"):
+            _sharing_spark.add(item.path)
+    items.sort(key=lambda item: item.path not in _sharing_spark)
 
 
 def pytest_configure() -> None:
@@ -63,20 +76,17 @@ def machine() -> Settings:
 
 
 @pytest.fixture(scope="module")
-def spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
-    """Spark as a driver starts it."""
-    session = start_session(machine, "test", tmp_path_factory.mktemp("spark"))
-    yield session
-    session.stop()
+def spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
+    """A session of the module's own on Spark as a driver starts it. Consecutive modules share the context."""
+    return start_session(machine, SHARED_SPARK, tmp_path_factory.mktemp("spark")).newSession()
 
 
 @pytest.fixture(scope="module", autouse=True)
-def no_session_is_left() -> Iterator[None]:
-    """Whoever asks Spark for a session gets the one that the process has, whatever its settings are."""
-    yield
-    session = SparkSession.getActiveSession()
-    if session is not None:
-        session.stop()
+def no_foreign_spark(request: pytest.FixtureRequest) -> None:
+    """Stops the Spark context that an earlier module left, unless both share it: a process can have only one."""
+    context = SparkContext._active_spark_context
+    if context is not None and (context.appName != SHARED_SPARK or request.path not in _sharing_spark):
+        SparkSession(context).stop()
 
 
 @pytest.fixture
