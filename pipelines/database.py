@@ -18,9 +18,10 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, create_engine, event, inspect, text
 from sqlalchemy.engine import URL, make_url
-from sqlalchemy.exc import DisconnectionError, SQLAlchemyError
+from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase
 
+from pipelines.urls import ENCODE_HINT, has_login
 from statestore.errors import FormatUnsupported, InvalidConfig, Unavailable
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
@@ -29,6 +30,17 @@ _FIRST = "0001"
 # Alembic's, of which a database has one.
 _VERSION_TABLE = "alembic_version"
 _OURS = re.compile(r"\d{4}")
+# Stricter than SQLAlchemy, which ends a password at its first @ and reads the rest as host, database or query.
+_SERVER_URL = re.compile(
+    r"""[\w+]+://
+    ([^:/]*(:[^@]*)?@)?               # login
+    (\[[\w:.%]+\]|[\w.,%-]*)(:\d*)?   # host and port
+    (/[^?@]*)?                        # database
+    (\?([\w.-]+=[^&]*&?)*+)?          # options
+    """,
+    re.VERBOSE,
+)
+_URL_HINT = f"write postgresql+psycopg2://user:password@host:port/database or sqlite:///file; {ENCODE_HINT}"
 _WRITES = "rollforward_writes"
 # Any number, the same for everybody who writes to a PostgreSQL database of ours.
 _ADVISORY_LOCK = 7_305_112
@@ -47,17 +59,11 @@ class Base(DeclarativeBase):
 
 
 def open_database(url: str) -> Engine:
-    """An engine on a database whose tables are the newest. Raises `FormatUnsupported` for tables of a later program, and
-    `InvalidConfig` for a database without a driver here, or of another program."""
-    parsed = make_url(url)
-    if parsed.get_backend_name() == "sqlite":
-        engine = create_engine(url, connect_args={"timeout": 30})
-        event.listen(engine, "connect", _prepare_sqlite)
-        event.listen(engine, "begin", _begin_sqlite)
-        if parsed.database:
-            _watch_file(engine, Path(parsed.database))
-    else:
-        engine = _engine(parsed)
+    """An engine on a database that is migrated to the newest revision.
+
+    Raises `FormatUnsupported` for a newer database, `InvalidConfig` for another program's, and as `engine_for` does.
+    """
+    engine = engine_for(url)
     try:
         prepare(engine)
     except BaseException:
@@ -66,13 +72,43 @@ def open_database(url: str) -> Engine:
     return engine
 
 
-def _engine(url: URL) -> Engine:
+def engine_for(url: str) -> Engine:
+    """An engine that has not connected yet. Raises `InvalidConfig`, which never repeats the URL, for an unusable one."""
     try:
-        # A connection of a server that was restarted is replaced before it is used.
-        return create_engine(url, connect_args=_patience(url), pool_pre_ping=True)
+        return _engine(_parsed(url))
     except ModuleNotFoundError as error:
         hint = f"install {error.name}, or name an installed driver in metastore_url: postgresql+psycopg2://…"
-        raise InvalidConfig("driver of the database is not installed", driver=url.drivername, hint=hint) from error
+        invalid = InvalidConfig("the database driver is not installed", driver=make_url(url).drivername, hint=hint)
+    except NoSuchModuleError:
+        invalid = InvalidConfig("metastore_url names an unknown kind of database", hint=_URL_HINT)
+    except (ArgumentError, InvalidRequestError, ValueError, TypeError):
+        invalid = InvalidConfig("metastore_url is not a valid database URL", hint=_URL_HINT)
+    # Raised outside the handler: the parser's error may quote the password.
+    raise invalid
+
+
+def _parsed(url: str) -> URL:
+    """Raises `ValueError` where a part of the login would be taken for the host, port or database, which errors show."""
+    parsed = make_url(url)
+    if parsed.get_backend_name() == "sqlite":
+        malformed = has_login(parsed.database or "")
+    else:
+        malformed = _SERVER_URL.fullmatch(url) is None or (parsed.port or 0) > 65_535
+    if malformed:
+        raise ValueError("malformed URL")
+    return parsed
+
+
+def _engine(url: URL) -> Engine:
+    if url.get_backend_name() != "sqlite":
+        # A connection of a server that was restarted is replaced before it is used.
+        return create_engine(url, connect_args=_patience(url), pool_pre_ping=True)
+    engine = create_engine(url, connect_args={"timeout": 30})
+    event.listen(engine, "connect", _prepare_sqlite)
+    event.listen(engine, "begin", _begin_sqlite)
+    if url.database:
+        _watch_file(engine, Path(url.database))
+    return engine
 
 
 def prepare(engine: Engine) -> None:
@@ -125,8 +161,8 @@ def writing(engine: Engine) -> Iterator[Connection]:
 def unavailable(error: SQLAlchemyError) -> Unavailable:
     """The error for people: what the database said, in one line."""
     said = str(getattr(error, "orig", None) or error).strip() or type(error).__name__
-    hint = "check that the database of metastore_url answers and that its disk has room"
-    return Unavailable("database does not answer", error=said.splitlines()[0], hint=hint)
+    hint = "check metastore_url, that the database is running, and that its disk is not full"
+    return Unavailable("the metastore database is unavailable", error=said.splitlines()[0], hint=hint)
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
@@ -150,8 +186,10 @@ def _version(connection: Connection) -> str | None:
         found = str(connection.scalar(text(f"SELECT version_num FROM {_VERSION_TABLE}")))
         if not _OURS.fullmatch(found):
             # Dagster's storage keeps a table of this name as well.
-            hint = "give metastore_url a database of its own"
-            raise InvalidConfig("database is another program's", table=_VERSION_TABLE, found=found, hint=hint)
+            hint = "point metastore_url at a database that only Rollforward uses"
+            raise InvalidConfig(
+                "the metastore database belongs to another program", table=_VERSION_TABLE, found=found, hint=hint
+            )
         return found
     # Before there were migrations the tables were made at once.
     return _FIRST if "drivers" in tables else None
@@ -164,7 +202,10 @@ def _migrate(engine: Engine) -> None:
         return
     if found is not None and found > NEWEST:
         raise FormatUnsupported(
-            "database was made by a later program", found=found, newest=NEWEST, hint="upgrade this program"
+            "the metastore database was written by a newer Rollforward",
+            found=found,
+            newest=NEWEST,
+            hint="upgrade Rollforward",
         )
     from pipelines.migrations.upgrade import upgrade
 

@@ -1,33 +1,81 @@
 """Configuration: `rollforward.toml`, overridden by `ROLLFORWARD_…` variables, read once and passed down.
 
-Kafka client settings may hold secrets: they stay in memory and in the environment of our own processes, and never go
-into files, logs or metadata.
+Settings may hold secrets. They stay in memory and in the environment of our own processes, and never go into files, logs
+or metadata. An error about a setting names it and says what was expected; it never repeats the value.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator
+from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
+from pipelines import urls
+from pipelines.settings_file import CONFIG_VARIABLE, FILE, explain, read_config
 from statestore.config import KafkaConfig, ObjectsConfig, SnapshotConfig
 from statestore.errors import InvalidConfig
 
-FILE = "rollforward.toml"
+__all__ = ["AT_ONCE", "FILE", "OFF", "AlertRoute", "Settings", "load_settings"]
 OFF = "off"
 AT_ONCE: Final = "at-once"
 # What stands before a relative file: one in memory is none.
 _RELATIVE_SQLITE = re.compile(r"^sqlite(\+\w+)?:///(?!/|:memory:|file:|\?|$)")
+# The settings that may hold a login. Any other is printed freely, so it must not.
+_SECRET = frozenset(("kafka", "spark_conf", "metastore_url", "otlp_endpoint", "alertmanager_url", "alert_webhook_url"))
+# The owners that Dagster accepts.
+_OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
+_JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
+_INT_MAX = 2**63 - 1
+# Longer waits overflow the system's timers.
+_WAIT_S_MAX = 1e9
+# The least transaction.timeout.ms that librdkafka accepts.
+_TRANSACTION_MS_MIN = 1_000
+
+
+def _owner(owner: str) -> str:
+    if _OWNER.fullmatch(owner) is None:
+        raise ValueError("expected team:NAME or an e-mail address")
+    return owner
+
+
+def _jvm_size(size: str) -> str:
+    if _JVM_SIZE.fullmatch(size.strip()) is None:
+        raise ValueError("expected a size such as 512m or 2g")
+    return size
+
+
+def _strings(value: object) -> Iterator[str]:
+    if isinstance(value, str | Path):
+        yield str(value)
+    elif isinstance(value, list | dict):
+        for part in [*value, *value.values()] if isinstance(value, dict) else value:
+            yield from _strings(part)
+
+
+def _absolute(path: Path) -> Path:
+    try:
+        return path.expanduser().absolute()
+    except RuntimeError:
+        raise ValueError("the home directory of the user after ~ is unknown") from None
+
+
+_Positive = Annotated[int, Field(ge=1, le=_INT_MAX)]
+_Count = Annotated[int, Field(ge=0, le=_INT_MAX)]
+_Wait = Annotated[float, Field(gt=0, le=_WAIT_S_MAX)]
+_HttpUrl = Annotated[str, AfterValidator(urls.check_http)]
+_StorageUrl = Annotated[str, AfterValidator(urls.check_object_storage)]
 
 
 class AlertRoute(BaseModel):
-    """Alerts with these labels start this job for the pipeline that a text with their labels names."""
+    """Alerts whose labels equal `match` start `job`. `pipeline` is a template that is filled with the alert's labels."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     match: dict[str, str]
     job: Literal["recover_pipeline", "launch_pipeline", "snapshot_pipelines", "collect_snapshots", "none"]
@@ -36,159 +84,254 @@ class AlertRoute(BaseModel):
 
 
 class Settings(BaseSettings):
-    """Every setting; relative paths are relative to the working directory."""
+    """Every setting. Relative paths are resolved against the working directory."""
 
     # What is wrong may be a secret in the wrong place.
     model_config = SettingsConfigDict(
         env_prefix="ROLLFORWARD_", env_nested_delimiter="__", extra="forbid", hide_input_in_errors=True
     )
 
-    home: Path = Field(Path(".rollforward"), description="data folder of the local stack, states, logs and metastore")
-    bootstrap_servers: str = Field("", description="Kafka; empty: the local stack's broker")
+    home: Path = Field(
+        Path(".rollforward"),
+        description="Data directory: local stores, logs, the metastore database and the local stack's data.",
+    )
+    bootstrap_servers: Annotated[str, AfterValidator(urls.check_brokers)] = Field(
+        "", description="Kafka brokers as `host:port[,host:port]`. Default: the local stack's broker."
+    )
     kafka: dict[str, str] = Field(
-        {}, repr=False, description="librdkafka settings for every client, e.g. security.protocol"
+        {},
+        repr=False,
+        description="librdkafka settings for every Kafka client, such as `security.protocol` and `sasl.password`.",
     )
-    state_dir: Path | None = Field(None, description="local stores; default: <home>/state")
+    state_dir: Path | None = Field(None, description="Directory of the local stores. Default: `<home>/state`.")
     service: Annotated[str, Field(pattern=r"^[a-z0-9_]{1,100}$")] = Field(
-        "default", description="name of this service: of its command topic, and the transactional id of its writers"
+        "default",
+        description="Name of this installation. It names the metastore's command topic and transactional id, so "
+        "installations that share a Kafka cluster need different names.",
     )
-    metastore_url: str = Field("", description="SQLAlchemy URL of the metastore's database; default: sqlite in <home>")
-    spark_master: str = Field("local[2]", description="Spark master; local[n] with n no larger than the cores")
+    metastore_url: str = Field(
+        "",
+        repr=False,
+        description="SQLAlchemy URL of the metastore database, SQLite or PostgreSQL. Percent-encode special characters "
+        "in the password. Default: a SQLite file in `<home>`.",
+    )
+    spark_master: str = Field(
+        "local[2]", description="Spark master URL. With `local[n]`, keep n at or below the number of cores."
+    )
     spark_conf: dict[str, str] = Field(
         {},
-        description="Spark settings, laid over ours; leave adaptive execution, ANSI mode, time zone and task failures alone",
+        repr=False,
+        description="Spark properties that override Rollforward's. Do not change adaptive execution, ANSI mode, the "
+        "session time zone or the number of task failures.",
     )
-    spark_driver_host: str = Field("127.0.0.1", description="address under which a cluster's workers reach the driver")
-    spark_driver_memory: str = Field("1g", description="heap of the driver's JVM")
-    java_home: Path | None = Field(None, description="Java 17 or newer; default: found by itself")
-    class_archive: Path | None = Field(None, description="the JVM's class archive; default: made at the first start")
-    store_servers: Annotated[int, Field(ge=1, le=64)] = Field(2, description="store server processes; one per core")
-    store_server_addresses: list[str] = Field(
-        [], description="tls://host:port of store servers on machines of their own; none: started by each driver"
+    spark_driver_host: str = Field(
+        "127.0.0.1", description="Address at which the workers of a Spark cluster reach the driver."
     )
-    tasks: Annotated[int, Field(ge=1, le=1024)] = Field(4, description="state partitions of a new query")
-    replication_factor: int = Field(-1, description="of topics that deploy creates; -1: the broker's default")
-    batch_interval_s: Annotated[float, Field(gt=0)] = Field(0.5, description="a batch begins no more often than this")
-    max_records_per_batch: Annotated[int, Field(ge=1)] = Field(4_000_000, description="bound of one batch's input")
-    max_bytes_per_batch: Annotated[int, Field(ge=1)] = Field(
+    spark_driver_memory: Annotated[str, AfterValidator(_jvm_size)] = Field(
+        "1g", description="Heap size of the driver's JVM."
+    )
+    java_home: Path | None = Field(
+        None, description="Directory of Java 17 or newer. Default: an installed Java, or else the bundled one."
+    )
+    class_archive: Path | None = Field(
+        None, description="Class data sharing archive that speeds up JVM start. Default: created once and cached."
+    )
+    store_servers: Annotated[int, Field(ge=1, le=64)] = Field(
+        2, description="Number of store server processes that each driver starts. Use one per core."
+    )
+    store_server_addresses: list[Annotated[str, AfterValidator(urls.check_store_server)]] = Field(
+        [],
+        description="Store servers on other machines, each as `tls://host:port`. Default: each driver starts its own.",
+    )
+    tasks: Annotated[int, Field(ge=1, le=1024)] = Field(
+        4, description="Number of tasks (state partitions) of a newly deployed query."
+    )
+    replication_factor: Annotated[int, Field(ge=-1, le=32_767)] = Field(
+        -1, description="Replication factor of the topics that Rollforward creates. -1 uses the broker's default."
+    )
+    batch_interval_s: _Wait = Field(0.5, description="Minimum time between the starts of two batches.")
+    max_records_per_batch: _Positive = Field(4_000_000, description="Maximum number of input records in a batch.")
+    max_bytes_per_batch: _Positive = Field(
         512 * 1024 * 1024,
-        description="and in bytes of values, by their size in the batch before; of the first, in a sample",
+        description="Maximum size of a batch's record values. The size is estimated from the previous batch, or from "
+        "a sample for the first.",
     )
     spark_start: Literal["at-once", "when-needed"] = Field(
-        AT_ONCE,
-        description="start Spark with the driver, or when a batch first needs it (docs/operations.md says of which queries)",
+        AT_ONCE, description="Whether Spark starts with the driver, or when a batch first needs it."
     )
-    small_batch_records: Annotated[int, Field(ge=0)] = Field(
+    small_batch_records: _Count = Field(
         30_000,
-        description="a batch of no more is computed by the driver itself, without a Spark job, where a query allows it",
+        description="The driver computes a batch of up to this many records itself, without a Spark job, if the query "
+        "allows it. 0 sends every batch to Spark.",
     )
-    small_batch_bytes: Annotated[int, Field(gt=0)] = Field(
-        64 * 1024 * 1024, description="and of no more bytes of values, since its driver holds all of them"
+    small_batch_bytes: _Positive = Field(
+        64 * 1024 * 1024,
+        description="Maximum size of the record values of a batch that the driver computes itself. It holds them all "
+        "in memory.",
     )
     target_batch_s: Annotated[float, Field(gt=0)] = Field(
-        1.0, description="time a batch shall take while there is more input than that"
+        1.0, description="While there is a backlog, batches are sized to take about this long."
     )
     catch_up_batch_s: Annotated[float, Field(ge=0)] = Field(
         0.0,
-        description="time a batch may take behind a backlog of ten times that, to catch up sooner; 0: target_batch_s",
+        description="A longer batch time for catching up sooner, used while the backlog is at least ten times this "
+        "long. 0 always uses `target_batch_s`.",
     )
-    batch_attempts: Annotated[int, Field(ge=1)] = Field(5, description="tries of one batch before the driver gives up")
+    batch_attempts: _Positive = Field(5, description="Attempts at one batch before the driver exits with an error.")
     on_error: Literal["dead-letter", "stop"] = Field(
         "dead-letter",
-        description="a record with which an expression fails: to the dead letters, or stop the pipeline; of queries "
-        "whose WITH does not say",
+        description="What happens when an expression fails on a record: the record goes to the dead-letter topic, or "
+        "the pipeline stops. A query's WITH clause overrides this.",
     )
-    poisoned_records_max: Annotated[int, Field(ge=1)] = Field(
-        100, description="of one batch: one with as many records that fail ends behind the last of them"
+    poisoned_records_max: _Positive = Field(
+        100, description="Maximum number of poison records in one batch. The batch ends after the last of them."
     )
-    answer_timeout_s: Annotated[float, Field(gt=0)] = Field(
+    answer_timeout_s: _Wait = Field(
         20.0,
-        description="a store server or JVM that is silent, or a Spark worker that is stopped, for so long is killed and replaced",
+        description="A store server or JVM that does not respond for this long, or a Spark worker that is suspended "
+        "for this long, is killed and replaced.",
     )
     accept_loss: bool = Field(
-        False, description="go on where source records were deleted before they were read, or lost after it"
+        False,
+        description="Continue when source records were deleted before they were read, or truncated away after it.",
     )
-    transactions: bool = Field(True, description="off: no exactly-once, for comparison only")
+    transactions: bool = Field(
+        True, description="Commit with Kafka transactions. `false` gives up exactly-once and is only for benchmarks."
+    )
     request_timeout_s: Annotated[float, Field(gt=0, le=3600)] = Field(
-        60.0, description="longest wait for one answer of Kafka"
+        60.0, description="Timeout of one Kafka request, retries included. Also the transaction timeout."
     )
 
-    metrics: bool = Field(True, description="every driver serves its figures for Prometheus on loopback")
+    metrics: bool = Field(True, description="Each driver serves Prometheus metrics on the loopback interface.")
     spark_ui: bool = Field(
-        False,
-        description="serve Spark's own page of jobs and stages, linked from `status` and Dagster; on spark_driver_host",
+        False, description="Serve the Spark UI on `spark_driver_host`. `rollforward status` and Dagster link to it."
     )
-    metrics_port: Annotated[int, Field(ge=0, le=65535)] = Field(0, description="at this port; 0: a free one")
-    otlp_endpoint: str = Field(
-        "", description="OpenTelemetry traces of every batch go here, as http://host:4318/v1/traces; empty: none"
+    metrics_port: Annotated[int, Field(ge=0, le=65535)] = Field(
+        0, description="Port of a driver's metrics endpoint. 0 picks a free port."
+    )
+    otlp_endpoint: _HttpUrl = Field(
+        "",
+        repr=False,
+        description="Where to send an OpenTelemetry trace of each batch, such as `http://host:4318/v1/traces`. "
+        "Default: no traces.",
     )
     observe_every_s: Annotated[float, Field(ge=0)] = Field(
         30.0,
-        description="Dagster, which forgets nothing, is shown one batch of each query in this time; 0: every batch",
+        description="Dagster records one batch of each query per this interval, which limits the growth of its event "
+        "log. 0 records every batch.",
     )
-    owners: list[str] = Field([], description="of the assets in Dagster: `team:NAME` or an e-mail address")
-    alertmanager_url: str = Field("", description="where alerts are asked for; empty: the local stack's, if it runs")
-    alert_routes: list[AlertRoute] = Field([], description="which alert starts which job; empty: ours, docs/alerts.md")
-    alert_webhook_url: str = Field(
-        "", description="the local stack's Alertmanager tells alerts here too: <rollforward serve>/alerts"
+    owners: list[Annotated[str, AfterValidator(_owner)]] = Field(
+        [], description="Owners of the Dagster assets, each `team:NAME` or an e-mail address."
     )
-    check_lag_records_max: Annotated[int, Field(ge=0)] = Field(
-        1_000_000, description="Dagster's check `lag` fails above this"
+    alertmanager_url: _HttpUrl = Field(
+        "",
+        repr=False,
+        description="The Alertmanager that Dagster polls for alerts. It may contain `user:password@`. Default: the "
+        "local stack's, if it is running.",
+    )
+    alert_routes: list[AlertRoute] = Field(
+        [], description="Rules for which alert starts which Dagster job. They replace the built-in rules."
+    )
+    alert_webhook_url: _HttpUrl = Field(
+        "",
+        repr=False,
+        description="A webhook to which the local stack's Alertmanager also posts alerts: the `/alerts` endpoint of "
+        "`rollforward serve`.",
+    )
+    check_lag_records_max: _Count = Field(
+        1_000_000, description="The Dagster check `lag` fails when more records than this are waiting."
     )
     check_output_age_s_max: Annotated[float, Field(gt=0)] = Field(
-        300.0, description="check `fresh` fails when records wait and no batch was finished for this long"
+        300.0,
+        description="The Dagster check `fresh` fails when records are waiting and no batch has finished for this long.",
     )
     check_snapshot_age_s_max: Annotated[float, Field(gt=0)] = Field(
         3600.0,
-        description="check `snapshot_age` fails for a task with batches that have been in no snapshot for longer",
+        description="The Dagster check `snapshot_age` fails when a committed batch has been in no snapshot for longer "
+        "than this.",
     )
-    check_dead_letters_max: Annotated[int, Field(ge=0)] = Field(
-        0, description="check `dead_letters` fails for more dead letters than this in the kept batches of a day"
+    check_dead_letters_max: _Count = Field(
+        0,
+        description="The Dagster check `dead_letters` fails when the batch history of the last 24 hours has more dead "
+        "letters than this.",
     )
-    snapshot_url: str = Field(
-        "", description="snapshots: s3://bucket/prefix, file:///folder, or off; default: a folder in <home>"
+    snapshot_url: _StorageUrl = Field(
+        "",
+        description="Where snapshots are stored: `s3://bucket/prefix`, `file:///folder` or `off`. Default: "
+        "`<home>/snapshots`.",
     )
-    snapshot_interval_s: Annotated[float, Field(ge=0)] = Field(600.0, description="between two snapshots; 0: no clock")
-    snapshot_changelog_records: Annotated[int, Field(ge=0)] = Field(
-        5_000_000, description="and after so much growth of a task's changelog; 0: not by growth"
+    snapshot_interval_s: Annotated[float, Field(ge=0)] = Field(
+        600.0, description="Time between snapshots of a task that has new batches. 0 turns timed snapshots off."
     )
-    snapshot_on_stop: bool = Field(True, description="take one before a planned stop")
-    snapshot_keep: Annotated[int, Field(ge=1)] = Field(3, description="newest snapshots a collection always keeps")
-    snapshot_retention_s: Annotated[float, Field(ge=0)] = Field(604_800.0, description="and those younger than this")
+    snapshot_changelog_records: _Count = Field(
+        5_000_000, description="Also take a snapshot when a task's changelog has grown by this many records. 0 is off."
+    )
+    snapshot_on_stop: bool = Field(True, description="Take a snapshot before a planned stop.")
+    snapshot_keep: _Positive = Field(
+        3, description="Garbage collection always keeps this many of each task's newest snapshots."
+    )
+    snapshot_retention_s: Annotated[float, Field(ge=0)] = Field(
+        604_800.0, description="Garbage collection also keeps every snapshot younger than this."
+    )
     snapshot_minimum_age_s: Annotated[float, Field(gt=0)] = Field(
-        86_400.0, description="a collection deletes no file younger than this"
+        86_400.0, description="Garbage collection never deletes a file younger than this."
     )
     snapshot_pin_life_s: Annotated[float, Field(gt=0)] = Field(
-        21_600.0, description="longest time of taking or restoring a snapshot; at most half of snapshot_minimum_age_s"
+        21_600.0,
+        description="Time limit for taking or restoring one snapshot. At most half of `snapshot_minimum_age_s`.",
     )
-    snapshot_bandwidth_bytes_per_s: Annotated[int, Field(ge=0)] = Field(
-        0, description="bound of one server's transfers; 0: none"
+    snapshot_bandwidth_bytes_per_s: _Count = Field(
+        0, description="Bandwidth limit for the snapshot transfers of one store server. 0 is unlimited."
     )
-    snapshot_parallel: Annotated[int, Field(ge=1, le=64)] = Field(4, description="files that travel at once")
-    archive_url: str = Field(
-        OFF, description="archive of source topics as Parquet: s3://bucket/prefix, file:///folder, or off"
+    snapshot_parallel: Annotated[int, Field(ge=1, le=64)] = Field(
+        4, description="Number of files that are transferred concurrently."
     )
-    archive_file_records: Annotated[int, Field(ge=1)] = Field(
-        200_000, description="records of one file at the most, which ends at 128 MiB of values as well"
+    archive_url: _StorageUrl = Field(
+        OFF,
+        description="Where source topics are archived as Parquet: `s3://bucket/prefix`, `file:///folder` or `off`.",
     )
-    s3_endpoint_url: str = Field("", description="an S3 server that is not Amazon's; the local stack's by default")
-    s3_region: str = Field("", description="region; default: as boto3 finds it")
-    s3_addressing: Literal["auto", "path", "virtual"] = Field("auto", description="how a bucket is addressed")
-    s3_encryption: Literal["", "AES256", "aws:kms"] = Field("", description="encryption on the server's side")
-    s3_kms_key_id: str = Field("", description="key of aws:kms")
-    s3_credentials_file: str = Field("", description="AWS credentials file; default: boto3's own places")
+    archive_file_records: _Positive = Field(
+        200_000, description="Maximum number of records in an archive file. A file also ends at 128 MiB of values."
+    )
+    s3_endpoint_url: Annotated[str, AfterValidator(urls.check_s3_endpoint)] = Field(
+        "",
+        description="URL of an S3-compatible server. Default: the local stack's server for its bucket `rollforward`, "
+        "otherwise Amazon S3.",
+    )
+    s3_region: Annotated[str, Field(pattern=r"^[a-zA-Z0-9-]{0,63}$")] = Field(
+        "", description="S3 region. Default: the one that boto3 finds."
+    )
+    s3_addressing: Literal["auto", "path", "virtual"] = Field(
+        "auto", description="Whether the bucket name goes in the URL's path or in its host name."
+    )
+    s3_encryption: Literal["", "AES256", "aws:kms"] = Field(
+        "", description="Server-side encryption. Default: the bucket's own setting."
+    )
+    s3_kms_key_id: str = Field("", description="KMS key for `aws:kms` encryption.")
+    s3_credentials_file: str = Field("", description="AWS credentials file. Default: boto3's credential chain.")
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _safe_text(cls, value: Any, info: ValidationInfo) -> Any:
+        for text in _strings(value):
+            if "\0" in text:
+                # Settings reach other processes in environment variables, which end at a NUL.
+                raise ValueError("must not contain a NUL character")
+            if info.field_name not in _SECRET and urls.has_login(text):
+                raise ValueError("must not contain a user name and password")
+        return value
 
     # Settings are handed on to processes that run in other folders.
 
     @field_validator("home", "state_dir", "java_home", "class_archive", mode="after")
     @classmethod
-    def _absolute(cls, path: Path | None) -> Path | None:
-        return None if path is None else path.expanduser().absolute()
+    def _absolute_path(cls, path: Path | None) -> Path | None:
+        return None if path is None else _absolute(path)
 
     @field_validator("s3_credentials_file", mode="after")
     @classmethod
     def _absolute_file(cls, path: str) -> str:
-        return path and str(Path(path).expanduser().absolute())
+        return path and str(_absolute(Path(path)))
 
     @field_validator("metastore_url", mode="after")
     @classmethod
@@ -204,8 +347,7 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        file = TomlConfigSettingsSource(settings_cls, os.environ.get("ROLLFORWARD_CONFIG", FILE))
-        return init_settings, env_settings, file
+        return init_settings, env_settings, InitSettingsSource(settings_cls, read_config())
 
     @property
     def states(self) -> Path:
@@ -221,21 +363,20 @@ class Settings(BaseSettings):
         """Where and when snapshots are taken; None when they are turned off."""
         if self.snapshot_url == OFF:
             return None
-        objects = self._objects(self.snapshot_url or (self.home / "snapshots").as_uri())
-        try:
-            return SnapshotConfig(
-                objects,
-                interval_s=self.snapshot_interval_s,
-                changelog_records=self.snapshot_changelog_records,
-                keep=self.snapshot_keep,
-                retention_s=self.snapshot_retention_s,
-                minimum_age_s=self.snapshot_minimum_age_s,
-                pin_life_s=self.snapshot_pin_life_s,
-            )
-        except ValueError as error:
+        if self.snapshot_pin_life_s > self.snapshot_minimum_age_s / 2:
             raise InvalidConfig(
-                f"configuration is wrong: {error}", hint=f"correct {FILE} or the environment"
-            ) from error
+                "invalid configuration: snapshot_pin_life_s must not exceed half of snapshot_minimum_age_s",
+                hint=f"correct {FILE} or the environment",
+            )
+        return SnapshotConfig(
+            self._objects(self.snapshot_url or (self.home / "snapshots").as_uri()),
+            interval_s=self.snapshot_interval_s,
+            changelog_records=self.snapshot_changelog_records,
+            keep=self.snapshot_keep,
+            retention_s=self.snapshot_retention_s,
+            minimum_age_s=self.snapshot_minimum_age_s,
+            pin_life_s=self.snapshot_pin_life_s,
+        )
 
     def archive_config(self) -> ObjectsConfig | None:
         """Where source topics are archived; None where they are not."""
@@ -264,19 +405,20 @@ class Settings(BaseSettings):
         return KafkaConfig(
             self.bootstrap_servers,
             dict(self.kafka),
-            transaction_timeout_ms=int(self.request_timeout_s * 1000),
+            transaction_timeout_ms=max(_TRANSACTION_MS_MIN, math.ceil(self.request_timeout_s * 1000)),
             request_timeout_s=self.request_timeout_s,
         )
 
 
 def load_settings(**overrides: object) -> Settings:
-    """Settings from file and environment. Raises `InvalidConfig` that names each wrong field, or a file that is not there."""
-    named = os.environ.get("ROLLFORWARD_CONFIG")
-    if named and not Path(named).exists():
+    """Settings from the file and the environment. Raises `InvalidConfig`, which names every wrong setting."""
+    named = os.environ.get(CONFIG_VARIABLE)
+    if named and not os.path.exists(named):
         # The defaults would be another installation's.
         raise InvalidConfig("configuration file does not exist", file=named, hint="correct or unset ROLLFORWARD_CONFIG")
     try:
         return Settings(**overrides)  # type: ignore[arg-type]
-    except ValidationError as error:
-        wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-        raise InvalidConfig(f"configuration is wrong: {wrong}", hint=f"correct {FILE} or the environment") from error
+    except (ValueError, RecursionError) as error:
+        invalid = explain(error, Settings.model_fields)
+    # Raised outside the handler: the original error holds the values.
+    raise invalid

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from statestore.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from infra.stack import Stack
@@ -23,30 +20,14 @@ def settings_of_here() -> Settings:
     """The settings of this folder and environment, with the running local stack's broker where none is configured."""
     from ops.environment import settings_now
 
-    return _checked(settings_now)
+    return settings_now()
 
 
 def configured() -> Settings:
     """The settings as they are written, without the local stack's broker."""
     from pipelines.settings import load_settings
 
-    return _checked(load_settings)
-
-
-def _checked(load: Callable[[], Settings]) -> Settings:
-    """What `load` gives. Raises `InvalidConfig`, also for a file that is not TOML and a variable that is not JSON."""
-    from pydantic_settings.exceptions import SettingsError
-
-    from pipelines.settings import FILE
-
-    try:
-        return load()
-    except tomllib.TOMLDecodeError as error:
-        file = os.environ.get("ROLLFORWARD_CONFIG", FILE)
-        raise InvalidConfig("configuration is not TOML", file=file, error=error, hint="correct the file") from error
-    except SettingsError as error:
-        # Its text names the field and not the value, which may be a secret.
-        raise InvalidConfig(f"configuration is wrong: {error}", hint="correct the environment or the file") from error
+    return load_settings()
 
 
 @contextmanager

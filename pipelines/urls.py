@@ -1,0 +1,79 @@
+"""Checks of the addresses in settings, and the form in which they may be shown.
+
+A URL may hold a password, and a mistyped one may hold it anywhere. So no message here repeats its input: each check
+returns a valid or empty value unchanged, and raises `ValueError` with what was expected.
+"""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import urlsplit
+
+ENCODE_HINT = "percent-encode special characters in a password (@ as %40, / as %2F)"
+_LOGIN = re.compile(r":(?!/)[^@\s:]*@|://[^/:\[\s]*:(?!/|\d+\b)")
+_HOST = r"(\[[\w:.%]+\]|[\w.-]+)"
+_PORT = r"(:\d{1,5})?"
+_BROKER = re.compile(rf"(\w+://)?({_HOST}?{_PORT}|[0-9a-fA-F:]+)/?")
+_HTTP = re.compile(
+    rf"https?://(?P<login>[^/?#\s]*@)?{_HOST}{_PORT}(/[^?#@\s]*)?(?P<query>\?[^@=\s]*(=\S*)?)?", re.IGNORECASE
+)
+_OBJECTS = re.compile(r"file:(//)?/(?!/).*|s3://[\w.-]+(/[^?]*)?", re.IGNORECASE)
+_STORE_SERVER = re.compile(rf"tls://{_HOST}{_PORT}/?|/.*")
+
+
+def has_login(text: str) -> bool:
+    """Whether the text contains `user:password@`, or a URL with something other than a port after its first colon."""
+    return _LOGIN.search(text) is not None
+
+
+def redact(url: str) -> str:
+    """An HTTP URL without its login and its query, either of which may be a secret."""
+    if _HTTP.fullmatch(url) is None:
+        return "(invalid URL)"
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+
+
+def check_http(url: str) -> str:
+    """An HTTP URL, which may have a login and a query."""
+    if url and (_HTTP.fullmatch(url) is None or not _splits(url)):
+        raise ValueError(f"expected http(s)://[user:password@]host[:port][/path]; {ENCODE_HINT}")
+    return url
+
+
+def check_s3_endpoint(url: str) -> str:
+    """An HTTP URL without a login or a query."""
+    found = _HTTP.fullmatch(url)
+    if url and (found is None or found["login"] or found["query"] or not _splits(url)):
+        raise ValueError(
+            "expected http(s)://host[:port]; S3 credentials belong in s3_credentials_file or AWS_ variables"
+        )
+    return url
+
+
+def check_object_storage(url: str) -> str:
+    """A folder, a bucket with an optional prefix, or `off`."""
+    if url not in ("", "off") and _OBJECTS.fullmatch(url) is None:
+        raise ValueError('expected s3://bucket/prefix, file:///absolute/folder or "off", without credentials')
+    return url
+
+
+def check_brokers(servers: str) -> str:
+    """A list of Kafka brokers, as librdkafka takes it."""
+    if not all(map(_BROKER.fullmatch, re.split(r"[,\s]+", servers))):
+        raise ValueError("expected host:port[,host:port]; credentials belong in the kafka table")
+    return servers
+
+
+def check_store_server(address: str) -> str:
+    """The address of a store server: TLS, or the path of a Unix socket."""
+    if _STORE_SERVER.fullmatch(address) is None:
+        raise ValueError("expected tls://host:port")
+    return address
+
+
+def _splits(url: str) -> bool:
+    try:
+        return urlsplit(url).port != 0
+    except ValueError:
+        return False
