@@ -7,6 +7,7 @@ WITH have names of their own.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -28,10 +29,15 @@ class Access:
 
     def command(self, user: str) -> str:
         """What grants it, for Kafka's own tool."""
-        words = ["kafka-acls.sh --bootstrap-server HOST:9092 --add", f"--allow-principal User:{user}"]
+        words = ["kafka-acls.sh --bootstrap-server HOST:9092 --add", f"--allow-principal {shlex.quote(f'User:{user}')}"]
         words += [f"--operation {operation}" for operation in self.operations]
-        words.append("--cluster" if self.resource == "cluster" else f"--{self.resource} '{self.name}'")
+        words.append("--cluster" if self.resource == "cluster" else f"--{self.resource} {_quoted(self.name)}")
         return " ".join([*words, "--resource-pattern-type prefixed"] if self.prefixed else words)
+
+
+def _quoted(word: str) -> str:
+    """For a shell, always in single quotes."""
+    return "'" + word.replace("'", "'\\''") + "'"
 
 
 def accesses(
@@ -43,24 +49,32 @@ def accesses(
     """
     commands = names.command_topic(service)
     found = [
-        Access("topic", commands, False, _LOG, "definitions: read, written, made, and replaced by a restore"),
-        Access("transactional-id", service, False, ("Describe", "Write"), "one writer of definitions at a time"),
+        Access("topic", commands, False, _LOG, "the metastore's command topic; a restore deletes and recreates it"),
+        Access(
+            "transactional-id", service, False, ("Describe", "Write"), "fences concurrent writers of the command topic"
+        ),
     ]
     for topic in sorted(set(sources)):
-        found.append(Access("topic", topic, False, ("Read", "Describe", "DescribeConfigs"), "the input"))
+        found.append(Access("topic", topic, False, ("Read", "Describe", "DescribeConfigs"), "source topic"))
     for pipeline in pipelines:
         own = f"{pipeline}-"
         found += [
             Access(
-                "topic", own, True, _OWN, "results, changelogs, batches, dead letters; made by deploy, deleted by drop"
+                "topic",
+                own,
+                True,
+                _OWN,
+                "result, changelog, batch log and dead-letter topics; deploy creates them, drop deletes the state topics",
             ),
-            Access("transactional-id", own, True, ("Describe", "Write"), "commits of the driver and of every task"),
-            Access("group", own, True, ("Read", "Describe", "Delete"), "offsets of the input, for people's tools"),
+            Access("transactional-id", own, True, ("Describe", "Write"), "transactions of the driver and its tasks"),
+            Access(
+                "group", own, True, ("Read", "Describe", "Delete"), "source offsets, committed for lag monitoring tools"
+            ),
         ]
     own_prefixes = tuple(f"{pipeline}-" for pipeline in pipelines)
     for topic in sorted(set(results)):
         if not topic.startswith(own_prefixes):
-            found.append(Access("topic", topic, False, _OWN, "a result in a topic with a name of its own"))
+            found.append(Access("topic", topic, False, _OWN, "result topic with a custom name"))
     return found
 
 

@@ -27,9 +27,13 @@ def _jobs(settings: Settings, registry: Registry) -> list[Finding]:
             # Its definition does not read, which is a finding of its own.
             continue
         if now.desired == RUNNING and not now.alive:
-            text = f"it is to run, and its driver is {now.state}"
-            findings.append(Finding(name, "job", text, hint=f"Dagster starts it; by hand: `rollforward start {name}`"))
+            text = f"the pipeline should be running, but its driver is {now.state}"
+            findings.append(
+                Finding(name, "job", text, hint=f"wait for Dagster to start it, or run `rollforward start {name}`")
+            )
         if now.desired == STOPPED and now.alive:
-            text, hint = f"it is to stop, and driver {now.pid} runs", "Dagster stops it"
-            findings.append(Finding(name, "job", text, hint=f"{hint}; by hand: `rollforward stop {name}`"))
+            text = f"the pipeline should be stopped, but driver {now.pid} is running"
+            findings.append(
+                Finding(name, "job", text, hint=f"wait for Dagster to stop it, or run `rollforward stop {name}`")
+            )
     return findings

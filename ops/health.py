@@ -60,7 +60,7 @@ def _made(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
     try:
         return look()
     except Exception as error:
-        return [Finding(check, False, f"cannot be looked at: {error}", None, error) for check in checks]
+        return [Finding(check, False, f"the check could not run: {error}", None, error) for check in checks]
 
 
 def _lag(admin: Admin, query: Query, newest: BatchRow | None) -> int:
@@ -76,22 +76,23 @@ def _lag(admin: Admin, query: Query, newest: BatchRow | None) -> int:
 
 def _fresh(settings: Settings, newest: BatchRow | None, lag: int, *, desired: bool) -> Finding:
     if newest is None:
-        return Finding("fresh", not (desired and lag), f"no batch was finished yet, {lag} records wait", 0.0)
+        return Finding("fresh", not (desired and lag), f"no batch has finished yet; {lag} records are waiting", 0.0)
     age = time.time() - newest.finished_at
     late = desired and lag > 0 and age > settings.check_output_age_s_max
-    return Finding("fresh", not late, f"newest batch is {age:.0f} s old, {lag} records wait", round(age, 1))
+    return Finding("fresh", not late, f"the newest batch is {age:.0f} s old; {lag} records are waiting", round(age, 1))
 
 
 def _lag_finding(settings: Settings, lag: int, *, desired: bool) -> Finding:
     bound = settings.check_lag_records_max
-    return Finding("lag", not desired or lag <= bound, f"{lag} records behind, {bound} are allowed", float(lag))
+    return Finding("lag", not desired or lag <= bound, f"{lag} records behind (limit: {bound})", float(lag))
 
 
 def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
     status = control.status(registry, pipeline)
     age = status.heartbeat_age_s or 0.0
     well = status.alive and status.state == "running" and not status.needs_recovery
-    text = status.needs_recovery or f"{status.state}, desired {status.desired}, last heartbeat {age:.0f} s ago"
+    heartbeat = "" if status.heartbeat_age_s is None else f", last heartbeat {age:.0f} s ago"
+    text = status.needs_recovery or f"{status.state}, desired {status.desired}{heartbeat}"
     return Finding("driver", well or not desired, text, age)
 
 
@@ -105,17 +106,23 @@ def _snapshots(
     log = BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=query.tasks)
     kept = repositories(row, settings)
     ages: list[float] = []
+    without = 0
     for spec in deployed.task_specs(settings.states):
         position = log.position(spec.number)
         if position is None:
             continue
         snapshot = kept[spec.name].newest_readable()
+        without += snapshot is None
         whole = snapshot is not None and snapshot.batch >= position.batch
         ages.append(0.0 if whole else time.time() - _lacking_since(registry, deployed, snapshot))
     if not ages:
-        return Finding("snapshot_age", True, "nothing is committed that could be snapshotted", 0.0)
+        return Finding("snapshot_age", True, "no task has committed a batch yet", 0.0)
     age = round(max(ages), 1)
-    text = f"{sum(map(bool, ages))} of {len(ages)} tasks have batches that are in no snapshot, for {age:.0f} s at most"
+    text = f"{sum(map(bool, ages))} of {len(ages)} tasks have committed batches that are in no snapshot"
+    if any(ages):
+        text += f", the oldest for {age:.0f} s"
+    if without:
+        text += f"; {without} have no snapshot yet"
     # Of a pipeline that is to rest none is taken, so none is missed.
     return Finding("snapshot_age", not desired or age <= settings.check_snapshot_age_s_max, text, age)
 
@@ -134,4 +141,6 @@ def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manife
 def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: Query) -> Finding:
     count = registry.dead_letters(pipeline, query.name, since=time.time() - DAY_S)
     bound = settings.check_dead_letters_max
-    return Finding("dead_letters", count <= bound, f"{count} dead letters in a day, {bound} are allowed", float(count))
+    return Finding(
+        "dead_letters", count <= bound, f"{count} dead letters in the last 24 hours (limit: {bound})", float(count)
+    )

@@ -48,4 +48,4 @@ def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hi
     require_current(settings)
     if control.is_running(settings, registry, pipeline) or registry.pipeline(pipeline).desired != STOPPED:
         hint = hint or f"run `rollforward stop {pipeline}` first"
-        raise InvalidInput("pipeline is to run", pipeline=pipeline, hint=hint)
+        raise InvalidInput("pipeline is not stopped", pipeline=pipeline, hint=hint)

@@ -42,7 +42,7 @@ def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> lis
     for deployed in deployed_queries(row):
         log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.query.tasks)
         for spec in deployed.task_specs(settings.states):
-            tell(spec.name, "reading its position, its local store and its snapshots")
+            tell(spec.name, "reading the last commit, the local store and the snapshots")
             plans.append(_plan(spec, log, reader, admin, snapshots, transactions=settings.transactions))
     return plans
 

@@ -26,7 +26,10 @@ def config_of(settings: Settings) -> SnapshotConfig:
     """Where and how. Raises `InvalidConfig` when snapshots are turned off."""
     config = settings.snapshot_config()
     if config is None:
-        raise InvalidConfig("snapshots are turned off", hint="set snapshot_url in rollforward.toml, or remove it")
+        raise InvalidConfig(
+            "snapshots are turned off",
+            hint="set snapshot_url to a location, or remove the setting to use the default folder",
+        )
     return config
 
 
@@ -47,9 +50,9 @@ def take_all(registry: Registry, pipeline: str, tell: Progress) -> list[dict[str
     servers = [] if driver is None else [s for s in driver.servers if may_listen(s["socket"])]
     if not servers:
         raise Unavailable(
-            "pipeline does not run, so there is nobody to take a snapshot",
+            "cannot take a snapshot: the pipeline is not running",
             pipeline=pipeline,
-            hint=f"`rollforward start {pipeline}`; a planned stop takes one by itself",
+            hint=f"run `rollforward start {pipeline}` first; by default, stopping a pipeline also takes a snapshot",
         )
 
     def of_server(server: dict[str, Any]) -> list[dict[str, Any]]:
@@ -115,7 +118,7 @@ def collect_dropped(
     collected = []
     for task in stored:
         if task.topic_folder not in living:
-            tell(task.prefix, "looking for what nothing needs")
+            tell(task.prefix, "finding expired snapshots and unreferenced files")
             repository = Repository(objects, TaskLayout(task.prefix, task.topic_folder))
             collected.append(collect(repository, config, dry_run=dry_run, dropped=True))
     return collected
@@ -126,6 +129,6 @@ def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, 
     config = config_of(settings)
     collected = []
     for task, repository in repositories(row, settings).items():
-        tell(task, "looking for what nothing needs")
+        tell(task, "finding expired snapshots and unreferenced files")
         collected.append(collect(repository, config, dry_run=dry_run))
     return collected

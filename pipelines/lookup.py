@@ -50,7 +50,7 @@ def _parts(query: Query, text: str) -> list[Any]:
         if len(keys) == 1:
             return [text]
         names = ", ".join(key.name for key in keys)
-        raise InvalidInput("key is not JSON", key=text, hint=f"give a JSON list of {names}") from None
+        raise InvalidInput("key is not JSON", key=text, hint=f"write it as a JSON list of {names}") from None
     return [_lone(keys[0], given, text)] if len(keys) == 1 else _several(keys, given, text)
 
 
@@ -71,21 +71,28 @@ def _several(keys: Sequence[GroupKey], given: Any, text: str) -> list[Any]:
         named = {name.upper(): given[name] for name in given}
         return [named.get(key.name.upper()) for key in keys]
     if not isinstance(given, list) or len(given) != len(keys):
-        raise InvalidInput("key has another number of parts", key=text, expected=len(keys))
+        raise InvalidInput(
+            "key has the wrong number of columns",
+            key=text,
+            expected=len(keys),
+            hint=f"write it as a JSON list of {', '.join(key.name for key in keys)}",
+        )
     return given
 
 
 def _typed(key: GroupKey, part: Any) -> Any:
     type_ = parse_type(key.type)
     if part is None:
-        raise InvalidInput("part of the key has no value", part=key.name, hint="no group is of NULL")
+        raise InvalidInput(
+            "key column is missing or null", part=key.name, hint="give it a value; rows with a NULL key are not stored"
+        )
     reason = "write it as a JSON string" if type_.kind == "string" and not isinstance(part, str) else ""
     if not reason:
         try:
             return fitted(part, type_)
         except _UNREADABLE as error:
             reason = str(error)
-    raise InvalidInput("part of the key is not of its type", part=key.name, type=type_.sql, reason=reason)
+    raise InvalidInput("key column has the wrong type", part=key.name, type=type_.sql, reason=reason)
 
 
 def stored_keys(query: Query, keys: Sequence[Key]) -> list[bytes] | None:
@@ -120,6 +127,6 @@ def range_bound(query: Query, text: str) -> bytes:
     found = stored_keys(query, [typed_key(query, text)])
     if found is None:
         types = ", ".join(parse_type(key.type).sql for key in query.group_by)
-        hint = "ask for --key, or in `rollforward sql` by WHERE over the column"
-        raise InvalidInput("bytes of such a key are in no useful order", key=text, types=types, hint=hint)
+        hint = "use --key, or a SELECT with a WHERE clause in `rollforward sql`"
+        raise InvalidInput("keys of this type cannot be read by range", key=text, types=types, hint=hint)
     return found[0]

@@ -71,7 +71,7 @@ def find_store(registry: Registry, store: str) -> tuple[PipelineDefinition, Depl
         return found[0]
     known = ", ".join(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in deployed_queries(row))
     problem = "store name is ambiguous" if found else "store does not exist"
-    raise InvalidInput(problem, store=store, stores=known or "none", hint="name it as pipeline.store")
+    raise InvalidInput(problem, store=store, stores=known or "none", hint="use one of the listed names")
 
 
 _EMPTY: Mapping[str, str | bytes] = {"string": "", "bytes": b""}
@@ -190,14 +190,14 @@ class StoreReader:
         )
         if position is None:
             return
-        hint = "start the pipeline: it recovers its stores"
+        hint = "start the pipeline to restore its stores"
         if not spec.folder.exists():
             raise Unavailable("store is not on this machine", task=spec.name, folder=spec.folder, hint=hint)
         database = TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())
         try:
             checkpoint = database.checkpoint()
             if checkpoint is None or checkpoint.batch != position.batch:
-                raise Unavailable("store is behind its committed position", task=spec.name, hint=hint)
+                raise Unavailable("the local store does not match the last commit", task=spec.name, hint=hint)
             now = -1 if position.order is None else position.order.stream_time_ms
             yield from entries_of(database, spec.store, now, **bounds)
         finally:

@@ -1,50 +1,83 @@
-"""Every setting as a table. `docs/settings.md` is made from here: `python -m pipelines.settings_table > docs/settings.md`."""
+"""The settings reference, docs/settings.md. `python -m ops.reference` writes it."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
 from pipelines.settings import Settings
 
-# Parts of the page, each with the first of its settings.
+# Sections of the page, each with the first of its settings.
 PARTS = {
-    "Where things are": "home",
+    "Locations and Kafka": "home",
     "Spark and store servers": "spark_master",
     "Batches": "batch_interval_s",
-    "Faults": "batch_attempts",
-    "Figures, alerts and checks": "metrics",
+    "Failures": "batch_attempts",
+    "Metrics, alerts and checks": "metrics",
     "Snapshots": "snapshot_url",
     "Archive": "archive_url",
     "S3": "s3_endpoint_url",
 }
+# Upper bounds from here on only guard against overflow, and are not worth listing.
+_NO_REAL_BOUND = 1e9
 
 _HEAD = """# Settings
 
-They stand in `rollforward.toml` of the working directory, or in the file that `ROLLFORWARD_CONFIG` names. A variable
-`ROLLFORWARD_…`, the setting in capitals, goes before the file, and takes lists and tables as JSON. A setting of the file that
-does not exist is refused by its name. Commands read them each time. Dagster, and the drivers that it starts, keep those of the
-`rollforward up` that started it: after a change `rollforward down`, `up`, and `start` each pipeline.
+<!-- Generated from pipelines/settings.py by `python -m ops.reference`. Do not edit. -->
+
+Settings are read from `rollforward.toml` in the working directory, or from the file that `ROLLFORWARD_CONFIG` names. The
+file is optional.
+
+```toml
+bootstrap_servers = "kafka-1:9093,kafka-2:9093"
+snapshot_url = "s3://my-bucket/snapshots"
+
+[kafka]
+"security.protocol" = "SASL_SSL"   # quote keys that contain dots, and every value
+```
+
+An environment variable overrides the file. Its name is `ROLLFORWARD_` plus the setting in capitals, and it takes a list or a
+table as JSON: `ROLLFORWARD_TASKS=8`, `ROLLFORWARD_KAFKA='{"sasl.password": "…"}'`.
+
+- Settings that end in `_s` are in seconds. Relative paths are resolved against the working directory.
+- An unknown name in the file, or an invalid value, is an error. The message names the setting and does not repeat its value.
+- Only `kafka`, `spark_conf`, `metastore_url`, `otlp_endpoint`, `alertmanager_url` and `alert_webhook_url` may contain
+  credentials. Other settings appear in logs and in Dagster.
+- Each command reads the settings when it starts. Dagster, and the drivers that it starts, keep the settings that
+  `rollforward up` had. After a change, run `rollforward down` and `rollforward up`, and start each pipeline again.
 """
 
 
 def document() -> str:
-    """`docs/settings.md`."""
+    """docs/settings.md, without its final newline."""
     titles = {first: title for title, first in PARTS.items()}
-    lines = [_HEAD]
+    lines = [_HEAD.rstrip()]
     for name, field in Settings.model_fields.items():
         if name in titles:
-            lines += [] if name == next(iter(titles)) else [""]
-            lines += [f"## {titles[name]}", "", "| setting | default | what it says |", "|---|---|---|"]
-        lines.append(f"| `{name}` | {_default(field)} | {_text(field)} |")
+            lines += ["", f"## {titles[name]}", "", "| Setting | Default | Description |", "|---|---|---|"]
+        text = markdown(f"{field.description} {_allowed(field)}".strip()).replace("|", "\\|")
+        lines.append(f"| `{name}` | {_default(field)} | {text} |")
     return "\n".join(lines)
 
 
-def _text(field: FieldInfo) -> str:
-    """The description, of which Markdown takes nothing for its own."""
-    return (field.description or "").replace("<", "\\<").replace("|", "\\|")
+def markdown(text: str) -> str:
+    """Prose with `code` spans, with the characters escaped that Markdown would take for tags or emphasis."""
+    return re.sub(r"`[^`]*`|[<*]", lambda found: found[0] if len(found[0]) > 1 else f"\\{found[0]}", text)
+
+
+def _allowed(field: FieldInfo) -> str:
+    if get_origin(field.annotation) is Literal:
+        return f"Values: {', '.join(f'`{value}`' for value in get_args(field.annotation) if value)}."
+    bounds: dict[str, Any] = {
+        name: getattr(rule, name) for rule in field.metadata for name in ("ge", "le") if hasattr(rule, name)
+    }
+    if bounds.get("le", _NO_REAL_BOUND) >= _NO_REAL_BOUND:
+        return ""
+    return f"Range: {bounds['ge']} to {bounds['le']}." if "ge" in bounds else f"At most {bounds['le']}."
 
 
 def _default(field: FieldInfo) -> str:

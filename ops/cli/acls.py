@@ -14,19 +14,27 @@ from ops.cli.output import answer, say
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(epilog="[bold]rollforward acls orders --source clicks --user shop[/]: before the first deploy.")(acls)
+    app.command(
+        epilog="[bold]rollforward acls orders --source clicks --user shop[/]\n\nRun this before the first deploy, and grant what it prints."
+    )(acls)
 
 
 def acls(
-    pipelines: Annotated[list[str] | None, typer.Argument(metavar="[PIPELINE]...", help="These; default: all.")] = None,
-    source: Annotated[list[str] | None, typer.Option(help="Source topics of pipelines not deployed yet.")] = None,
-    result: Annotated[
-        list[str] | None, typer.Option(help="Result topics of pipelines not deployed yet that have names of their own.")
+    pipelines: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[PIPELINE]...", help="Pipelines to cover, deployed or not. Default: all deployed."),
     ] = None,
-    user: Annotated[str, typer.Option(help="Whom to grant it.")] = "rollforward",
+    source: Annotated[
+        list[str] | None, typer.Option(help="A source topic of a pipeline that is not deployed yet. Repeatable.")
+    ] = None,
+    result: Annotated[
+        list[str] | None,
+        typer.Option(help="A result topic with a custom name, of a pipeline that is not deployed yet. Repeatable."),
+    ] = None,
+    user: Annotated[str, typer.Option(help="The Kafka user that gets the permissions.")] = "rollforward",
     json: Json = False,
 ) -> None:
-    """Print the commands that grant the least that pipelines need in Kafka."""
+    """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need."""
     from ops.access import accesses
     from pipelines.plan import query_from_json
 

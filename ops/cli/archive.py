@@ -15,18 +15,22 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward archive[/]\n\n[bold]rollforward archive flights[/]\n\n"
-        'It needs archive_url = "s3://bucket/prefix" or "file:///folder" in rollforward.toml. Dagster does the same every '
-        "hour: assets <topic>_archive."
+        'Set archive_url = "s3://bucket/prefix" or "file:///folder" in rollforward.toml first. Dagster then archives every '
+        "hour, through the assets <topic>_archive."
     )(archive)
 
 
 def archive(
     pipeline: Annotated[
-        str | None, typer.Argument(metavar="[PIPELINE]", help="Whose source topics; default: those of all pipelines.")
+        str | None,
+        typer.Argument(metavar="[PIPELINE]", help="Archive only this pipeline's source topics. Default: all."),
     ] = None,
     json: Json = False,
 ) -> None:
-    """Add to the archive what the source topics have got since the last time. Backfills and `bootstrap` read it."""
+    """Copy new records of the source topics to the Parquet archive.
+
+    Backfills and the bootstrap command read the archive for records that Kafka has deleted.
+    """
     from ops.archive import archive_all, source_topics
 
     settings = settings_of_here()
@@ -36,6 +40,6 @@ def archive(
         answer({"archive_url": settings.archive_url, "partitions": [one.to_json() for one in done]})
         return
     table(
-        ("topic", "partition", "from offset", "to offset", "records now", "files now"),
+        ("topic", "partition", "from offset", "to offset", "records added", "files added"),
         [(one.topic, one.partition, one.first, one.end, one.records, one.files) for one in done],
     )

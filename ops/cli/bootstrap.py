@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say
+from ops.cli.output import answer, confirm, progress, say
 from ops.cli.reset import show
 
 
@@ -16,22 +16,23 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward bootstrap shop --dry-run[/]\n\n[bold]rollforward bootstrap shop --yes[/]\n\n"
-        "Killed in the middle, run it again: until it is done the pipeline has computed nothing."
+        "If the command is interrupted, run it again. The pipeline processes nothing until it completes."
     )(bootstrap)
 
 
 def bootstrap(
     pipeline: PipelineName,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show where it would begin.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the starting offsets and change nothing.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", min=1, help="How long to wait until the driver runs.")
+        float, typer.Option("--timeout", min=1, help="Seconds to wait for the driver to start.")
     ] = 600.0,
     json: Json = False,
 ) -> None:
-    """Start a pipeline that never ran with the first record of its source's archive, and go on with the live topic.
+    """Start a new pipeline from the oldest archived record, then continue with the live topic.
 
-    Batches go on from offset to offset, wherever their records are, so there is neither gap nor double between the two.
+    The pipeline must never have run. The archive keeps Kafka's offsets, so no record is skipped or read twice at the
+    changeover.
     """
     from ops import control
     from ops.reset import bootstrap_all
@@ -44,10 +45,10 @@ def bootstrap(
         looked = bootstrap_all(registry, settings, pipeline, dry_run=True)
         if not dry_run:
             if not yes and json:
-                raise typer.BadParameter("with --json nobody can be asked: add --yes")
+                raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
             if not yes:
                 show(looked)
-                typer.confirm(f"Start {pipeline} there?", abort=True)
+                confirm(f"Start {pipeline} at these offsets?")
             with progress(f"Bootstrapping {pipeline}") as tell:
                 looked = bootstrap_all(registry, settings, pipeline, dry_run=False, tell=tell)
                 want(pipeline, RUNNING, settings, registry)
@@ -60,5 +61,5 @@ def bootstrap(
     say(
         "Nothing was changed."
         if dry_run
-        else f"Driver {pid} runs; see how far it is: rollforward top {pipeline} --once"
+        else f"Driver {pid} is running. Follow its progress with: rollforward top {pipeline} --once"
     )

@@ -17,7 +17,7 @@ def register(app: typer.Typer) -> None:
     app.command(
         epilog="[bold]rollforward clone flights --as what_if[/]\n\n"
         "[bold]rollforward clone flights --as yesterday --at 2026-03-01T12:00:00 --stopped[/]\n\n"
-        "Killed in the middle, the same command goes on with it, and `rollforward drop` takes it away."
+        "If the command is interrupted, run it again to resume, or remove the partial copy with `rollforward drop`."
     )(clone)
 
 
@@ -29,9 +29,10 @@ def clone(
     stopped: Annotated[bool, typer.Option("--stopped", help="Do not start the copy.")] = False,
     json: Json = False,
 ) -> None:
-    """Start a copy of a pipeline with its stores, under another name. The original is only read, and may run meanwhile.
+    """Copy a pipeline with its state under a new name, and start the copy.
 
-    The copy reads the same source topics, from where the batch ended, and writes topics of its own.
+    The copy reads the same source topics, from where the copied batch ended, and writes to its own topics. The original
+    is not changed and may keep running.
     """
     require_one(at_batch, at)
     from ops import control
@@ -42,7 +43,7 @@ def clone(
     with registry_of(settings) as registry, progress(f"Cloning {pipeline}") as tell:
         row = registry.pipeline(pipeline)
         if registry.find(name) is not None:
-            hint = f"if it is this copy, `rollforward start {name}` goes on with it; otherwise choose another name"
+            hint = f"choose another name; if that pipeline is this copy, `rollforward start {name}` resumes it"
             require_stopped(settings, registry, name, hint=hint)
         made = make(row, name, settings, registry, batch=at_batch, at_ms=time_ms(at), tell=tell)
         # Whoever starts what is to run must find a whole copy, so it is wanted last.
@@ -52,10 +53,10 @@ def clone(
         answer({"pipeline": name, "origin": pipeline, **state, "queries": [one.to_json() for one in made]})
         return
     table(
-        ("query", "version of batch", "keys", "copied now"),
+        ("query", "as of batch", "keys", "copied by this run"),
         [(one.query, one.batch, one.keys, one.copied_now) for one in made],
     )
     if stopped:
-        say(f"It goes on from there: rollforward start {name}")
+        say(f"Pipeline {name} is ready. Start it with: rollforward start {name}")
     else:
-        say(f"Pipeline {name} goes on from there, driver {pid}. Watch it: rollforward status")
+        say(f"Pipeline {name} is running (driver {pid}). Watch it with: rollforward status")

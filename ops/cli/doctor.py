@@ -15,17 +15,18 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(
-        epilog="Exit status: 0 nothing is wrong, 1 something is, also with --strict for warnings.\n\n"
-        "[bold]rollforward doctor --json | jq '.findings[] | select(.level != \"ok\")'[/]"
-    )(doctor)
+    app.command(epilog="[bold]rollforward doctor --json | jq '.findings[] | select(.level != \"ok\")'[/]")(doctor)
 
 
 def doctor(
-    strict: Annotated[bool, typer.Option("--strict", help="Warnings count as errors for the exit status.")] = False,
+    strict: Annotated[bool, typer.Option("--strict", help="Also exit with 1 if there is a warning.")] = False,
     json: Json = False,
 ) -> None:
-    """Examine this machine, Kafka's settings and rights, disks, clocks, storage, and retention against recovery."""
+    """Check this machine, Kafka and snapshot storage for problems, and suggest fixes.
+
+    Covers Java, memory, disks, clocks, broker settings, permissions, and whether topic retention is long enough for a
+    recovery. Exits with 1 if a check finds an error.
+    """
     from ops.doctor.examine import examine
 
     settings = settings_of_here()
@@ -43,6 +44,6 @@ def doctor(
         answer({"healthy": bad == 0, "findings": findings})
     else:
         counts = [counted(levels.count(level), level) for level in ("error", "warning")]
-        say(f"\n{', '.join(counts)}, {levels.count('ok')} well")
+        say(f"\n{', '.join(counts)}, {levels.count('ok')} ok")
     if bad:
         raise typer.Exit(1)

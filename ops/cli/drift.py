@@ -15,20 +15,20 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward drift[/]\n\n[bold]rollforward drift --repair[/]\n\n"
-        "Exit status 1: something differs. A repair never touches state or input of a deployed pipeline."
+        "Exits with 1 if a difference remains. A repair never changes a deployed pipeline's state or input."
     )(drift)
 
 
 def drift(
-    repair: Annotated[bool, typer.Option("--repair", help="Put right what can be put right without guessing.")] = False,
+    repair: Annotated[bool, typer.Option("--repair", help="Fix the differences that have one safe fix.")] = False,
     json: Json = False,
 ) -> None:
-    """Compare the metastore with topics, groups, drivers and stores."""
+    """Check topics, consumer groups, drivers and stores against the metastore."""
     from ops.drift import find
     from pipelines.metastore import drift as found
 
     settings = settings_of_here()
-    with progress("drift") as tell:
+    with progress("Checking for drift") as tell:
         tell("kafka", "comparing with the metastore")
         findings = find(settings)
     done = found.repair(findings) if repair else []
@@ -45,6 +45,6 @@ def drift(
 
 def _show(rows: list[list[str]]) -> None:
     if not rows:
-        say("Everything is as the metastore says.")
+        say("No drift: everything matches the metastore.")
         return
-    table(("pipeline", "what", "differs", "way out"), rows)
+    table(("pipeline", "kind", "difference", "fix"), rows)

@@ -15,12 +15,12 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward stop flights && rollforward drop flights[/]\n\n"
-        "Its result topics and dead letters stay; delete them when nobody reads them any more."
+        "Result topics, dead letters and snapshots are kept. Delete them when they are no longer needed."
     )(drop)
 
 
 def drop(pipeline: PipelineName, json: Json = False) -> None:
-    """Remove a stopped pipeline and its state: changelogs, positions, groups, local stores."""
+    """Delete a stopped pipeline and its state: changelogs, batch logs, consumer groups and local stores."""
     from ops import control
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import drop_pipeline
@@ -31,7 +31,7 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
         registry.pipeline(pipeline)
         if control.is_running(settings, registry, pipeline):
             raise InvalidInput(
-                "pipeline still runs, or is being started",
+                "pipeline is running or starting",
                 pipeline=pipeline,
                 hint=f"run `rollforward stop {pipeline}` first",
             )
@@ -40,5 +40,5 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
     if json:
         answer({"pipeline": pipeline, **outcome.to_json()})
     else:
-        say(f"Pipeline {pipeline} is dropped. Its results stay in their topics.")
-        say(f"Snapshots stay, too, if it had any: rollforward snapshots gc {pipeline} --dropped")
+        say(f"Dropped pipeline {pipeline}. Its result topics are kept.")
+        say(f"Any snapshots are kept too. Delete them with: rollforward snapshots gc {pipeline} --dropped")

@@ -30,13 +30,14 @@ class Guarded(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Take in the words. A command says itself whether it answers in JSON, unless its own words cannot be parsed."""
         ctx.ensure_object(dict)["json"] = "--json" in args
+        ctx.obj["words"] = list(args)
         with _usage_errors(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the chosen command. Raises `typer.Exit` for an expected error."""
         try:
-            with _usage_errors(ctx):
+            with _usage_errors(ctx), _undecodable_words(ctx.obj["words"]):
                 return super().invoke(ctx)
         except (KeyboardInterrupt, typer.Abort) as error:
             if isinstance(error, typer.Abort) and not isinstance(error.__context__, KeyboardInterrupt):
@@ -69,6 +70,18 @@ def _usage_errors(ctx: Any) -> Iterator[None]:
         else:
             raise
         raise typer.Exit(error.exit_code) from None
+
+
+@contextmanager
+def _undecodable_words(words: list[str]) -> Iterator[None]:
+    """An argument that is not UTF-8 is a valid file name, so it is rejected only where it is used as text."""
+    try:
+        yield
+    except UnicodeEncodeError as error:
+        word = next((word for word in words if error.object[error.start] in word), None)
+        if word is None or error.encoding != "utf-8":
+            raise
+        raise InvalidInput("argument is not UTF-8 text", argument=word) from None
 
 
 def describe(error: Exception) -> dict[str, str] | None:

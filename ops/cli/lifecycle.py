@@ -15,7 +15,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say
+from ops.cli.output import answer, log_to_stderr, note, progress, say
 
 if TYPE_CHECKING:
     from pipelines.settings import Settings
@@ -26,13 +26,13 @@ _FOLLOW_S = 0.2
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command(
-        epilog="[bold]rollforward start flights[/]\n\nThe driver outlives this command. Dagster starts it again "
-        "when it dies, until [bold]rollforward stop[/]."
+        epilog="[bold]rollforward start flights[/]\n\nThe driver keeps running after this command exits. Dagster restarts it "
+        "after a failure, until you run [bold]rollforward stop[/]."
     )(start)
     app.command(epilog="[bold]rollforward stop flights --timeout 120[/]")(stop)
     app.command(
-        epilog="[bold]rollforward run flights --until-end[/]\n\nA driver that already runs is fenced: it stops, and "
-        "nothing is counted twice."
+        epilog="[bold]rollforward run flights --until-end[/]\n\nIf a driver is already running, this one fences it: the old "
+        "driver exits, and no record is counted twice."
     )(run)
     app.command(epilog="[bold]rollforward logs flights -f[/]")(logs)
 
@@ -41,13 +41,13 @@ AcceptLoss = Annotated[
     bool,
     typer.Option(
         "--accept-loss",
-        help="Go on where source records were deleted before they were read, or lost after it; the next batch says which.",
+        help="Continue although source records were deleted before they were read, or truncated away after it. The next batch records the lost offsets.",
     ),
 ]
 
 
 def start(pipeline: PipelineName, accept_loss: AcceptLoss = False, json: Json = False) -> None:
-    """Make a pipeline run, now and after every failure."""
+    """Start a pipeline in the background and keep it running."""
     from ops import control
 
     settings = settings_of_here()
@@ -56,40 +56,43 @@ def start(pipeline: PipelineName, accept_loss: AcceptLoss = False, json: Json = 
     if json:
         answer({"pipeline": pipeline, "pid": pid, "state": "running"})
     else:
-        say(f"Pipeline {pipeline} runs, driver {pid}. Watch it: rollforward status, rollforward logs {pipeline} -f")
+        say(
+            f"Pipeline {pipeline} is running (driver {pid}). Watch it with: rollforward top, or rollforward logs {pipeline} -f"
+        )
 
 
 def stop(
     pipeline: PipelineName,
     timeout: Annotated[
-        float, typer.Option(min=0, help="Seconds to wait for the running batch; then the driver is killed.")
+        float, typer.Option(min=0, help="Seconds to wait for the current batch before the driver is killed.")
     ] = 60.0,
     json: Json = False,
 ) -> None:
-    """Stop a pipeline between two batches, until it is started again."""
+    """Stop a pipeline after its current batch. It stays stopped until you start it."""
     from ops import control
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Stopping {pipeline}") as tell:
         registry.pipeline(pipeline)
-        tell("driver", "finishes its batch")
+        tell("driver", "finishing the current batch")
         stopped = control.stop(settings, registry, pipeline, timeout_s=timeout)
     if json:
         answer({"pipeline": pipeline, "stopped": stopped})
     else:
-        say(f"Pipeline {pipeline} is stopped." if stopped else f"Pipeline {pipeline} did not run.")
+        say(f"Pipeline {pipeline} is stopped." if stopped else f"Pipeline {pipeline} was not running.")
 
 
 def run(
     pipeline: PipelineName,
     until_end: Annotated[
-        bool, typer.Option("--until-end", help="Process what is present now, print one line of JSON, exit.")
+        bool, typer.Option("--until-end", help="Process the records that exist now, print a JSON summary, and exit.")
     ] = False,
     accept_loss: AcceptLoss = False,
 ) -> None:
-    """Run a pipeline in the foreground, until Ctrl-C or the end of its input.
+    """Run a pipeline in the foreground, until Ctrl-C.
 
-    It counts as started meanwhile; if it was stopped before, it is again behind that, unless somebody has started it.
+    The pipeline is marked as running meanwhile. If it was stopped before, it is marked as stopped again afterwards,
+    unless it was started in between.
     """
     from ops import control
     from ops.environment import with_spark
@@ -100,7 +103,7 @@ def run(
         registry.pipeline(pipeline)
         driver = registry.driver(pipeline)
         if driver is not None and control.is_alive(driver):
-            print(f"driver {driver.pid} runs: this one takes over and fences it", file=sys.stderr)
+            note(f"driver {driver.pid} is already running; this one takes over and fences it")
     with progress(f"Preparing {pipeline}") as tell:
         settings = with_spark(settings, tell)
     settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
@@ -152,8 +155,7 @@ def _stop_again(pipeline: str, settings: Settings) -> None:
         with registry_of(settings) as registry:
             want(pipeline, STOPPED, settings, registry)
     except (RollforwardError, SQLAlchemyError, OSError) as error:
-        hint = f"stop it with: rollforward stop {pipeline}"
-        print(f"pipeline {pipeline} may still be desired to run: {error}; {hint}", file=sys.stderr)
+        note(f"could not mark pipeline {pipeline} as stopped: {error}; run `rollforward stop {pipeline}`")
 
 
 @contextmanager
@@ -171,22 +173,22 @@ def _stdout_alone() -> Iterator[IO[str]]:
 
 
 def _log_to_stderr() -> None:
-    import structlog
-
     from statestore import logs
 
     if sys.stderr.isatty():
-        logs.to_stderr(structlog.dev.ConsoleRenderer())
+        log_to_stderr()
     else:
         logs.json_to_stderr()
 
 
 def logs(
     pipeline: PipelineName,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what is added, until Ctrl-C.")] = False,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Begin with so many last lines.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines, until Ctrl-C.")] = False,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=0, help="Number of most recent lines to print first.")
+    ] = 50,
 ) -> None:
-    """Print the log of a pipeline's detached driver."""
+    """Print the log of a pipeline's background driver."""
     from ops import control
     from statestore.errors import InvalidInput
 
@@ -196,7 +198,9 @@ def logs(
     path = control.driver_log(settings, pipeline)
     if not path.exists():
         raise InvalidInput(
-            "pipeline was never started here", pipeline=pipeline, hint=f"run `rollforward start {pipeline}`"
+            "no log: the pipeline was never started on this machine",
+            pipeline=pipeline,
+            hint=f"run `rollforward start {pipeline}`",
         )
     _print_log(path, lines=lines, follow=follow)
 
@@ -205,14 +209,11 @@ def _print_log(path: Path, *, lines: int, follow: bool) -> None:
     from collections import deque
 
     with path.open(encoding="utf-8", errors="replace") as file:
-        for line in deque(file, maxlen=lines):
-            sys.stdout.write(line)
-        sys.stdout.flush()
+        say("".join(deque(file, maxlen=lines)), end="")
         while follow:
             added = file.read()
             if added:
-                sys.stdout.write(added)
-                sys.stdout.flush()
+                say(added, end="")
             elif os.fstat(file.fileno()).st_size < os.lseek(file.fileno(), 0, os.SEEK_CUR):
                 # It was cut, as logrotate's copytruncate does: what is added begins anew.
                 file.seek(0)

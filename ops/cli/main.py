@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
+from typing import Annotated
 
-import structlog
 import typer
 
 from ops.cli import (
@@ -34,7 +33,7 @@ from ops.cli import (
     verify,
 )
 from ops.cli.guard import Guarded
-from statestore import logs
+from ops.cli.output import log_to_stderr, say
 
 app = typer.Typer(
     name="rollforward",
@@ -43,9 +42,9 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Streaming pipelines with exactly-once state: Kafka to Kafka, in SQL, run by Spark, operated by Dagster.",
+    help="Run SQL streaming pipelines from Kafka to Kafka, with exactly-once state, on Spark and Dagster.",
     epilog="First steps: [bold]rollforward up[/], then [bold]rollforward deploy FILE --pipeline NAME[/], "
-    "then [bold]rollforward start NAME[/]. All of it at once: [bold]rollforward demo[/].",
+    "then [bold]rollforward start NAME[/]. For a guided example, run [bold]rollforward demo[/].",
 )
 
 for group in (
@@ -77,11 +76,24 @@ for group in (
     group.register(app)
 
 
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        from importlib.metadata import version
+
+        say(f"rollforward {version('rollforward')}")
+        raise typer.Exit
+
+
 @app.callback()
-def root(ctx: typer.Context) -> None:
+def root(
+    ctx: typer.Context,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
     """Keeps what the commands tell the root. Logs go to stderr: stdout is for answers, which machines read."""
     ctx.ensure_object(dict)
-    logs.to_stderr(structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty()))
+    log_to_stderr()
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,7 +9,7 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, say, table
+from ops.cli.output import answer, confirm, counted, note, say, table, timestamp
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -25,15 +24,15 @@ def register(app: typer.Typer) -> None:
     group = typer.Typer(
         no_args_is_help=True,
         rich_markup_mode="rich",
-        help="The metastore's command log: look at it, save and restore it, compact it.",
-        epilog="Every accepted statement is a command in one Kafka topic; the database only shows what the log says.",
+        help="Inspect, back up, restore and compact the metastore's command log.",
+        epilog="Every accepted statement is a command in one Kafka topic. The database is derived from that log.",
     )
     group.command(
         epilog="[bold]rollforward metastore log --newest 5[/]\n\n[bold]rollforward metastore log --set-aside[/]"
     )(log)
     group.command(epilog="[bold]rollforward metastore outcome 3f0c…[/]")(outcome)
     group.command(
-        epilog="[bold]rollforward metastore checkpoint[/]\n\nA start then reads the checkpoint, not all history."
+        epilog="[bold]rollforward metastore checkpoint[/]\n\nA new database then loads the checkpoint instead of replaying every command."
     )(checkpoint)
     group.command(epilog="[bold]rollforward metastore backup metastore.backup[/]")(backup)
     group.command(
@@ -46,11 +45,16 @@ def register(app: typer.Typer) -> None:
 
 
 def log(
-    newest: Annotated[int, typer.Option(min=1, max=100_000, help="So many of the newest commands.")] = 20,
-    set_aside: Annotated[bool, typer.Option("--set-aside", help="What could not be applied instead.")] = False,
+    newest: Annotated[int, typer.Option(min=1, max=100_000, help="Number of commands to show.")] = 20,
+    set_aside: Annotated[
+        bool, typer.Option("--set-aside", help="Show the commands that could not be applied instead.")
+    ] = False,
     json: Json = False,
 ) -> None:
-    """Show the newest commands, and whether the log can be trusted. Without Kafka those that were seen last."""
+    """Show the newest commands, and whether the log is damaged.
+
+    If Kafka is unreachable, shows the commands that this machine saw last.
+    """
     from pipelines.metastore.embedded import for_a_look, metastore
 
     fault, away = None, None
@@ -83,13 +87,13 @@ def log(
     if fault is not None:
         say(f"DEGRADED: {fault.text}\n  hint: {fault.hint}")
     if away is not None:
-        say(f"AS IT WAS SEEN LAST: {away}")
+        say(f"OFFLINE, showing the last known state: {away}")
 
 
 def _show_commands(commands: list[Applied]) -> None:
     table(
         ("command", "time", "kind", "pipeline", "statement", "key"),
-        [(str(c.sequence), _moment(c.at_ms), c.kind, c.pipeline, _short(c.statement), c.key) for c in commands],
+        [(str(c.sequence), timestamp(c.at_ms), c.kind, c.pipeline, _short(c.statement), c.key) for c in commands],
     )
 
 
@@ -105,14 +109,13 @@ def _short(text: str) -> str:
     return line if len(line) <= _STATEMENT_SHOWN else f"{line[: _STATEMENT_SHOWN - 1]}…"
 
 
-def _moment(at_ms: int) -> str:
-    return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
-
-
 def outcome(
     key: Annotated[str, typer.Argument(metavar="KEY", help="The statement's idempotency key.")], json: Json = False
 ) -> None:
-    """Tell whether a statement is in the log. If it is not, no earlier sending will put it there any more."""
+    """Find out whether a statement reached the log, after a timeout left that unclear.
+
+    If it did not, earlier attempts are fenced and can no longer add it.
+    """
     from pipelines.metastore.embedded import metastore
 
     with metastore(settings_of_here()) as opened:
@@ -120,13 +123,13 @@ def outcome(
     if json:
         answer({"key": key, "in_log": found is not None, "command": None if found is None else found._asdict()})
     elif found is None:
-        say("It is not in the log: send it again.")
+        say("The statement is not in the log. It is safe to send it again.")
     else:
-        say(f"It is in the log, as command {found.sequence}: {_short(found.statement)}")
+        say(f"The statement is in the log, as command {found.sequence}: {_short(found.statement)}")
 
 
 def checkpoint(json: Json = False) -> None:
-    """Write everything that is defined as a checkpoint, and delete the commands before it."""
+    """Write all current definitions as one checkpoint, and delete the commands before it."""
     from pipelines.metastore.embedded import metastore
 
     with metastore(settings_of_here()) as opened:
@@ -135,14 +138,16 @@ def checkpoint(json: Json = False) -> None:
     if json:
         answer({**written.to_json(), "log_begins_at": start})
     else:
-        say(f"Command {written.sequence} is a checkpoint; the log begins at offset {start} now.")
+        say(f"Wrote a checkpoint as command {written.sequence}. The log now starts at offset {start}.")
 
 
 def backup(
-    file: Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False, help="Where to; an old one is replaced.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", dir_okay=False, help="File to write. An existing file is replaced.")
+    ],
     json: Json = False,
 ) -> None:
-    """Save the whole log to a file."""
+    """Save the whole command log to a file."""
     from pipelines.metastore.embedded import metastore
 
     with metastore(settings_of_here()) as opened:
@@ -152,35 +157,43 @@ def backup(
     if json:
         answer({**told, "degraded": None if fault is None else fault.to_json()})
         return
-    say(f"{len(saved.records)} commands are in {file}.")
+    say(f"Saved {counted(len(saved.records), 'command')} to {file}.")
     if fault is not None:
-        say(f"The log is damaged, and the file is as it is: {fault.text}")
+        say(f"The log is damaged, and the backup has the same damage: {fault.text}")
 
 
 def restore(
     file: Annotated[
-        Path | None, typer.Argument(metavar="[FILE]", exists=True, dir_okay=False, help="A backup of this service.")
+        Path | None,
+        typer.Argument(
+            metavar="[FILE]", exists=True, dir_okay=False, help="A backup of this service, written by metastore backup."
+        ),
     ] = None,
-    from_here: Annotated[bool, typer.Option("--from-here", help="What this machine's database knows instead.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    from_here: Annotated[
+        bool, typer.Option("--from-here", help="Restore from this machine's database instead of a file.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     json: Json = False,
 ) -> None:
-    """Replace the log: delete the command topic, make it again, and write the backup in one transaction.
+    """Replace the command log with a backup.
 
-    Commands that are in the log and not in the backup are lost. Running pipelines go on if the backup has their deployment
-    and wants them to run; others end, and are named before you are asked. Another machine with a database of its own that
-    had applied more keeps that until `metastore rebuild --accept-loss` is run there.
+    Deletes and recreates the command topic, then writes the backup in one transaction. Commands that are not in the
+    backup are lost. A running pipeline continues if the backup has the same deployment and marks it as running. Any
+    other stops, and is listed before you confirm.
+
+    A machine whose own database has applied newer commands keeps them until you run `rollforward metastore rebuild
+    --accept-loss` there.
     """
     from pipelines.metastore.embedded import metastore
 
     if (file is None) == (not from_here):
-        raise typer.BadParameter("give a FILE, or --from-here")
+        raise typer.BadParameter("specify either FILE or --from-here")
     with metastore(settings_of_here()) as opened:
         turned = None if file is None else opened.turned_by(file)
         if turned is not None:
             _warn(turned)
-        if not yes and not typer.confirm("The command topic will be deleted and made again. Go on?", err=True):
-            raise typer.Exit(1)
+        if not yes:
+            confirm("The command topic will be deleted and recreated. Continue?")
         if file is None:
             opened.restore_from_here()
         else:
@@ -190,15 +203,15 @@ def restore(
         turns = {} if turned is None else {"ended": turned.ends, "to_run_again": list(turned.begins)}
         answer({"sequence": position.head.sequence, **turns})
     else:
-        say(f"The log is whole again, up to command {position.head.sequence - 1}. Servers pick it up by themselves.")
+        say(f"Restored the log up to command {position.head.sequence - 1}. Running servers reload it automatically.")
 
 
 def _warn(turned: Turned) -> None:
     """Beside the question, which is on stderr as well."""
     for name, why in turned.ends.items():
-        typer.echo(f"Pipeline {name} will end: {why}.", err=True)
+        note(f"Pipeline {name} will stop: {why}.")
     for name in turned.begins:
-        typer.echo(f"Pipeline {name} is to run again, by the backup: Dagster starts it.", err=True)
+        note(f"Pipeline {name} is marked as running in the backup, so Dagster will start it.")
 
 
 def rebuild(
@@ -206,13 +219,16 @@ def rebuild(
         bool,
         typer.Option(
             "--accept-loss",
-            help="Take a log that lacks commands applied here, as after a restore elsewhere. Pipelines that it does not "
-            "have, or does not want to run, end.",
+            help="Accept a log that lacks commands this database has applied, as after a restore on another machine. "
+            "Stops pipelines that are missing or marked as stopped in that log.",
         ),
     ] = False,
     json: Json = False,
 ) -> None:
-    """Make this machine's database anew from the log. A log that lacks applied commands is refused."""
+    """Rebuild this machine's database from the command log.
+
+    Fails if the log lacks commands that the database has already applied.
+    """
     from pipelines.metastore.embedded import metastore
 
     with metastore(settings_of_here()) as opened:
@@ -223,4 +239,4 @@ def rebuild(
     if json:
         answer({"sequence": sequence})
     else:
-        say(f"{sequence} commands are applied.")
+        say(f"Rebuilt the database from {counted(sequence, 'command')}.")

@@ -14,6 +14,9 @@ def _remember(ctx: typer.Context, value: bool) -> bool:
 
 
 Json = Annotated[
-    bool, typer.Option("--json", callback=_remember, is_eager=True, help="Answer in JSON on stdout, errors too.")
+    bool,
+    typer.Option(
+        "--json", callback=_remember, is_eager=True, help="Print the result, or the error, as JSON on stdout."
+    ),
 ]
 PipelineName = Annotated[str, typer.Argument(metavar="PIPELINE", help="Name of a deployed pipeline.")]

@@ -17,6 +17,8 @@ from decimal import Decimal
 from json import dumps
 from typing import TYPE_CHECKING, Any, TextIO
 
+import structlog
+import typer
 from rich import box
 from rich.cells import cell_len
 from rich.console import Console
@@ -24,6 +26,7 @@ from rich.table import Table
 from rich.text import Text
 
 from pipelines.jsonvalue import dump
+from statestore import logs
 
 if TYPE_CHECKING:
     from ops.environment import Progress
@@ -152,6 +155,24 @@ def _cell_text(value: object, thousands: bool) -> str:
         case Decimal() | list() | dict():
             return dump(value)
     return str(value)
+
+
+def confirm(question: str) -> None:
+    """Ask on stderr. Raises `typer.Abort` unless the answer is yes."""
+    typer.confirm(printable(question), abort=True, err=True)
+
+
+def log_to_stderr() -> None:
+    """Send this process's log to stderr, in lines for people."""
+
+    def escaped(_logger: object, _level: str, event: dict[str, Any]) -> dict[str, Any]:
+        return {name: printable(value) if isinstance(value, str) else value for name, value in event.items()}
+
+    # The default formatter of tracebacks prints local variables, which may be secrets.
+    renderer = structlog.dev.ConsoleRenderer(
+        colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
+    )
+    logs.to_stderr(escaped, renderer)
 
 
 def counted(number: int, noun: str) -> str:

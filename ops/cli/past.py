@@ -7,11 +7,13 @@ from typing import Annotated
 
 import typer
 
-AtBatch = Annotated[int | None, typer.Option("--at-batch", min=0, help="As it was after this batch.")]
+AtBatch = Annotated[int | None, typer.Option("--at-batch", min=0, help="Use the state as it was after this batch.")]
 At = Annotated[
     str | None,
     typer.Option(
-        "--at", metavar="TIME", help="As it was at this time: 2026-03-01T12:00:00 (UTC), or seconds ago: -90."
+        "--at",
+        metavar="TIME",
+        help="Use the state as it was at this time: 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago.",
     ),
 ]
 
@@ -24,12 +26,14 @@ def time_ms(text: str | None) -> int | None:
         if text.startswith("-"):
             return int(datetime.now(UTC).timestamp() * 1000 + float(text) * 1000)
         parsed = datetime.fromisoformat(text)
-    except ValueError:
-        raise typer.BadParameter(f"not a time: {text}; give 2026-03-01T12:00:00 or -90") from None
+    except (ValueError, OverflowError):
+        raise typer.BadParameter(
+            f"not a time: {text}; write 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago"
+        ) from None
     return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
 def require_one(batch: int | None, at: str | None) -> None:
     """Raises `typer.BadParameter` if both are given."""
     if batch is not None and at is not None:
-        raise typer.BadParameter("give a batch or a time, not both")
+        raise typer.BadParameter("specify a batch or a time, not both")

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, progress, say, table
+from ops.cli.output import answer, progress, say, table, timestamp
 from ops.cli.past import At, AtBatch, require_one, time_ms
-from pipelines.jsonvalue import dump
 from statestore.store import Isolation
 
 if TYPE_CHECKING:
@@ -34,31 +32,39 @@ def register(app: typer.Typer) -> None:
         """[bold]rollforward query flights.route_days --key '["JFK", "LAX", 2013, 1, 1]'[/]\n\n"""
         "[bold]rollforward query carrier_delays --all --json[/]\n\n"
         "[bold]rollforward query carrier_delays --key UA --at-batch 120[/]\n\n"
-        "The past is read from a snapshot and the changelog, in a folder of its own; the pipeline goes on."
+        "Past state is rebuilt in a temporary folder from a snapshot and the changelog. The pipeline keeps running."
     )(query)
 
 
 def query(
-    store: Annotated[str, typer.Argument(metavar="STORE", help="STORE, or PIPELINE.STORE where two have the name.")],
+    store: Annotated[
+        str,
+        typer.Argument(metavar="STORE", help="The table's name, or PIPELINE.STORE if several pipelines use that name."),
+    ],
     key: Annotated[
-        str | None, typer.Option("--key", help="One key: the value, or a JSON list or object for several columns.")
+        str | None, typer.Option("--key", help="Read one key. For a key of several columns, use a JSON list or object.")
     ] = None,
-    lower: Annotated[str | None, typer.Option("--from", help="First key of a range, included.")] = None,
-    upper: Annotated[str | None, typer.Option("--to", help="Last key of a range, included.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Every entry.")] = False,
+    lower: Annotated[str | None, typer.Option("--from", help="First key of a range, inclusive.")] = None,
+    upper: Annotated[str | None, typer.Option("--to", help="Last key of a range, inclusive.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Read every row.")] = False,
     isolation: Annotated[
-        Isolation, typer.Option(help="read_uncommitted also sees the batch that is not committed yet.")
+        Isolation, typer.Option(help="read_committed, or read_uncommitted to include the batch in progress.")
     ] = Isolation.READ_COMMITTED,
-    limit: Annotated[int | None, typer.Option(min=1, help="Stop after so many rows.")] = None,
+    limit: Annotated[
+        int | None, typer.Option(min=1, help="Maximum number of rows. Default: 1,000 in a table, all with --json.")
+    ] = None,
     at_batch: AtBatch = None,
     at: At = None,
     json: Json = False,
 ) -> None:
-    """Read a store by key, by range, or all of it. Keys are in the order of their bytes within a task."""
+    """Read a table's state by key, by key range, or in full.
+
+    Rows come task by task, ordered by the bytes of their keys. With --json, each row is one line.
+    """
     if sum((key is not None, lower is not None or upper is not None, everything)) != 1:
-        raise typer.BadParameter("give one of --key, --from with --to, or --all")
+        raise typer.BadParameter("use exactly one of --key, --from with --to, and --all")
     if (lower is None) != (upper is None):
-        raise typer.BadParameter("give both --from and --to")
+        raise typer.BadParameter("use --from and --to together")
     require_one(at_batch, at)
     from pipelines.lookup import range_bound, typed_key
     from pipelines.query import find_store
@@ -91,7 +97,7 @@ def _reader(
         yield StoreReader(deployed, settings, registry)
         return
     with (
-        progress("Building the version") as tell,
+        progress("Rebuilding past state") as tell,
         past_version(deployed, settings, batch=batch, at_ms=at_ms, tell=tell) as version,
     ):
         tell("batch", str(version.cut.batch))
@@ -103,26 +109,16 @@ def _show(rows: Iterator[Row], limit: int | None) -> None:
     bound = limit or _TABLE_ROWS
     shown = list(islice(rows, bound))
     if not shown:
-        say("No entry.")
+        say("No rows.")
         return
     keys, values = list(shown[0].key), list(shown[0].value)
     table(
         [*keys, *values, "time"],
         [
-            [*(row.key.get(k) for k in keys), *(_plain(row.value.get(v)) for v in values), _time(row.time_ms)]
+            [*(row.key.get(k) for k in keys), *(row.value.get(v) for v in values), timestamp(row.time_ms)]
             for row in shown
         ],
         thousands=False,
     )
     if limit is None and next(rows, None) is not None:
-        say(f"The first {bound:,} entries. All of them: --json, or --limit N")
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, list | dict):
-        return dump(value)
-    return round(value, 4) if isinstance(value, float) else value
-
-
-def _time(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
+        say(f"Showing the first {bound:,} rows. Use --limit N or --json for more.")

@@ -18,30 +18,29 @@ def register(app: typer.Typer) -> None:
     app.command(
         epilog="[bold]rollforward recover flights --dry-run[/]\n\n[bold]rollforward recover flights[/]\n\n"
         "[bold]rollforward recover flights --at 2026-03-01T12:00:00 --dry-run[/]\n\n"
-        "Dagster's sensor does the same by itself when a driver dies."
+        "Dagster runs the same recovery automatically when a driver dies."
     )(recover)
 
 
 def recover(
     pipeline: PipelineName,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show the plans: own, stop and change nothing.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plans and change nothing.")] = False,
     to_batch: Annotated[
-        int | None, typer.Option("--to-batch", min=0, help="Go back to the version after this batch.")
+        int | None, typer.Option("--to-batch", min=0, help="Rewind to the state after this batch.")
     ] = None,
     at: At = None,
     query: Annotated[
-        str | None, typer.Option("--query", help="With --to-batch or --at: only this query of the pipeline.")
+        str | None, typer.Option("--query", help="With --to-batch or --at: rewind only this query.")
     ] = None,
     json: Json = False,
 ) -> None:
-    """Bring every store to its last committed version: show the plans, end a dead or hung driver, start another.
+    """Restore a pipeline's stores to their last commit and restart it, or rewind it to an earlier state.
 
-    Where a task has no way, every refusal is shown, and nothing is started.
+    Shows each task's recovery plan, ends a dead or hung driver, and starts a new one. If a task cannot be restored,
+    shows why each strategy fails, starts nothing, and exits with 1.
 
-    With --to-batch or --at a stopped pipeline goes back to a version of the past and runs forward from there when it is
-    started: its source records since then are read again. Its results stay until they are written again.
+    With --to-batch or --at, rewinds a stopped pipeline instead. When you start it, it reprocesses the source records
+    since that point. Existing results stay in their topics until they are overwritten.
     """
     require_one(to_batch, at)
     if to_batch is not None or at is not None:
@@ -60,7 +59,7 @@ def _rewind(
     from ops.past import rewind_all
 
     settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Going back with {pipeline}") as tell:
+    with registry_of(settings) as registry, progress(f"Rewinding {pipeline}") as tell:
         done = rewind_all(
             registry, settings, pipeline, query, batch=to_batch, at_ms=time_ms(at), dry_run=dry_run, tell=tell
         )
@@ -68,11 +67,11 @@ def _rewind(
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})
         return
     table(
-        ("query", "version of batch", "now batch", "source offsets again", "keys put", "keys deleted"),
+        ("query", "rewound to batch", "new batch", "offsets to reprocess", "keys written", "keys deleted"),
         [(one.query, one.batch, one.as_batch, one.offsets_again, one.puts, one.deletes) for one in done],
     )
     if not dry_run:
-        say(f"It runs forward from there: rollforward start {pipeline}")
+        say(f"Rewound. Continue from there with: rollforward start {pipeline}")
 
 
 def _show_plans(pipeline: str, *, json: bool) -> None:
@@ -84,26 +83,28 @@ def _show_plans(pipeline: str, *, json: bool) -> None:
         row = registry.pipeline(pipeline)
         driver = registry.driver(pipeline)
         running = driver is not None and control.is_alive(driver)
-        with progress(f"Looking at {pipeline}") as tell:
+        with progress(f"Planning the recovery of {pipeline}") as tell:
             plans = plans_of(row, settings, tell)
     if json:
         answer({"pipeline": pipeline, "dry_run": True, "running": running, "tasks": plans})
     else:
         _tell_plans(plans)
         if running:
-            say("\nThe driver runs, so these figures are moving: a task that is one batch behind is applying it.")
+            say(
+                "\nThe driver is running, so these numbers are changing. A task that is one batch behind is applying that batch."
+            )
     if any(plan["way"] == UNRECOVERABLE for plan in plans):
         raise typer.Exit(1)
 
 
 def _tell_plans(plans: list[dict[str, Any]]) -> None:
     table(
-        ("task", "batch committed", "batch local", "way", "offsets to replay", "estimate", "reason"),
+        ("task", "committed batch", "local batch", "strategy", "offsets to replay", "estimate", "reason"),
         [_row(plan) for plan in plans],
     )
-    say("\nEvery way, with what it would take here:")
+    say("\nAll strategies, with their estimated cost on this machine:")
     table(
-        ("task", "way", "estimate", "bytes", "offsets", "verdict"),
+        ("task", "strategy", "estimate", "bytes", "offsets", "verdict"),
         [_way(plan["task"], way) for plan in plans for way in plan["ways"]],
     )
 
@@ -140,7 +141,7 @@ def _recover(pipeline: str, *, json: bool) -> None:
         before = control.status(registry, pipeline)
         # What it would be recovered of counts only where it is to run.
         if before.desired != RUNNING or not control.is_up(before):
-            with progress(f"Looking at {pipeline}") as tell:
+            with progress(f"Planning the recovery of {pipeline}") as tell:
                 plans = plans_of(registry.pipeline(pipeline), settings, tell)
             if not json:
                 _tell_plans(plans)
@@ -163,9 +164,9 @@ def _recover(pipeline: str, *, json: bool) -> None:
         told = {"pipeline": pipeline, "pid": pid, "relaunched": relaunched, "cause": cause}
         answer({**told, "plans": plans, "tasks": tasks})
     elif lost:
-        say(f"\nNothing was started: no way leads to the committed version of {', '.join(lost)}.")
+        say(f"\nNothing was started. The committed state of these tasks cannot be restored: {', '.join(lost)}.")
     elif not relaunched:
-        say(f"Nothing to recover: driver {pid} runs.")
+        say(f"Nothing to recover: driver {pid} is running.")
     else:
         _tell_recovered(pipeline, pid, before.needs_recovery, tasks)
     if lost:
@@ -173,9 +174,9 @@ def _recover(pipeline: str, *, json: bool) -> None:
 
 
 def _tell_recovered(pipeline: str, pid: int | None, cause: str, tasks: list[dict[str, Any]]) -> None:
-    say(f"\nPipeline {pipeline} runs again, driver {pid}." + (f" Before: {cause}." if cause else ""))
+    say(f"\nPipeline {pipeline} is running again (driver {pid})." + (f" Cause: {cause}." if cause else ""))
     table(
-        ("task", "batch committed", "way", "offsets", "records", "seconds", "reason"),
+        ("task", "committed batch", "strategy", "offsets", "records", "seconds", "reason"),
         [
             (
                 t["task"],

@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table
+from ops.cli.output import answer, confirm, progress, say, table
 from ops.cli.past import time_ms
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ def register(app: typer.Typer) -> None:
         epilog="[bold]rollforward stop flights && rollforward reset flights --to earliest --dry-run[/]\n\n"
         "[bold]rollforward reset flights --at 2026-03-01T00:00:00[/]\n\n"
         "[bold]rollforward reset flights --query route_days --offset 0=1200 --offset 1=1180[/]\n\n"
-        "Killed in the middle, nothing of a query or all of it is done: run it again."
+        "Each query is reset atomically. If the command is interrupted, run it again."
     )(reset)
 
 
@@ -30,7 +30,9 @@ def reset(
     to: Annotated[
         str | None,
         typer.Option(
-            "--to", metavar="earliest|latest|history", help="An end of the topic, or where its archive begins."
+            "--to",
+            metavar="earliest|latest|history",
+            help="Start at the topic's first offset, at its end, or at the oldest archived record.",
         ),
     ] = None,
     at: Annotated[
@@ -38,21 +40,21 @@ def reset(
         typer.Option(
             "--at",
             metavar="TIME",
-            help="The first records of this time or later: 2026-03-01T12:00:00 (UTC), or -90 seconds from now.",
+            help="Start at the first record at or after this time: 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago.",
         ),
     ] = None,
     offset: Annotated[
         list[str] | None,
-        typer.Option("--offset", metavar="PARTITION=OFFSET", help="Of one partition; may be repeated."),
+        typer.Option("--offset", metavar="PARTITION=OFFSET", help="Start one partition at this offset. Repeatable."),
     ] = None,
-    query: Annotated[str | None, typer.Option("--query", help="Only this query of the pipeline.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    query: Annotated[str | None, typer.Option("--query", help="Reset only this query.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the starting offsets and change nothing.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     json: Json = False,
 ) -> None:
-    """Empty the stores of a stopped pipeline, and let its input begin elsewhere. Times are 2026-03-01T12:00:00 (UTC) or -90.
+    """Delete a stopped pipeline's state and choose where its input starts again.
 
-    Every key of the store gets a tombstone in the result topic, so nothing stale is left there.
+    Every deleted key gets a tombstone in the result topic, so no stale result remains.
     """
     from ops.reset import reset_all
 
@@ -68,20 +70,20 @@ def reset(
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in looked]})
         return
     show(looked)
-    say("Nothing was changed." if dry_run else f"It begins there: rollforward start {pipeline}")
+    say("Nothing was changed." if dry_run else f"Reset. Start from these offsets with: rollforward start {pipeline}")
 
 
 def _target(to: str | None, at: str | None, offsets: list[str]) -> Target:
     from pipelines.reset import EARLIEST, HISTORY, LATEST, Target
 
     if sum((to is not None, at is not None, bool(offsets))) != 1:
-        raise typer.BadParameter("give one of --to, --at and --offset")
+        raise typer.BadParameter("use exactly one of --to, --at and --offset")
     if to not in (None, EARLIEST, LATEST, HISTORY):
-        raise typer.BadParameter(f"--to is {EARLIEST}, {LATEST} or {HISTORY}, not {to}")
+        raise typer.BadParameter(f"--to must be {EARLIEST}, {LATEST} or {HISTORY}, not {to}")
     try:
         found = {int(partition): int(value) for partition, _, value in (text.partition("=") for text in offsets)}
     except ValueError:
-        raise typer.BadParameter(f"not PARTITION=OFFSET: {', '.join(offsets)}") from None
+        raise typer.BadParameter(f"--offset must be PARTITION=OFFSET, not {', '.join(offsets)}") from None
     return Target(to, time_ms(at), found or None)
 
 
@@ -89,15 +91,15 @@ def _confirm(pipeline: str, looked: list[WasReset], *, yes: bool, json: bool) ->
     if yes:
         return
     if json:
-        raise typer.BadParameter("with --json nobody can be asked: add --yes")
+        raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
     show(looked)
-    typer.confirm(f"Empty the stores of {pipeline} and begin there?", abort=True)
+    confirm(f"Delete the state of {pipeline} and start at these offsets?")
 
 
 def show(done: list[WasReset]) -> None:
     """The table of what was or would be reset."""
     table(
-        ("query", "now batch", "begins at", "offsets again", "offsets skipped", "keys deleted"),
+        ("query", "new batch", "starts at", "offsets to reprocess", "offsets skipped", "keys deleted"),
         [(o.query, o.as_batch, _places(o.offsets), o.again, o.skipped, o.keys_deleted) for o in done],
     )
 

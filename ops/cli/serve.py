@@ -26,18 +26,22 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward serve --port 8088[/]\n\n"
-        'curl -H "Authorization: Bearer $(cat .rollforward/api-token)" http://127.0.0.1:8088/pipelines\n\n'
-        "Start as many as you like, on as many machines: they agree through Kafka. The page /docs explains every call."
+        '[bold]curl -H "Authorization: Bearer $(cat .rollforward/api-token)" http://127.0.0.1:8088/pipelines[/]\n\n'
+        "Several servers can run at once, on any machines; they coordinate through Kafka. The server's /docs page describes the API."
     )(serve)
 
 
 def serve(
     host: Annotated[
-        str, typer.Option(help="Address to listen on; others than 127.0.0.1 want TLS in front.")
+        str, typer.Option(help="Address to listen on. For anything but 127.0.0.1, put a TLS proxy in front.")
     ] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port; 0: a free one.")] = 8088,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on. 0 picks a free port.")] = 8088,
 ) -> None:
-    """Serve the metastore over HTTP, until SIGTERM or Ctrl-C. Every other command works without it."""
+    """Serve the metastore's HTTP API, until Ctrl-C or SIGTERM.
+
+    No other command needs this server. Requests need a bearer token: the value of ROLLFORWARD_API_TOKEN, or else the
+    one generated in <home>/api-token.
+    """
     import uvicorn
 
     from ops.alerts.webhook import alert_routes
@@ -61,8 +65,8 @@ def _listening(host: str, port: int) -> Iterator[socket.socket]:
     try:
         listening = socket.create_server((host, port), family=_family(host))
     except OSError as error:
-        hint = "choose another with --host and --port"
-        raise InvalidConfig("address cannot be used", host=host, port=port, error=error, hint=hint) from error
+        hint = "choose another address with --host and --port"
+        raise InvalidConfig("cannot listen on this address", host=host, port=port, error=error, hint=hint) from error
     with listening:
         yield listening
 

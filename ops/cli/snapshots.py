@@ -2,48 +2,47 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table
+from ops.cli.output import answer, progress, say, table, timestamp
 
-group = typer.Typer(no_args_is_help=True, rich_markup_mode="rich", help="List and collect snapshots.")
+group = typer.Typer(no_args_is_help=True, rich_markup_mode="rich", help="List snapshots and delete old ones.")
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command(
-        epilog="[bold]rollforward snapshot flights[/]\n\nThe store servers also take them by themselves: every "
-        "snapshot_interval_s, after snapshot_changelog_records, and before a planned stop."
+        epilog="[bold]rollforward snapshot flights[/]\n\nSnapshots are also taken automatically: every "
+        "snapshot_interval_s seconds, after snapshot_changelog_records changelog records, and before a planned stop."
     )(snapshot)
     group.command("list", epilog="[bold]rollforward snapshots list flights --json[/]")(list_)
     group.command(
         "gc",
-        epilog="[bold]rollforward snapshots gc flights --dry-run[/]\n\nKept are the newest snapshot_keep of each task, "
-        "all younger than snapshot_retention_s, and every file younger than snapshot_minimum_age_s.\n\n"
-        "[bold]rollforward snapshots gc flights --dropped[/] frees what dropped pipelines of that name have left.",
+        epilog="[bold]rollforward snapshots gc flights --dry-run[/]\n\n[bold]rollforward snapshots gc flights --dropped[/]\n\n"
+        "Keeps each task's newest snapshot_keep snapshots, all snapshots younger than snapshot_retention_s, and all "
+        "files younger than snapshot_minimum_age_s.",
     )(gc)
     app.add_typer(group, name="snapshots")
 
 
 def snapshot(pipeline: PipelineName, json: Json = False) -> None:
-    """Take a snapshot of every task's committed version, while the pipeline goes on."""
+    """Take a snapshot of every task's committed state. The pipeline must be running, and is not paused."""
     from ops.snapshots import take_all
 
-    with registry_of(settings_of_here()) as registry, progress(f"Snapshot of {pipeline}") as tell:
+    with registry_of(settings_of_here()) as registry, progress(f"Taking snapshots of {pipeline}") as tell:
         taken = take_all(registry, pipeline, tell)
     if json:
         answer({"pipeline": pipeline, "tasks": taken})
         return
     if not taken:
-        say("Nothing is committed yet, so there is nothing to take a snapshot of.")
+        say("No snapshot was taken: no task has committed a batch yet.")
         return
     table(
-        ("task", "batch", "new", "bytes uploaded", "bytes in all", "files", "seconds"),
+        ("task", "batch", "new", "bytes uploaded", "total bytes", "files", "seconds"),
         [
             (
                 *(t["task"], t["batch"], t["written"], t.get("uploaded_bytes"), t.get("referenced_bytes")),
@@ -55,7 +54,7 @@ def snapshot(pipeline: PipelineName, json: Json = False) -> None:
 
 
 def list_(pipeline: PipelineName, json: Json = False) -> None:
-    """Show every snapshot of a pipeline, by task, the oldest first."""
+    """List a pipeline's snapshots by task, oldest first."""
     from ops.snapshots import list_all
 
     settings = settings_of_here()
@@ -65,13 +64,13 @@ def list_(pipeline: PipelineName, json: Json = False) -> None:
         answer({"pipeline": pipeline, "snapshots": found})
         return
     if not found:
-        say(f"There is no snapshot: rollforward snapshot {pipeline}")
+        say(f"No snapshots yet. Take one with: rollforward snapshot {pipeline}")
         return
     table(
-        ("task", "batch", "taken", "bytes", "bytes new in it", "files", "problem"),
+        ("task", "batch", "taken", "bytes", "new bytes", "files", "problem"),
         [
             (
-                *(s["task"], s.get("batch"), _time(s.get("taken_at_ms")), s.get("bytes"), s.get("new_bytes")),
+                *(s["task"], s.get("batch"), timestamp(s.get("taken_at_ms")), s.get("bytes"), s.get("new_bytes")),
                 *(s.get("files"), s["problem"]),
             )
             for s in found
@@ -83,16 +82,19 @@ def gc(
     pipeline: PipelineName,
     dropped: Annotated[
         bool,
-        typer.Option("--dropped", help="Collect instead what dropped pipelines of this name have left, all of it."),
+        typer.Option("--dropped", help="Delete all snapshots of dropped pipelines with this name instead."),
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be deleted and change nothing.")] = False,
     json: Json = False,
 ) -> None:
-    """Delete snapshots and files that nothing needs any more. Safe beside a running pipeline and a recovery."""
+    """Delete expired snapshots and unreferenced files.
+
+    This is safe while the pipeline is running or recovering.
+    """
     from ops.snapshots import collect_all, collect_dropped
 
     settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Collecting snapshots of {pipeline}") as tell:
+    with registry_of(settings) as registry, progress(f"Deleting old snapshots of {pipeline}") as tell:
         if dropped:
             collected = collect_dropped(registry, pipeline, settings, tell, dry_run=dry_run)
         else:
@@ -118,7 +120,3 @@ def gc(
     )
     freed = sum(c.bytes_freed for c in collected)
     say(f"{'Would free' if dry_run else 'Freed'} {freed:,} bytes.")
-
-
-def _time(time_ms: int | None) -> str | None:
-    return None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")

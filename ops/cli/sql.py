@@ -35,20 +35,24 @@ def register(app: typer.Typer) -> None:
 
 def sql(
     statements: Annotated[
-        str | None, typer.Option("-e", "--execute", metavar="SQL", help="Run these statements and end.")
+        str | None, typer.Option("-e", "--execute", metavar="SQL", help="Run these statements and exit.")
     ] = None,
     file: Annotated[
-        Path | None, typer.Option("-f", "--file", metavar="FILE", help="Run a file of statements and end; - for stdin.")
+        Path | None,
+        typer.Option("-f", "--file", metavar="FILE", help="Run the statements in a file and exit. Use - for stdin."),
     ] = None,
     json: Json = False,
 ) -> None:
-    """Define, run and look into streams and tables with SQL. Without -e and -f it is a shell with history and completion.
+    """Run SQL statements, or open an interactive SQL shell.
 
-    CREATE STREAM and TABLE, CREATE … AS SELECT, INSERT INTO, DROP, TERMINATE, PAUSE, RESUME, SHOW, DESCRIBE, EXPLAIN,
-    SELECT from a table by key or range, SET, DEFINE. With --json every statement answers with one line.
+    Without -e or -f, opens a shell with history and completion, or reads the statements from stdin if that is not a
+    terminal. With --json, each statement prints one line.
+
+    Statements: CREATE STREAM, CREATE TABLE, CREATE … AS SELECT, INSERT INTO, DROP, TERMINATE, PAUSE, RESUME, SHOW,
+    DESCRIBE, EXPLAIN, SET, DEFINE, and SELECT from a table by key or range.
     """
     if statements is not None and file is not None:
-        raise typer.BadParameter("give -e or -f, not both")
+        raise typer.BadParameter("use -e or -f, not both")
     text = None if file is None else _read(file)
     if statements is not None:
         # Bytes of an argument that are not text arrive as lone surrogates.

@@ -17,7 +17,7 @@ from prompt_toolkit.history import FileHistory
 from prompt_toolkit.input import Input
 from prompt_toolkit.output import Output
 
-from ops.cli.guard import describe
+from ops.cli.guard import describe, error_text
 from ops.cli.output import say
 from ops.cli.sql_output import show
 from pipelines.console.session import PROPERTIES, Session
@@ -60,7 +60,7 @@ def run_shell(session: Session, history: Path, *, input: Input | None = None, ou
         input=input,
         output=output,
     )
-    say("Statements end with a semicolon. SHOW STREAMS; SHOW TABLES; SHOW QUERIES; exit")
+    say("End each statement with a semicolon. Try SHOW STREAMS; SHOW TABLES; or SHOW QUERIES; and leave with exit.")
     for text in _statements(prompt):
         try:
             for _, result in session.run(text):
@@ -68,12 +68,10 @@ def run_shell(session: Session, history: Path, *, input: Input | None = None, ou
         except KeyboardInterrupt:
             say("interrupted")
         except Exception as error:
-            told = describe(error)
-            if told is None:
+            described = describe(error)
+            if described is None:
                 raise
-            say(f"error: {told['message']}")
-            if told["hint"]:
-                say(f"  hint: {told['hint']}")
+            say(error_text(described))
 
 
 def _statements(prompt: PromptSession[str]) -> Iterator[str]:

@@ -40,7 +40,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
         admin = None
     with closing(Registry(settings.metastore)) as registry:
         deployed = registry.pipeline_names()
-        yield ok("metastore", f"pipelines that are deployed: {len(deployed)}")
+        yield ok("metastore", f"deployed pipelines: {len(deployed)}")
         yield from clock(registry, deployed)
         for name in deployed:
             yield _pipeline(registry, name)
@@ -51,6 +51,6 @@ def examine(settings: Settings) -> Iterator[Finding]:
 def _pipeline(registry: Registry, name: str) -> Finding:
     status = control.status(registry, name)
     if status.needs_recovery:
-        fix = f"Dagster recovers it within seconds; without Dagster: rollforward start {name}"
+        fix = f"wait for Dagster to restart it, or run: rollforward start {name}"
         return error(f"pipeline {name}", status.needs_recovery, fix)
     return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}")

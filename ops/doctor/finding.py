@@ -50,4 +50,8 @@ def error(what: str, text: str, fix: str) -> Finding:
 def told(what: str, raised: RollforwardError | InfraError | OSError) -> Finding:
     """An error that looking has met, as a finding."""
     fix = "" if isinstance(raised, OSError) else raised.hint
-    return error(what, str(raised).partition("; hint: ")[0].partition(" hint: ")[0], fix or "see the message")
+    return error(
+        what,
+        str(raised).partition("; hint: ")[0].partition(" hint: ")[0],
+        fix or "correct the problem above and run this command again",
+    )

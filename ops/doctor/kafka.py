@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from ops.doctor.finding import Finding, error, ok, told, warning
+from ops.runbooks import pointer
 from pipelines import names
 from pipelines.archive import archived_spans, holds
 from pipelines.deploy import DeployedQuery, deployed_queries
@@ -20,24 +21,28 @@ _READ, _WRITE = ("READ", "DESCRIBE"), ("READ", "WRITE", "DESCRIBE")
 def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
     """The brokers' settings and what this user may do on the cluster. Raises `Unavailable` if they do not answer."""
     admin.check()
-    yield ok("kafka", f"answers at {settings.bootstrap_servers}")
+    yield ok("kafka", f"reachable at {settings.bootstrap_servers}")
     broker = admin.broker_configs()
     if not broker:
-        fix = "grant DescribeConfigs on the cluster for the time of an examination"
-        yield warning("kafka's settings", "this user may not read the brokers' settings", fix)
+        fix = "grant DescribeConfigs on the cluster while you run this command"
+        yield warning("kafka's settings", "this user is not allowed to read the broker settings", fix)
         return
     longest, wanted = int(broker.get("transaction.max.timeout.ms", "900000")), int(settings.request_timeout_s * 1000)
     if longest < wanted:
-        fix = f"set transaction.max.timeout.ms of the brokers to {wanted}, or lower request_timeout_s"
-        yield error("kafka transactions", f"transaction.max.timeout.ms is {longest}, ours may take {wanted}", fix)
+        fix = f"set the brokers' transaction.max.timeout.ms to {wanted}, or lower request_timeout_s"
+        yield error(
+            "kafka transactions", f"transaction.max.timeout.ms is {longest}, but Rollforward needs {wanted}", fix
+        )
     else:
-        yield ok("kafka transactions", f"may take {longest // 1000} s, ours take at most {wanted // 1000}")
+        yield ok("kafka transactions", f"the brokers allow {longest // 1000} s; Rollforward needs {wanted // 1000} s")
     if broker.get("auto.create.topics.enable") == "true":
-        fix = "set auto.create.topics.enable=false: a topic that was deleted by mistake comes back empty"
-        yield warning("kafka topics", "brokers create topics that somebody merely asks for", fix)
+        fix = "set auto.create.topics.enable=false, or a topic deleted by mistake is silently recreated empty"
+        yield warning("kafka topics", "the brokers create topics automatically", fix)
     if int(broker.get("min.insync.replicas", "1")) < 2:
-        fix = "in production: three replicas and min.insync.replicas=2"
-        yield warning("kafka replicas", "one broker may acknowledge alone, and lose what it acknowledged", fix)
+        fix = "in production, use three replicas and min.insync.replicas=2"
+        yield warning(
+            "kafka replicas", "min.insync.replicas is below 2, so one broker failure can lose acknowledged writes", fix
+        )
 
 
 def pipelines(settings: Settings, registry: Registry, admin: Admin, deployed: list[str]) -> Iterator[Finding]:
@@ -63,8 +68,8 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
     found = admin.authorized(list(needs))
     missing = sorted(set(needs) - set(found))
     if missing:
-        fix = "restore them; a topic that is made again is another one (docs/runbooks/Unrecoverable.md)"
-        yield error(f"topics of {what}", f"missing, or not to be described by this user: {', '.join(missing)}", fix)
+        fix = f"restore them or grant Describe; a recreated topic does not count as the same one ({pointer('Unrecoverable')})"
+        yield error(f"topics of {what}", f"missing, or hidden from this user: {', '.join(missing)}", fix)
     yield _rights(what, needs, found)
     if query.source.topic in found:
         yield from _source(settings, registry, admin, deployed, what)
@@ -81,9 +86,11 @@ def _rights(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping[str,
     ]
     if lacking:
         return error(
-            f"rights of {what}", f"this user lacks {', '.join(lacking)}", "docs/security.md has the list to grant"
+            f"rights of {what}",
+            f"this user lacks {', '.join(lacking)}",
+            "`rollforward acls` prints the commands that grant them",
         )
-    return ok(f"rights of {what}", f"enough on {len(found)} topics")
+    return ok(f"rights of {what}", f"sufficient on {len(found)} topics")
 
 
 def _source(
@@ -96,33 +103,34 @@ def _source(
         positions = {int(partition): at[1] for partition, at in newest.offsets.items()}
         lost = _lost(settings, admin, topic, positions)
         if lost:
-            fix = "restore them, or start with --accept-loss (docs/runbooks/Unrecoverable.md)"
-            yield error(f"source of {what}", f"{lost} records of {topic} were deleted unread", fix)
+            fix = f"restore them, or start with --accept-loss ({pointer('Unrecoverable')})"
+            yield error(f"source of {what}", f"{lost} records of {topic} were deleted before they were read", fix)
             return
     kept_ms = int(admin.configs(topic).get("retention.ms", "-1"))
     if 0 <= kept_ms < HOUR_MS:
-        fix = f"raise retention.ms of {topic}: whoever is called at night needs more time"
-        yield warning(f"source of {what}", f"records of {topic} are kept for {kept_ms // 60_000} min only", fix)
+        fix = f"raise retention.ms of {topic}, or an outage longer than that loses input"
+        yield warning(f"source of {what}", f"{topic} keeps records for only {kept_ms // 60_000} min", fix)
     else:
         yield ok(
-            f"source of {what}", f"{topic} keeps records {'for ever' if kept_ms < 0 else f'{kept_ms / HOUR_MS:.0f} h'}"
+            f"source of {what}",
+            f"{topic} keeps records {'forever' if kept_ms < 0 else f'for {kept_ms / HOUR_MS:.0f} h'}",
         )
 
 
 def _changelog(settings: Settings, kept: Mapping[str, str], topic: str) -> Finding:
     what = f"changelog {topic}"
     if "compact" not in kept.get("cleanup.policy", ""):
-        fix = "set cleanup.policy=compact: with delete, old keys are lost for ever"
+        fix = "set cleanup.policy=compact, or retention permanently deletes the state of old keys"
         return error(what, f"cleanup.policy is {kept.get('cleanup.policy')}", fix)
     tombstones_ms = int(kept.get("delete.retention.ms", "86400000"))
     if settings.snapshot_interval_s * 1000 * 2 > tombstones_ms:
-        fix = f"raise delete.retention.ms of {topic}, or lower snapshot_interval_s: older snapshots are refused"
+        fix = f"raise delete.retention.ms of {topic}, or lower snapshot_interval_s; a snapshot older than that cannot be restored"
         return warning(
             what,
-            f"deletions are kept {tombstones_ms // 60_000} min, snapshots come every {settings.snapshot_interval_s / 60:.0f} min",
+            f"tombstones are kept for {tombstones_ms // 60_000} min, but snapshots are taken every {settings.snapshot_interval_s / 60:.0f} min",
             fix,
         )
-    return ok(what, f"compacted, deletions kept {tombstones_ms / HOUR_MS:.0f} h")
+    return ok(what, f"compacted; tombstones are kept for {tombstones_ms / HOUR_MS:.0f} h")
 
 
 def _lost(settings: Settings, admin: Admin, name: str, positions: Mapping[int, int]) -> int:

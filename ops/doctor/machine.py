@@ -17,8 +17,10 @@ from infra.java import find_java
 from infra.stack import Stack
 from ops.doctor.finding import Finding, error, ok, told, warning
 from ops.environment import cache_folder
+from ops.runbooks import pointer
 from pipelines.registry import Registry
 from pipelines.settings import Settings
+from pipelines.urls import redact
 
 OPEN_FILES_MIN = 4096
 FREE_WARNING, FREE_ERROR = 0.2, 0.05
@@ -48,9 +50,11 @@ def _java() -> Iterator[Finding]:
 def _memory(settings: Settings) -> Finding:
     wanted = _bytes(settings.spark_driver_memory)
     total = psutil.virtual_memory().total
-    text = f"{total >> 20} MiB, of which one driver's JVM may take {wanted >> 20}"
+    text = f"{total >> 20} MiB in total; each driver's JVM heap may use {wanted >> 20} MiB"
     if wanted * 2 > total:
-        return warning("memory", text, "lower spark_driver_memory: Python workers and stores need as much again")
+        return warning(
+            "memory", text, "lower spark_driver_memory; Python workers and stores need about as much as the heap"
+        )
     return ok("memory", text)
 
 
@@ -61,10 +65,12 @@ def _bytes(text: str) -> int:
 
 def _open_files() -> Finding:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    text = f"{soft} may be open at once"
+    text = f"the limit is {soft}"
     if soft < OPEN_FILES_MIN:
         return warning(
-            "open files", text, f"ulimit -n {min(hard, 65_536)} before the driver starts: RocksDB keeps files open"
+            "open files",
+            text,
+            f"run `ulimit -n {min(hard, 65_536)}` before starting a pipeline; RocksDB keeps many files open",
         )
     return ok("open files", text)
 
@@ -74,11 +80,15 @@ def _disk(what: str, folder: Path) -> Finding:
     while not at.exists():
         at = at.parent
     if not os.access(at, os.W_OK):
-        return error(what, f"{at} cannot be written by this user", f"chown it, or set another folder: {folder}")
+        return error(
+            what,
+            f"{at} is not writable by this user",
+            f"change its owner, or configure a directory other than {folder}",
+        )
     usage = shutil.disk_usage(at)
     share = usage.free / usage.total
-    text = f"{usage.free >> 20} MiB free of {usage.total >> 20} ({share:.0%}) at {at}"
-    fix = "make room, or set state_dir on another disk (docs/runbooks/RollforwardStateDiskFull.md)"
+    text = f"{usage.free >> 20} MiB free of {usage.total >> 20} MiB ({share:.0%}) at {at}"
+    fix = f"free some space, or put state_dir on another disk ({pointer('RollforwardStateDiskFull')})"
     if share < FREE_ERROR:
         return error(what, text, fix)
     return warning(what, text, fix) if share < FREE_WARNING else ok(what, text)
@@ -86,11 +96,13 @@ def _disk(what: str, folder: Path) -> Finding:
 
 def _monitoring(settings: Settings) -> Finding:
     if settings.alertmanager_url:
-        return ok("alerts", f"Alertmanager at {settings.alertmanager_url}")
+        return ok("alerts", f"Alertmanager at {redact(settings.alertmanager_url)}")
     if Stack(settings.home).monitoring.installed():
-        return warning("alerts", "Prometheus and Alertmanager are here and do not run", "rollforward up")
+        return warning("alerts", "Prometheus and Alertmanager are installed but not running", "run `rollforward up`")
     return warning(
-        "alerts", "no Alertmanager: nobody is called at night", "rollforward up --fetch-monitoring, or alertmanager_url"
+        "alerts",
+        "no Alertmanager is configured, so no alerts are sent",
+        "run `rollforward up --fetch-monitoring`, or set alertmanager_url",
     )
 
 
@@ -102,6 +114,6 @@ def clock(registry: Registry, names: list[str]) -> Iterator[Finding]:
         if driver is not None and driver.heartbeat_at > now + CLOCK_S_MAX:
             ahead = driver.heartbeat_at - now
             text = f"heartbeat of {name} on {driver.host} is {ahead:.0f} s in the future"
-            yield error("clock", text, "let NTP set the clocks of both machines: a dead driver would look alive")
+            yield error("clock", text, "synchronize both clocks with NTP, or a dead driver will look alive")
             return
     yield ok("clock", time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now)))

@@ -19,7 +19,11 @@ def storage(settings: Settings) -> Iterator[Finding]:
         yield told("snapshots", raised)
         return
     if config is None:
-        yield warning("snapshots", "turned off: an empty disk means a full replay", 'remove snapshot_url = "off"')
+        yield warning(
+            "snapshots",
+            "turned off, so losing the disk means replaying the whole changelog",
+            'remove snapshot_url = "off"',
+        )
         return
     key, body = f"doctor/{secrets.token_hex(8)}", b"a probe of rollforward doctor"
     url = config.objects.url
@@ -35,7 +39,7 @@ def storage(settings: Settings) -> Iterator[Finding]:
         yield told(f"snapshots at {url}", raised)
         return
     if not (first and same) or second:
-        fix = "use storage with conditional writes (If-None-Match): without them two writers may overwrite each other"
-        yield error("snapshots", f"{url} does not keep what was written first", fix)
+        fix = "use storage with conditional writes (If-None-Match), or two writers can overwrite each other"
+        yield error("snapshots", f"{url} overwrote an existing object on a conditional write", fix)
     else:
-        yield ok("snapshots", f"{url} can be written, read and deleted from")
+        yield ok("snapshots", f"{url} accepts writes, reads and deletes")

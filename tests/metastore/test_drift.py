@@ -120,7 +120,7 @@ def test_nothing_is_left_over_of_a_metastore_that_is_not_whole(
 def test_a_pipeline_that_is_to_run_and_does_not(metastore: Metastore, service: Settings, unique: str) -> None:
     metastore.execute(start_pipeline(unique))
     [finding] = find(service)
-    assert (unique, "job", "it is to run, and its driver is never started") == (
+    assert (unique, "job", "the pipeline should be running, but its driver is never started") == (
         finding.pipeline,
         finding.what,
         finding.text,

@@ -73,7 +73,7 @@ def test_many_processes_may_open_a_new_database_at_once(url: str) -> None:
 def test_tables_of_a_later_program_are_refused(url: str) -> None:
     with open_database(url).begin() as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
-    with pytest.raises(FormatUnsupported, match="upgrade this program"):
+    with pytest.raises(FormatUnsupported, match="upgrade Rollforward"):
         open_database(url)
 
 
@@ -83,7 +83,7 @@ def test_the_database_of_another_program_is_refused(url: str) -> None:
         # As Dagster's storage has it.
         connection.execute(text("CREATE TABLE alembic_version (version_num VARCHAR(32))"))
         connection.execute(text("INSERT INTO alembic_version VALUES ('29b539ebc72a')"))
-    with pytest.raises(InvalidConfig, match="a database of its own"):
+    with pytest.raises(InvalidConfig, match="belongs to another program"):
         open_database(url)
     assert ["alembic_version"] == inspect(engine).get_table_names()
     engine.dispose()

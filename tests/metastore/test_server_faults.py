@@ -101,10 +101,10 @@ def test_a_database_server_that_restarts_is_found_again_and_takes_no_statement_b
             server.send(signal.SIGCONT)
             answer = sending.result(ANSWER_S)
             assert (200, 1, False) == (answer.status_code, answer.json()["sequence"], answer.json()["applied"])
-            server.await_error("database does not answer")
+            server.await_error("the metastore database is unavailable")
             refused = server.post(create("s2", topic), key="later")
             assert (503, "Unavailable") == (refused.status_code, refused.json()["error"]["kind"])
-            assert "nothing was written: database does not answer" in refused.json()["error"]["message"]
+            assert "nothing was written: the metastore database is unavailable" in refused.json()["error"]["message"]
             assert 503 == server.get("/pipelines").status_code
             postgres.start()
             assert url == postgres.get_uri().replace("postgresql://", "postgresql+psycopg2://", 1)

@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from contextlib import redirect_stderr
+from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -103,7 +104,35 @@ def test_help_loads_neither_spark_nor_kafka_nor_sql() -> None:
     assert "[]\n" == loaded
 
 
+def test_version_is_the_package_s() -> None:
+    result = call("--version")
+    assert_clean(result, 0)
+    assert f"rollforward {version('rollforward')}\n" == result.stdout
+
+
 # Errors.
+
+
+def test_an_error_names_the_command_that_prints_its_runbook(home: Path) -> None:
+    assert "  more: rollforward runbook InvalidConfig\n" in call("run", "nope").stderr
+
+
+def test_a_sql_error_has_its_code_in_json(home: Path) -> None:
+    Path("a.sql").write_text(SQL.replace("SELECT a,", "SELECT b,"))
+    result = call("deploy", "a.sql", "--pipeline", "p", "--json")
+    assert "UNKNOWN_COLUMN" == json.loads(result.stdout)["error"]["code"]
+
+
+@pytest.mark.parametrize("word", ["\x1b[2J", "a\udcff", "[/red] :ab:"], ids=ascii)
+@pytest.mark.parametrize(
+    "words", ["WORD", "--WORD", "status WORD", "query WORD --all", "query s --all --at WORD --json", "stop WORD"]
+)
+def test_a_word_that_an_error_quotes_stays_text(home: Path, words: str, word: str) -> None:
+    _register(home)
+    result = call(*(one.replace("WORD", word) for one in words.split()))
+    assert isinstance(result.exception, SystemExit), result.exception
+    assert "\x1b" not in result.output
+    assert "🆎" not in result.output
 
 
 @pytest.mark.parametrize("words", UNKNOWN, ids=" ".join)
@@ -147,7 +176,7 @@ def test_a_database_without_a_driver_is_an_error_line(home: Path, monkeypatch: p
     monkeypatch.setenv("ROLLFORWARD_METASTORE_URL", "postgresql+asyncpg://here/rollforward")
     result = call("recover", "p")
     assert_clean(result, 1)
-    assert "driver of the database is not installed driver=`postgresql+asyncpg`" in result.stderr
+    assert "the database driver is not installed driver=`postgresql+asyncpg`" in result.stderr
     assert "hint: install asyncpg" in result.stderr
 
 
@@ -268,6 +297,7 @@ def test_an_unexpected_error_keeps_its_traceback(home: Path, monkeypatch: pytest
 def test_expected_errors_are_described(error: Exception, expected: dict[str, str] | None) -> None:
     described = guard.describe(error)
     page = described.pop("runbook", "") if described else ""
+    assert getattr(error, "code", None) == (described or {}).pop("code", None)
     assert expected == described
     assert page in ("", f"docs/runbooks/{type(error).__name__}.md")
 
@@ -299,8 +329,8 @@ def test_query_takes_exactly_one_way_of_choosing(home: Path, words: list[str]) -
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["reset", "p", "--json"], "give one of --to, --at and --offset"),
-        (["query", "s", "--json"], "give"),
+        (["reset", "p", "--json"], "use exactly one of --to, --at and --offset"),
+        (["query", "s", "--json"], "use exactly one of --key"),
         (["query", "--json"], "Missing argument 'STORE'"),
         (["query", "s", "--json", "--bogus"], "No such option: --bogus"),
         (["nope", "--json"], "No such command 'nope'"),
@@ -405,6 +435,13 @@ def test_logs_begin_with_the_last_lines(home: Path) -> None:
     (home / "logs").mkdir()
     (home / "logs" / "p-driver.log").write_text("one\ntwo\nthree\n")
     assert "two\nthree\n" == call("logs", "p", "--lines", "2").stdout
+
+
+def test_control_sequences_in_a_log_are_shown_as_text(home: Path) -> None:
+    _register(home)
+    (home / "logs").mkdir()
+    (home / "logs" / "p-driver.log").write_text("bad value \x1b[2J\n")
+    assert "bad value \\x1b[2J\n" == call("logs", "p").stdout
 
 
 def test_following_a_log_goes_on_when_it_was_cut(

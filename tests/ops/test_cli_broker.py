@@ -131,7 +131,7 @@ def test_a_restore_names_what_ends_by_it_before_it_asks(cli: Cli, source: str, k
     service = cli.environment["ROLLFORWARD_SERVICE"]
     execute(start_pipeline(source), Settings(bootstrap_servers=kafka, home=tmp_path, service=service))
     asked = cli("metastore", "restore", "saved")
-    assert (1, True) == (asked.returncode, f"{source} will end: it is stopped in the backup" in asked.stderr)
+    assert (1, True) == (asked.returncode, f"{source} will stop: it is stopped in the backup" in asked.stderr)
     assert 2 == cli.json("metastore", "log", "--json")["sequence"]
     done = cli.json("metastore", "restore", "saved", "--yes", "--json")
     assert {"sequence": 1, "ended": {source: "it is stopped in the backup"}, "to_run_again": []} == done
@@ -143,7 +143,10 @@ def test_the_commands_seen_last_are_shown_without_kafka(cli: Cli, source: str, t
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")
     cli.environment |= {"ROLLFORWARD_BOOTSTRAP_SERVERS": "127.0.0.1:1"}
     shown = cli("metastore", "log")
-    assert (0, True) == (shown.returncode, "AS IT WAS SEEN LAST: kafka does not answer" in shown.stdout), shown.stderr
+    assert (0, True) == (
+        shown.returncode,
+        "OFFLINE, showing the last known state: kafka does not answer" in shown.stdout,
+    ), shown.stderr
     told = cli.json("metastore", "log", "--json")
     assert [source] == [command["pipeline"] for command in told["commands"]]
     assert told["unavailable"].startswith("kafka does not answer")

@@ -125,7 +125,7 @@ def test_a_driver_of_another_machine_lives_while_its_heart_beats(world: World) -
     assert status == replace(of_all, heartbeat_age_s=status.heartbeat_age_s)
     assert ELSEWHERE == raises(lambda: launch(world), Unavailable, "runs on another machine")["host"]
     world.log.desire("sales", STOPPED)
-    raises(lambda: require_stopped(settings_now(), world.registry, "sales"), InvalidInput, "pipeline is to run")
+    raises(lambda: require_stopped(settings_now(), world.registry, "sales"), InvalidInput, "pipeline is not stopped")
     change(world, heartbeat_at=time.time() - control.HEARTBEAT_STALE_S - 1)
     require_stopped(settings_now(), world.registry, "sales")
     world.log.desire("sales", RUNNING)
@@ -491,10 +491,12 @@ def test_what_is_found_of_a_pipeline_is_not_of_a_dropped_one_but_for_what_that_l
 def test_nothing_is_changed_under_a_driver_that_is_being_started(world: World) -> None:
     world.deploy("sales", desired=STOPPED)
     with launching(world):
-        raises(lambda: require_stopped(settings_now(), world.registry, "sales"), InvalidInput, "pipeline is to run")
+        raises(
+            lambda: require_stopped(settings_now(), world.registry, "sales"), InvalidInput, "pipeline is not stopped"
+        )
         result = CliRunner().invoke(app, ["drop", "sales"])
     assert 1 == result.exit_code
-    assert "pipeline still runs, or is being started" in result.output
+    assert "pipeline is running or starting" in result.output
     require_stopped(settings_now(), world.registry, "sales")
 
 

@@ -49,7 +49,7 @@ def test_a_check_that_cannot_be_made_fails_and_the_others_tell(
     assert {(pipeline, "snapshot_age") for pipeline in ("b", "c")} == {
         key for key, (passed, _) in found.items() if not passed
     }
-    assert found["b", "snapshot_age"][1].startswith("cannot be looked at: ")
+    assert found["b", "snapshot_age"][1].startswith("the check could not run: ")
 
 
 def test_a_pipeline_that_cannot_be_verified_leaves_the_others_their_verification(

@@ -128,8 +128,8 @@ def test_a_database_that_is_broken_at_the_end_does_not_replace_the_runs_own_erro
         aside.rename(database)
     assert 1 == result.exit_code
     assert "kafka does not answer" in result.output
-    assert "pipeline sales may still be desired to run" in result.output
-    assert "stop it with: rollforward stop sales" in result.output
+    assert "could not mark pipeline sales as stopped" in result.output
+    assert "run `rollforward stop sales`" in result.output
 
 
 def test_a_run_to_the_end_that_is_stopped_before_it_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

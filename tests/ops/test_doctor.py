@@ -44,13 +44,13 @@ def test_a_deployed_pipeline_is_examined_and_what_is_wrong_is_found(deployed: Se
     assert Level.ERROR not in {level for level, _ in found.values()}, found
     assert Level.OK == found[f"rights of {unique}.totals"][0]
     assert Level.OK == found[f"changelog {changelog}"][0]
-    assert (Level.OK, f"{unique} keeps records for ever") == found[f"source of {unique}.totals"]
+    assert (Level.OK, f"{unique} keeps records forever") == found[f"source of {unique}.totals"]
     assert any(what.startswith("snapshots at") or what == "snapshots" for what in found)
 
     admin.configure(unique, {"retention.ms": "600000"})
     admin.configure(changelog, {"delete.retention.ms": "60000"})
     found = levels(deployed)
-    assert (Level.WARNING, f"records of {unique} are kept for 10 min only") == found[f"source of {unique}.totals"]
+    assert (Level.WARNING, f"{unique} keeps records for only 10 min") == found[f"source of {unique}.totals"]
     assert Level.WARNING == found[f"changelog {changelog}"][0]
 
     admin.configure(changelog, {"cleanup.policy": "delete"})
@@ -71,7 +71,7 @@ def test_records_that_are_in_the_archive_are_not_lost(deployed: Settings, tmp_pa
     registry = Registry(deployed.metastore)
     registry.add_batch(begun)
     registry.close()
-    lost = (Level.ERROR, f"{100 - len(deleted)} records of {unique} were deleted unread")
+    lost = (Level.ERROR, f"{100 - len(deleted)} records of {unique} were deleted before they were read")
     assert lost == levels(deployed)[f"source of {unique}.totals"]
     assert Level.OK == levels(with_archive)[f"source of {unique}.totals"][0]
     # What came behind it is in neither.
@@ -88,4 +88,4 @@ def test_without_kafka_the_rest_is_examined_all_the_same(tmp_path: Path, monkeyp
     done = CliRunner().invoke(app, ["doctor"])
     assert 1 == done.exit_code
     assert "kafka does not answer" in done.stdout and "fix: check that the broker runs" in done.stdout
-    assert "disk of the stores" in done.stdout and "pipelines that are deployed: 0" in done.stdout
+    assert "disk of the stores" in done.stdout and "deployed pipelines: 0" in done.stdout

@@ -80,7 +80,7 @@ def test_a_secret_in_the_wrong_place_is_not_told(tmp_path: Path, monkeypatch: py
     file.write_text('"sasl.password" = "hunter2"\n[kafka]\n')
     monkeypatch.setenv("ROLLFORWARD_CONFIG", str(file))
     monkeypatch.setenv("ROLLFORWARD_KAFKA", '{"sasl.password": 12345678}')
-    with pytest.raises(InvalidConfig, match=r"sasl\.password: Extra inputs") as raised:
+    with pytest.raises(InvalidConfig, match=r"sasl\.password: unknown setting") as raised:
         load_settings()
     # With all causes, as Dagster keeps what its ticks have met.
     told = "".join(traceback.format_exception(raised.value))

@@ -83,7 +83,9 @@ def test_a_pipeline_goes_back_and_a_clone_goes_on(cli: Cli, source: str, kafka: 
     killed(cli, tmp_path / "points", "rewrite.before-commit", "recover", source, "--to-batch", "0")
     went = cli.json("recover", source, "--to-batch", "0", "--json")["queries"][0]
     assert (0, 2, 1, 1) == (went["batch"], went["as_batch"], went["puts"], went["deletes"])
-    assert "behind" in cli("query", store, "--all").stderr, "the local store waits for the next start"
+    assert "does not match the last commit" in cli("query", store, "--all").stderr, (
+        "the local store waits for the next start"
+    )
     assert THEN == totals(cli, store, "--at-batch", "2")
     send(KafkaConfig(kafka), source, [("x", 100)])
     assert 3 == cli.json("run", source, "--until-end")["records"]
@@ -123,7 +125,7 @@ def test_a_clone_is_started_and_its_stateless_queries_go_on_where_they_stood(
     try:
         made = cli.json("clone", source, "--as", earlier, "--at", then, "--json")
         assert ("running", True) == (made["state"], psutil.pid_exists(made["pid"]))
-        assert "is to run" in cli("clone", source, "--as", earlier, "--at", then).stderr
+        assert "is not stopped" in cli("clone", source, "--as", earlier, "--at", then).stderr
         results = f"{earlier}-large"
         await_("the clone's results", lambda: values(kafka, results) == [("y", 10), ("z", 5)])
         await_("the clone's store", lambda: totals(cli, f"{earlier}.t") == {"x": 5, "y": 12, "z": 5})

@@ -300,7 +300,7 @@ def test_lost_stores_come_back_from_the_snapshots_of_the_stop(ran: Ran) -> None:
         assert {0} == {plan["records"] for plan in opened.values()}, "it was taken of the newest batch"
         assert NOW == ran.totals()
         # The ways were told before anything started.
-        ways, runs = done.stdout.index("Every way"), done.stdout.index("runs again")
+        ways, runs = done.stdout.index("All strategies"), done.stdout.index("is running again")
         assert ways < runs
         assert "chosen: snapshot of batch" in done.stdout[ways:runs]
         assert "Nothing to recover" in ran("recover", ran.name).stdout
@@ -350,9 +350,9 @@ def test_without_a_way_all_refusals_are_shown_and_nothing_is_started(ran: Ran) -
     admin.await_gone(spec.store.changelog_topic)
     done = ran("recover", ran.name)
     assert 1 == done.exit_code
-    ways = done.stdout.partition("Every way")[2]
+    ways = done.stdout.partition("All strategies")[2]
     assert 10 == ways.count("changelog topic is missing"), done.stdout
-    assert "Nothing was started: no way leads to the committed version of t-0, t-1." in done.stdout
+    assert "Nothing was started. The committed state of these tasks cannot be restored: t-0, t-1." in done.stdout
     told = json.loads(ran("recover", ran.name, "--json").stdout)
     assert (None, False, []) == (told["pid"], told["relaunched"], told["tasks"])
     assert {"unrecoverable"} == {task["way"] for task in told["plans"]}

@@ -73,17 +73,17 @@ def test_a_text_is_a_key_of_the_types_of_group_by(
 @pytest.mark.parametrize(
     ("form", "types", "text", "fragment"),
     [
-        ("kafka", ["int"], "UA", "not of its type"),
+        ("kafka", ["int"], "UA", "has the wrong type"),
         ("kafka", ["int"], "2147483648", "too large"),
-        ("kafka", ["string"], "\udcff", "not of its type"),
+        ("kafka", ["string"], "\udcff", "has the wrong type"),
         ("json", ["int"], "1.5", "no whole number"),
         ("json", ["boolean"], "1", "no BOOLEAN"),
         ("json", ["decimal(4,2)"], "1.001", "does not fit"),
-        ("json", ["decimal(4,2)"], "9" * 60, "not of its type"),
-        ("json", ["int"], "null", "no value"),
-        ("json", ["string", "int"], "a", "give a JSON list of K0, K1"),
-        ("json", ["string", "int"], '["a"]', "another number of parts"),
-        ("json", ["string", "int"], '{"K0": "a"}', "no value"),
+        ("json", ["decimal(4,2)"], "9" * 60, "has the wrong type"),
+        ("json", ["int"], "null", "missing or null"),
+        ("json", ["string", "int"], "a", "write it as a JSON list of K0, K1"),
+        ("json", ["string", "int"], '["a"]', "wrong number of columns"),
+        ("json", ["string", "int"], '{"K0": "a"}', "missing or null"),
         ("json", ["string", "int"], "[1, 7]", "write it as a JSON string"),
     ],
 )
@@ -131,7 +131,7 @@ def test_keys_of_one_group_are_the_same() -> None:
 
 def test_an_end_of_a_range_is_the_bytes_of_a_key() -> None:
     assert b'"-5"' == range_bound(grouped("delimited", "int"), "-5")
-    with pytest.raises(InvalidInput, match="no useful order"):
+    with pytest.raises(InvalidInput, match="cannot be read by range"):
         range_bound(grouped("json", "double"), "1.5")
 
 

@@ -137,13 +137,13 @@ def test_only_a_pipeline_that_nobody_runs_or_will_start_is_brought_back(two: Wri
     name = two.deployed.pipeline
     require_stopped(two.settings, two.registry, name)
     want(name, RUNNING, two.settings, two.registry)
-    with pytest.raises(InvalidInput, match="pipeline is to run") as refused:
+    with pytest.raises(InvalidInput, match="pipeline is not stopped") as refused:
         require_stopped(two.settings, two.registry, name)
     assert f"run `rollforward stop {name}` first" == refused.value.hint
     want(name, STOPPED, two.settings, two.registry)
     # It is to stop, and its driver has not ended yet: any living process is good enough for one.
     two.registry.driver_started(name, pid=os.getpid(), process_started=psutil.Process().create_time(), host="here")
-    with pytest.raises(InvalidInput, match="pipeline is to run"):
+    with pytest.raises(InvalidInput, match="pipeline is not stopped"):
         require_stopped(two.settings, two.registry, name)
 
 

@@ -1,0 +1,43 @@
+"""docs/cli.md and docs/settings.md are generated from the code, and everything in them is described."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pytest
+from typer.testing import CliRunner
+
+from ops import reference
+from ops.cli.main import app
+from pipelines.settings import Settings
+from pipelines.settings_table import PARTS
+
+COMMANDS = dict(reference.commands())
+
+
+def test_the_pages_are_current():
+    for path, page in reference.pages().items():
+        assert page == path.read_text(encoding="utf-8"), "run: python -m ops.reference"
+
+
+def test_every_setting_is_described_and_every_part_begins_with_one():
+    assert [] == [name for name, field in Settings.model_fields.items() if not field.description]
+    assert set(PARTS.values()) <= set(Settings.model_fields)
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_describes_every_parameter_and_has_an_example(name):
+    assert [] == [parameter.name for parameter in COMMANDS[name].params if not parameter.help]
+    assert f"rollforward {name}" in COMMANDS[name].epilog
+    result = CliRunner().invoke(app, [*name.split(), "--help"], prog_name="rollforward")
+    assert 0 == result.exit_code, result.output
+
+
+def test_every_example_uses_a_command_and_flags_that_exist():
+    examples = re.findall(r"^rollforward ([^|&\n]*)", reference.cli_page(), re.MULTILINE)
+    assert len(examples) >= len(COMMANDS)
+    for words in map(shlex.split, examples):
+        command = COMMANDS.get(" ".join(words[:2])) or COMMANDS[words[0]]
+        flags = {flag for parameter in command.params for flag in (*parameter.opts, *parameter.secondary_opts)}
+        assert {word for word in words if re.match(r"--?[a-z]", word)} <= flags, words
