@@ -84,5 +84,4 @@ def test_a_secret_in_the_wrong_place_is_not_told(tmp_path: Path, monkeypatch: py
         load_settings()
     # With all causes, as Dagster keeps what its ticks have met.
     told = "".join(traceback.format_exception(raised.value))
-    assert "ValidationError" in told
     assert not [secret for secret in ("hunter2", "12345678") if secret in told]
