@@ -1,4 +1,4 @@
-"""Asking a running driver to compute a period of a result again, and waiting for its answer."""
+"""Requests a backfill from a pipeline's running driver and waits for the result."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from typing import Any
 from ops import control
 from ops.environment import Progress
 from pipelines.deploy import deployed_queries
-from pipelines.periods import DAY_MS, HOUR_MS, require_time_group, time_group
+from pipelines.periods import DAY_MS, backfill_queries, require_time_group
 from pipelines.plan import Query
 from pipelines.recomputes import DONE, FAILED, RecomputeRow, Recomputes
 from pipelines.registry import Registry
-from pipelines.rewind import chosen
 from statestore.errors import InvalidInput, Unavailable
 
 _POLL_S = 0.2
@@ -23,7 +22,7 @@ _POLL_S = 0.2
 
 @dataclass(frozen=True)
 class Backfilled:
-    """One query's answer. `batch` is None for a dry run; the figures are those of `Compared`, in keys."""
+    """One query's answer. `batch` is that of the last slice, None for a dry run; `figures` are those of `Compared`."""
 
     query: str
     period_from: str
@@ -31,6 +30,11 @@ class Backfilled:
     dry_run: bool
     batch: int | None
     figures: dict[str, int]
+
+    @classmethod
+    def of(cls, row: RecomputeRow) -> Backfilled:
+        """The finished slices of a request."""
+        return cls(row.query, moment(row.from_ms), moment(row.next_ms), row.dry_run, row.batch, row.counts)
 
     @property
     def corrected(self) -> int:
@@ -45,26 +49,20 @@ class Backfilled:
 
 def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
     """The queries meant: the one that is named, or all that are grouped by time. Raises `InvalidInput`."""
-    row = registry.pipeline(pipeline)
-    if query is not None:
-        found = [deployed.query for deployed in chosen(row, query, None)]
-        require_time_group(found[0])
-        return found
-    queries = [deployed.query for deployed in deployed_queries(row)]
-    timed = [one for one in queries if time_group(one) is not None]
-    if not timed:
-        require_time_group(queries[0])
-    return timed
+    queries = [deployed.query for deployed in deployed_queries(registry.pipeline(pipeline))]
+    return backfill_queries(queries, () if query is None else (query.lower(),))
 
 
 def require_whole(query: Query, from_ms: int, to_ms: int) -> None:
     """Raises `InvalidInput` unless the period has whole hours, or whole days where the result has no hours."""
-    step_ms = DAY_MS if require_time_group(query).step_ms >= DAY_MS else HOUR_MS
+    step_ms = require_time_group(query).unit_ms
     if from_ms >= to_ms:
-        raise InvalidInput("period is empty", start=moment(from_ms), end=moment(to_ms), hint="--to is not included")
+        hint = "--to is exclusive and must be later than --from"
+        raise InvalidInput("time range is empty", start=moment(from_ms), end=moment(to_ms), hint=hint)
     if from_ms % step_ms or to_ms % step_ms:
         unit = "days" if step_ms == DAY_MS else "hours"
-        raise InvalidInput(f"period must be of whole {unit}", start=moment(from_ms), end=moment(to_ms))
+        message = f"time range must consist of whole {unit} in UTC"
+        raise InvalidInput(message, query=query.name, start=moment(from_ms), end=moment(to_ms))
 
 
 def backfill(
@@ -78,36 +76,50 @@ def backfill(
     timeout_s: float = 3600.0,
     tell: Progress = lambda _step, _detail: None,
     on_asked: Callable[[str], None] = lambda _id: None,
+    published: bool = False,
+    await_driver: bool = False,
 ) -> Backfilled:
-    """Have the driver compute a period again, from `from_ms`, included, to `to_ms`, not included; gives how it compares.
+    """Have the driver recompute `from_ms` (inclusive) to `to_ms` (exclusive); returns what differed.
 
+    `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
+    driver if none runs now.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
     require_whole(query, from_ms, to_ms)
     deployed_at = registry.pipeline(pipeline).deployed_at
-    _require_running(registry, pipeline)
+    if not await_driver:
+        _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)
-    request = rows.ask(pipeline, query.name, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, deployed_at=deployed_at)
+    request = rows.ask(
+        pipeline,
+        query.name,
+        from_ms=from_ms,
+        to_ms=to_ms,
+        dry_run=dry_run,
+        deployed_at=deployed_at,
+        published=published,
+    )
     on_asked(request)
     row = _wait(registry, rows, request, pipeline, timeout_s, tell)
     if row.state == FAILED:
+        changed = row.next_ms > from_ms and not dry_run
         raise InvalidInput(
-            "period could not be computed, nothing was changed",
+            "backfill failed; " + (f"it is complete up to {moment(row.next_ms)}" if changed else "nothing was changed"),
             pipeline=pipeline,
             query=query.name,
             start=moment(from_ms),
             end=moment(to_ms),
             reason=row.error,
         )
-    return Backfilled(query.name, moment(from_ms), moment(to_ms), dry_run, row.batch, dict(row.report))
+    return Backfilled.of(row)
 
 
 def _require_running(registry: Registry, pipeline: str) -> None:
     if control.status(registry, pipeline).state not in ("starting", "recovering", "running"):
         raise Unavailable(
-            "pipeline does not run, so nobody can put a period between its batches",
+            "pipeline is not running, and a backfill needs its driver",
             pipeline=pipeline,
-            hint=f"`rollforward start {pipeline}`",
+            hint=f"run `rollforward start {pipeline}`",
         )
 
 
@@ -119,19 +131,20 @@ def _wait(
     while True:
         row = rows.get(request)
         if row is None:
-            raise Unavailable("request was lost with its database", request=request, hint="ask again")
+            raise Unavailable("backfill request is missing from the database", request=request, hint="run it again")
         if row.state in (DONE, FAILED):
             return row
         state = control.status(registry, pipeline).state
-        tell(row.query, f"{row.state}; pipeline {state}")
+        progress = f", done up to {moment(row.next_ms)}" if row.next_ms > row.from_ms else ""
+        tell(row.query, f"{row.state}{progress}; pipeline {state}")
         if time.monotonic() > deadline:
             withdrawn = rows.withdraw(request)
             raise Unavailable(
-                "no answer in time" if withdrawn else "it takes longer; the driver goes on with it",
+                "backfill timed out and was cancelled" if withdrawn else "timed out waiting; the backfill continues",
                 pipeline=pipeline,
                 request=request,
                 state=state,
-                hint=f"look at `rollforward top {pipeline} --once`",
+                hint=f"check the pipeline with `rollforward top {pipeline} --once`",
             )
         time.sleep(_POLL_S)
 

@@ -7,7 +7,7 @@ begins with a date such as `2013-01-31` and perhaps an hour; or three whole numb
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -38,6 +38,11 @@ class TimeGroup:
     of_record: bool
     slack_ms: int
     of_key: Callable[[dict[str, Any]], int | None]
+
+    @property
+    def unit_ms(self) -> int:
+        """The shortest range that can be backfilled: a day for keys that are dates, otherwise an hour."""
+        return DAY_MS if self.step_ms >= DAY_MS else HOUR_MS
 
     def rows(self, query: Query, from_ms: int, to_ms: int) -> str:
         """Spark SQL for the source's rows that can belong to keys from `from_ms`, included, to `to_ms`, not included."""
@@ -70,17 +75,34 @@ def require_time_group(query: Query) -> TimeGroup:
     found = time_group(query)
     if found is None and query.changelog and not query.stateless:
         raise InvalidInput(
-            "query aggregates a table, and periods of such a result cannot be computed again",
+            "query aggregates a table, so it cannot be backfilled by time",
             query=query.name,
             table=query.source.name,
-            hint="`rollforward reset` computes all of it again",
+            hint="`rollforward reset` recomputes the whole result",
         )
     if found is None:
         raise InvalidInput(
-            "query is not grouped by time, so it has no periods to compute again",
+            "query is not grouped by time, so it cannot be backfilled",
             query=query.name,
-            hint="give it a window, or group it by a date; `rollforward reset` computes all of it again",
+            hint="add a window or group by a date; `rollforward reset` recomputes the whole result",
         )
+    return found
+
+
+def backfill_queries(queries: Sequence[Query], names: Sequence[str] = ()) -> list[Query]:
+    """The named queries, or without names all that are grouped by time.
+
+    Raises `InvalidInput` for an unknown name, for a named query that is not grouped by time, and if none is.
+    """
+    known = {query.name: query for query in queries}
+    for name in names:
+        if name not in known:
+            hint = f"choose from: {', '.join(known)}"
+            raise InvalidInput("pipeline has no such table", query=name[:100], hint=hint)
+        require_time_group(known[name])
+    found = [known[name] for name in names] or [query for query in queries if time_group(query) is not None]
+    if not found and queries:
+        require_time_group(queries[0])
     return found
 
 

@@ -1,7 +1,7 @@
 """Requests to compute a period of a result again: rows that a person or Dagster writes and the pipeline's driver takes.
 
-    asked ──the driver begins──► running ──the batch is done, or the dry run──► done
-      │                            ├──it cannot be computed; nothing is changed──► failed
+    asked ──the driver begins──► running ──the last slice is done──► done
+      │                            ├──a slice cannot be computed; earlier ones stay──► failed
       │                            ▼ a dry run
       └──nobody waits for it any more──► withdrawn
 
@@ -15,7 +15,7 @@ import time
 import uuid
 from typing import Any
 
-from sqlalchemy import JSON, BigInteger, Boolean, ColumnElement, Engine, Float, String, Text, select, update
+from sqlalchemy import JSON, BigInteger, Boolean, ColumnElement, Engine, Float, String, Text, case, func, select, update
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.database import Base
@@ -27,7 +27,8 @@ _TAKEN = "taken"
 class RecomputeRow(Base):
     """One request. The period is from `from_ms`, included, to `to_ms`, not included; times in seconds since 1970.
 
-    `report` is the comparison once it is done, and before that how often the request was taken.
+    `report` sums the comparisons of the finished slices, which end at `done_until_ms`. While the request is open it
+    also counts the attempts at the current slice. Dagster's partitions show it up to `published_until_ms`.
     """
 
     __tablename__ = "recomputes"
@@ -43,11 +44,28 @@ class RecomputeRow(Base):
     batch: Mapped[int | None] = mapped_column(BigInteger, default=None)
     report: Mapped[dict[str, Any]] = mapped_column(JSON, default=dict)
     error: Mapped[str] = mapped_column(Text, default="")
+    done_until_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
+    published_until_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
+
+    @property
+    def next_ms(self) -> int:
+        """Where the next slice begins; everything before it is done."""
+        if self.state == DONE:
+            return self.to_ms
+        return self.from_ms if self.done_until_ms is None else self.done_until_ms
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The comparison of the finished slices."""
+        return {name: count for name, count in self.report.items() if name != _TAKEN}
 
     @property
     def taken(self) -> int:
         """How many drivers have begun with it and not stopped in order, while it is not settled."""
         return int(self.report.get(_TAKEN, 0))
+
+
+_DONE_UNTIL = func.coalesce(RecomputeRow.done_until_ms, RecomputeRow.from_ms)
 
 
 class Recomputes:
@@ -57,12 +75,21 @@ class Recomputes:
         self._sessions = sessionmaker(engine, expire_on_commit=False)
 
     def ask(
-        self, pipeline: str, query: str, *, from_ms: int, to_ms: int, dry_run: bool, deployed_at: float = 0.0
+        self,
+        pipeline: str,
+        query: str,
+        *,
+        from_ms: int,
+        to_ms: int,
+        dry_run: bool,
+        deployed_at: float = 0.0,
+        published: bool = False,
     ) -> str:
         """Write a request; gives its id.
 
         `deployed_at`, in seconds since 1970, is that of the pipeline that is meant: one that is deployed under its name
-        later refuses the request. The clock of whoever deployed it may be ahead.
+        later refuses the request. The clock of whoever deployed it may be ahead. `published` says that the caller is a
+        Dagster run, which fills the partitions itself.
         """
         row = RecomputeRow(
             id=uuid.uuid4().hex,
@@ -72,6 +99,7 @@ class Recomputes:
             to_ms=to_ms,
             dry_run=dry_run,
             asked_at=max(time.time(), deployed_at),
+            published_until_ms=to_ms if published else None,
         )
         with self._begin() as session, session.begin():
             session.add(row)
@@ -95,11 +123,11 @@ class Recomputes:
 
     def take(self, row: RecomputeRow) -> bool:
         """The driver begins with it; False if it was withdrawn meanwhile."""
-        return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={_TAKEN: row.taken + 1})
+        return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
 
     def put_back(self, row: RecomputeRow) -> None:
         """The driver that took this row stops in order: it does not count as one that has begun with it."""
-        self._move(row.id, (RUNNING,), report={_TAKEN: row.taken})
+        self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
 
     def withdraw(self, request: str) -> bool:
         """Nobody waits for it any more; False if a driver has begun to put the period right, and goes on with that."""
@@ -107,16 +135,39 @@ class Recomputes:
         before = (ASKED, RUNNING) if row is not None and row.dry_run else (ASKED,)
         return self._move(request, before, state=WITHDRAWN, finished_at=time.time())
 
-    def done(self, request: str, *, batch: int | None, report: dict[str, Any]) -> None:
-        """It is computed, and what differed is committed as `batch`; None where nothing is written."""
-        self._move(request, (ASKED, RUNNING), state=DONE, batch=batch, report=report, finished_at=time.time())
+    def slice_done(self, request: str, *, from_ms: int, to_ms: int, batch: int | None, counts: dict[str, int]) -> None:
+        """Record a finished slice; the last one completes the request. A slice that is reported twice counts once."""
+        row = self.get(request)
+        if row is None or row.next_ms != from_ms:
+            return
+        before = row.counts
+        report = {name: before.get(name, 0) + count for name, count in {**counts, "slices": 1}.items()}
+        report["tasks"] = max(before.get("tasks", 0), counts.get("tasks", 0))
+        changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
+        if to_ms >= row.to_ms:
+            changed |= {"state": DONE, "finished_at": time.time()}
+        # A fenced driver may still report a slice that its successor has recorded already.
+        self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
+
+    def unpublished(self) -> list[RecomputeRow]:
+        """Backfills with finished slices that Dagster's partitions do not show yet, oldest first."""
+        published = func.coalesce(RecomputeRow.published_until_ms, RecomputeRow.from_ms)
+        done = case((RecomputeRow.state == DONE, RecomputeRow.to_ms), else_=_DONE_UNTIL)
+        wanted = select(RecomputeRow).where(~RecomputeRow.dry_run, published < done).order_by(RecomputeRow.asked_at)
+        with self._begin() as session:
+            return list(session.scalars(wanted))
+
+    def published(self, request: str, until_ms: int) -> None:
+        """Dagster's partitions show the request up to this time."""
+        self._move(request, (RUNNING, DONE, FAILED), published_until_ms=until_ms)
 
     def failed(self, request: str, error: str) -> None:
-        """It cannot be computed; nothing is changed."""
+        """The next slice cannot be computed. Finished slices stay committed."""
         self._move(request, (ASKED, RUNNING), state=FAILED, error=error, finished_at=time.time())
 
-    def _move(self, request: str, before: tuple[str, ...], **changed: Any) -> bool:
-        change = update(RecomputeRow).where(RecomputeRow.id == request, RecomputeRow.state.in_(before)).values(changed)
+    def _move(self, request: str, before: tuple[str, ...], *conditions: ColumnElement[bool], **changed: Any) -> bool:
+        mine = RecomputeRow.id == request, RecomputeRow.state.in_(before)
+        change = update(RecomputeRow).where(*mine, *conditions).values(changed)
         with self._begin() as session, session.begin():
             return bool(session.execute(change).rowcount)  # type: ignore[attr-defined]
 

@@ -51,7 +51,7 @@ WORKER_POINTS = ("worker.staged",)
 # Met only where a driver computes a batch itself.
 SMALL_POINTS = ("driver.small",)
 # Met only where a period is computed again.
-RECOMPUTE_POINTS = ("driver.recomputed",)
+RECOMPUTE_POINTS = ("driver.backfill-indexed", "driver.recomputed", "driver.slice-done", "driver.slice-recorded")
 # Of a run that archives a topic.
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")
 # Met only where an expression fails of a record.

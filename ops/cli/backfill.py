@@ -1,4 +1,4 @@
-"""`backfill`: compute a period of a result again, and put right what differs."""
+"""`backfill`: recompute a time range of a result and correct what differs."""
 
 from __future__ import annotations
 
@@ -17,29 +17,30 @@ def register(app: typer.Typer) -> None:
     app.command(
         epilog="[bold]rollforward backfill flights --from 2013-01-01 --to 2013-01-08 --dry-run[/]\n\n"
         "[bold]rollforward backfill shop --query hourly --from 2026-03-01T06:00 --to 2026-03-01T09:00[/]\n\n"
-        "The same from Dagster: materialize partitions of the asset <table>_by_day or <table>_by_hour."
+        "In Dagster, materialize partitions of <table>_by_day or <table>_by_hour. "
+        "To backfill regularly, see [bold]rollforward schedule[/]."
     )(backfill)
 
 
 def backfill(
     pipeline: PipelineName,
     since: Annotated[
-        str, typer.Option("--from", metavar="TIME", help="Begin, included: 2026-03-01 or 2026-03-01T06:00 (UTC).")
+        str, typer.Option("--from", metavar="TIME", help="Start, inclusive: 2026-03-01 or 2026-03-01T06:00 (UTC).")
     ],
-    until: Annotated[str, typer.Option("--to", metavar="TIME", help="End, not included.")],
+    until: Annotated[str, typer.Option("--to", metavar="TIME", help="End, exclusive.")],
     query: Annotated[
-        str | None, typer.Option("--query", help="Only this query; default: all that are grouped by time.")
+        str | None, typer.Option("--query", help="Backfill only this table. Default: all that are grouped by time.")
     ] = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only compute and compare with what the stream has.")
+        bool, typer.Option("--dry-run", help="Only compare with the stream's result; change nothing.")
     ] = False,
     timeout_s: Annotated[float, typer.Option("--timeout", min=1, help="Seconds to wait for each query.")] = 3600.0,
     json: Json = False,
 ) -> None:
-    """Compute a period of every result that is grouped by time again, from the source topic, while the pipeline runs.
+    """Recompute a time range from the source topic, late records included, while the pipeline runs.
 
-    The driver does it as one batch between two others. Keys that differ from the stream's own result are put right in the
-    store and the result topic, late records included; equal ones are left alone, so doing it twice changes nothing.
+    Keys that differ from the stream's result are corrected in the store and the result topic, so repeating a backfill
+    changes nothing. A long backfill runs in slices with live batches between them.
     """
     from ops.backfill import backfill as run
     from ops.backfill import periods_of
@@ -64,7 +65,7 @@ def backfill(
     if json:
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})
         return
-    names = ("keys", "equal", "changed", "added", "removed", "expired", "records")
+    names = ("keys", "equal", "changed", "added", "removed", "expired", "records", "slices")
     table(("query", "batch", *names), [(o.query, o.batch, *(o.figures.get(n, 0) for n in names)) for o in done])
     if dry_run:
-        say("Nothing was changed. Without --dry-run what differs is put right.")
+        say("Nothing was changed. Run without --dry-run to apply the corrections.")

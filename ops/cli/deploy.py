@@ -7,39 +7,57 @@ from typing import Annotated, Any
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here, stack_of
+from ops.cli import schedule
+from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, progress, say, table
+from ops.cli.output import answer, say, table
 
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
-        "Deploying the same statements twice is harmless. Other statements need another name."
+        "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
+        "Deploying the same statements again is safe, and changes only the backfill schedule if you give one. "
+        "Different statements need a new pipeline name."
     )(deploy)
 
 
 def deploy(
     file: Annotated[
         Path,
-        typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=True, help="SQL statements, UTF-8."),
+        typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=True, help="SQL statements in UTF-8."),
     ],
-    pipeline: Annotated[str, typer.Option("--pipeline", "-p", help="Name: a-z, 0-9 and _. Topics begin with it.")],
+    pipeline: Annotated[
+        str, typer.Option("--pipeline", "-p", help="Pipeline name, from a-z, 0-9 and _. It prefixes the topic names.")
+    ],
     json: Json = False,
+    cron: Annotated[str | None, typer.Option("--backfill-cron", metavar="CRON", help=schedule.CRON_HELP)] = None,
+    lookback: Annotated[
+        str | None, typer.Option("--backfill-lookback", metavar="DURATION", help=schedule.LOOKBACK_HELP)
+    ] = None,
+    timezone: Annotated[
+        str | None, typer.Option("--backfill-timezone", metavar="ZONE", help=schedule.TIMEZONE_HELP)
+    ] = None,
+    tables: Annotated[
+        list[str] | None, typer.Option("--backfill-query", metavar="TABLE", help=schedule.QUERY_HELP)
+    ] = None,
 ) -> None:
-    """Check a file of SQL, create its topics, and register it as a pipeline."""
+    """Check a SQL file, create its topics, and register it as a pipeline."""
+    from ops.earliest import check_start
     from pipelines.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
-    from statestore.errors import InvalidInput
+    from pipelines.textfiles import read_text
 
-    try:
-        sql = file.read_text(encoding="utf-8")
-    except UnicodeDecodeError as error:
-        raise InvalidInput("file is not UTF-8 text", file=file, error=error.reason, hint="save it as UTF-8") from error
+    backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
+    sql = read_text(file)
     settings = settings_of_here()
     with registry_of(settings) as registry:
-        row, changed = deploy_pipeline(sql, pipeline, settings, registry)
+        before = registry.find(pipeline)
+        row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill)
+        if before is None:
+            check_start(row, settings, registry)
+        scheduled, warnings = schedule.current_schedule(registry, pipeline)
     queries = [
         {
             "query": deployed.query.name,
@@ -50,32 +68,24 @@ def deploy(
         }
         for deployed in deployed_queries(row)
     ]
-    dagster = "" if not changed else _reload(stack_of(settings).status().dagster_url)
+    dagster = schedule.reload_dagster(settings) if changed else ""
     if json:
-        answer({"pipeline": pipeline, "changed": changed, "queries": queries, "dagster": dagster or None})
+        shown = {"backfill_schedule": None if scheduled is None else scheduled.to_json(), "warnings": warnings}
+        answer({"pipeline": pipeline, "changed": changed, "queries": queries, "dagster": dagster or None, **shown})
         return
-    _show(pipeline, queries, changed=changed)
+    _show(pipeline, queries, changed=changed, new=before is None)
+    schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")
-    say(f"Next: rollforward start {pipeline}")
+    if row.desired != "running":
+        say(f"Next: rollforward start {pipeline}")
 
 
-def _reload(url: str | None) -> str:
-    """Make a running Dagster see the new pipeline; gives what to tell people. Its failure leaves the deploy as it is."""
-    if url is None:
-        return ""
-    from ops.dagster.reload import reload_definitions
-
-    with progress("Deploying") as tell:
-        tell("dagster", "loading the new definitions")
-        loaded = reload_definitions(url)
-    return f"shows it on {url}" if loaded else f"could not load it: reload the definitions on {url}"
-
-
-def _show(pipeline: str, queries: list[dict[str, Any]], *, changed: bool) -> None:
-    say(
-        f"Pipeline {pipeline} is deployed." if changed else f"Pipeline {pipeline} was deployed before, nothing changed."
-    )
+def _show(pipeline: str, queries: list[dict[str, Any]], *, changed: bool, new: bool) -> None:
+    if changed and new:
+        say(f"Pipeline {pipeline} is deployed.")
+    else:
+        say(f"Pipeline {pipeline} was deployed before, {'its backfill schedule' if changed else 'nothing'} changed.")
     table(
         ("query and store", "reads topic", "writes topic", "tasks"),
         [(q["query"], q["source"], q["output_topic"], q["tasks"]) for q in queries],

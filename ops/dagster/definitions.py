@@ -14,9 +14,11 @@ from ops.dagster import old_runs
 from ops.dagster.alerts import alerts
 from ops.dagster.archive import archive_assets
 from ops.dagster.backfill import backfill_assets
+from ops.dagster.backfill_partitions import backfill_partitions
+from ops.dagster.backfill_schedules import backfill_schedules, scheduled_backfill
 from ops.dagster.batches import observe_batches
 from ops.dagster.catalogue import pipeline_assets, unreachable_metastore
-from ops.dagster.deployed import read_deployed
+from ops.dagster.deployed import opened, read_deployed
 from ops.dagster.drift import drift_checks
 from ops.dagster.health import health_checks
 from ops.dagster.jobs import JOBS
@@ -25,24 +27,27 @@ from ops.dagster.maintenance import WORK_JOBS
 from ops.dagster.reconcile import reconcile
 from ops.dagster.resetting import RESET_JOBS
 from ops.environment import settings_now
+from pipelines.data_starts import DataStarts
 from pipelines.settings import Settings
 
-ALL_JOBS = [*JOBS, *RESET_JOBS, *WORK_JOBS, old_runs.delete_old_runs]
+ALL_JOBS = [*JOBS, *RESET_JOBS, *WORK_JOBS, old_runs.delete_old_runs, scheduled_backfill]
 SCHEDULES = [*WORK_SCHEDULES, old_runs.SCHEDULE]
-SENSORS = [reconcile, observe_batches, alerts]
+SENSORS = [reconcile, observe_batches, alerts, backfill_partitions]
 
 
 def build_definitions(settings: Settings) -> dg.Definitions:
     """Definitions of what is deployed now. Raises for wrong settings only."""
     try:
         pipelines, broken = read_deployed(settings)
+        with opened(settings) as registry:
+            starts, backfills = DataStarts(registry.engine), backfill_schedules(registry, pipelines)
     except (SQLAlchemyError, OSError) as error:
         unreachable = [unreachable_metastore(str(error))]
         return dg.Definitions(assets=unreachable, jobs=ALL_JOBS, sensors=SENSORS, schedules=SCHEDULES)
     drift, drift_schedules = drift_checks(pipelines)
     health, health_schedules = health_checks(pipelines)
     archive, archive_schedules = archive_assets(pipelines, settings)
-    worked = [*backfill_assets(pipelines), *archive]
+    worked = [*backfill_assets(pipelines, starts), *archive]
     return dg.Definitions(
         assets=[
             *(_described(spec, settings) for spec in pipeline_assets(pipelines, broken)),
@@ -50,7 +55,7 @@ def build_definitions(settings: Settings) -> dg.Definitions:
         ],
         asset_checks=[*drift, *health],
         jobs=ALL_JOBS,
-        schedules=[*SCHEDULES, *drift_schedules, *health_schedules, *archive_schedules],
+        schedules=[*SCHEDULES, *drift_schedules, *health_schedules, *archive_schedules, *backfills],
         sensors=SENSORS,
     )
 

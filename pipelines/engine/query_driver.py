@@ -39,10 +39,11 @@ from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.journal import Journal
 from pipelines.engine.merge import has_fixed_states
 from pipelines.engine.pace import Bounds, Pace
-from pipelines.engine.recomputing import TAKINGS_MAX, Requests, given_up_of, planned_recompute
+from pipelines.engine.recomputing import TAKINGS_MAX, Requests, given_up_of
 from pipelines.engine.resultlimit import ResultLimit
 from pipelines.engine.servers import StoreServers
 from pipelines.engine.shorten import is_suspect, shortened
+from pipelines.engine.slices import Slices
 from pipelines.engine.small import NotComputed
 from pipelines.engine.source import SourceTopic, without_lost
 from pipelines.engine.spark import SparkNotStarted, SparkStart
@@ -148,6 +149,7 @@ class QueryDriver:
         self._cut = None if by_time is None else by_time.shortened
         self._intake = Intake(self._source, self._pace, by_time)
         self._stager = Stager(deployed, settings, self._source, servers, spark)
+        self._slices = Slices(self.query, self._source, self._stager.extents, limit=settings.max_records_per_batch)
         self._lag = 0
         self._thread: threading.Thread | None = None
         self._commits = ThreadPoolExecutor(max_workers=self.query.tasks, thread_name_prefix=f"commit-{self.query.name}")
@@ -511,6 +513,7 @@ class QueryDriver:
     def _follow(self, goal: dict[int, int] | None) -> None:
         try:
             looked = time.monotonic()
+            behind, live_until = False, 0.0
             while not self.stopping.is_set():
                 started = time.monotonic()
                 if started - looked > _LOOK_S:
@@ -518,11 +521,14 @@ class QueryDriver:
                     # A query may have met damage and stopped its task, and no batch come that would notice.
                     self._figures_of_open("a task was not running")
                     looked = started
-                asked = self._requests.next()
+                # After a backfill's turn, a stream that is behind gets as much time as that turn took.
+                asked = None if behind and started < live_until else self._requests.next()
                 if asked is not None:
                     self._ahead.drop()
                     with self._recomputing(), self._put_back(asked):
                         self._answer(asked)
+                    answered = time.monotonic()
+                    live_until, started = answered + (answered - started), answered
                 ends = goal if goal is not None else self._stable_ends()
                 behind = self._next_batch(ends, started)
                 if goal is not None and not behind:
@@ -595,11 +601,14 @@ class QueryDriver:
     def _answer(self, asked: RecomputeRow) -> None:
         """Do what a request asks for. What refuses it before the plan leaves the stream as it is."""
         try:
-            recompute = planned_recompute(self.query, asked, self._source, self._intake.ends)
+            recompute = self._slices.next(asked, self._intake.ends)
+            if recompute is None:
+                self._requests.put_back(asked)
+                return
             planned = self._planned(self._intake.nothing(), recompute)
             if asked.dry_run:
                 self._stager.period(self.query, planned, recompute, dry_run=True)
-                self._requests.done(asked.id, None, self._stager.compared)
+                self._requests.done(recompute, None, self._stager.compared)
                 return
         except (Fenced, SparkNotStarted):
             # The request stays: the next driver answers it.
@@ -625,7 +634,6 @@ class QueryDriver:
     def _recompute(self, query: Query, planned: Planned) -> None:
         """3 to 6. A period that cannot be computed is given up, unless a part of it is committed."""
         assert planned.recompute is not None
-        request = planned.recompute.request
         try:
             self._run(query, planned, time.monotonic())
         except SparkNotStarted:
@@ -637,7 +645,7 @@ class QueryDriver:
                 raise
             self._give_up(query, planned, str(error))
             return
-        self._requests.done(request, planned.batch, self._stager.compared)
+        self._requests.done(planned.recompute, planned.batch, self._stager.compared)
 
     def _may_be_committed(self, query: Query, planned: Planned, why: str) -> bool:
         """Whether a task may have committed its part. One whose server is gone may have, which only its next opening tells."""

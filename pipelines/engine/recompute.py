@@ -94,7 +94,8 @@ class RecomputeJob:
         rows = collected(frame, large=self.job.large_rows)
         staged = counts.staged([row for row in rows if row.rows > 0])
         sums = {name: sum(row[name] for row in rows) for name in _FIGURES}
-        return Staged(replace(staged, dead_letters=0), Compared(len(rows), staged.records, **sums))
+        # The stream has counted these records already.
+        return Staged(replace(staged, records=0, dead_letters=0), Compared(len(rows), staged.records, **sums))
 
     def try_out(self, records: Input, results: ResultLimit, refused: dict[tuple[int, int], str]) -> None:
         """Compute everything and stage nothing. Raises what Spark raises."""
@@ -181,7 +182,8 @@ class TimeGroupTest:
     period: Period
 
     def __call__(self, key: bytes) -> bool:
-        time_ms = self.group.of_key(decode_key(self.query, key))
+        # Called for every stored key in every slice, and a window's start needs no decoding.
+        time_ms = _window_start(key) if self.query.window else self.group.of_key(decode_key(self.query, key))
         return time_ms is not None and self.period.from_ms <= time_ms < self.period.to_ms
 
 

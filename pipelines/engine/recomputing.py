@@ -1,4 +1,5 @@
-"""Takes requests to compute a period again into the stream of one query: each is a planned batch between two others.
+"""Takes requests to compute a period again into the stream of one query: each is a planned batch between two others,
+or several if it is long (see `slices.py`).
 
     1 offsets   where the period's records begin, by Kafka's time index or else from the start; up to where the batch
                 before has ended. Records that may be gone refuse the request, unless the archive has them; those of a
@@ -32,6 +33,7 @@ from pipelines.recomputes import RecomputeRow, Recomputes
 from statestore.batches import Recompute
 from statestore.clock import now_ms
 from statestore.errors import InvalidInput
+from statestore.failpoints import reach
 
 log = structlog.get_logger()
 TAKINGS_MAX = 2
@@ -58,11 +60,11 @@ class Requests:
     def _take(self) -> RecomputeRow | None:
         row = self.rows.next(self.pipeline, self.query)
         if row is not None and row.asked_at < self.since:
-            log.warning("period is refused", pipeline=self.pipeline, query=self.query, request=row.id)
-            self.rows.failed(row.id, "it was asked of an earlier pipeline of this name; ask again")
+            log.warning("backfill rejected", pipeline=self.pipeline, query=self.query, request=row.id)
+            self.rows.failed(row.id, "it was requested for an earlier pipeline of this name; request it again")
             return None
         if row is not None and row.taken >= TAKINGS_MAX:
-            log.error("period is given up", pipeline=self.pipeline, query=self.query, request=row.id, taken=row.taken)
+            log.error("backfill aborted", pipeline=self.pipeline, query=self.query, request=row.id, taken=row.taken)
             self.rows.failed(row.id, given_up_of(row.taken))
             return None
         return row if row is not None and self.rows.take(row) else None
@@ -75,9 +77,12 @@ class Requests:
 
         self._asked(put_back)
 
-    def done(self, request: str, batch: int | None, compared: Compared) -> None:
-        """Tell that it is computed."""
-        self._asked(lambda: self.rows.done(request, batch=batch, report=compared.to_json()))
+    def done(self, part: Recompute, batch: int | None, compared: Compared) -> None:
+        """Record that a slice is committed as `batch`, or with None that a dry run has compared it."""
+        reach("driver.slice-done")
+        bounds = {"from_ms": part.from_ms, "to_ms": part.to_ms}
+        self._asked(lambda: self.rows.slice_done(part.request, **bounds, batch=batch, counts=compared.to_json()))
+        reach("driver.slice-recorded")
 
     def failed(self, request: str, error: str) -> None:
         """Tell that it is not."""
@@ -87,13 +92,13 @@ class Requests:
         try:
             return question()
         except SQLAlchemyError as error:
-            log.warning("requests cannot be reached", pipeline=self.pipeline, error=str(error).splitlines()[0])
+            log.warning("cannot read backfill requests", pipeline=self.pipeline, error=str(error).splitlines()[0])
             return None
 
 
 def given_up_of(drivers: int) -> str:
     """Why a period is given up that so many drivers have ended of."""
-    return f"{drivers} drivers have begun with it and ended before it was computed; try a shorter period"
+    return f"{drivers} drivers crashed while computing it; try a shorter range or a lower max_records_per_batch"
 
 
 def period_of(planned: Recompute | RecomputeRow, *, dry_run: bool = False) -> Period:
@@ -102,13 +107,15 @@ def period_of(planned: Recompute | RecomputeRow, *, dry_run: bool = False) -> Pe
 
 
 def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends: dict[int, int]) -> Recompute:
-    """1. Raises `InvalidInput` where the query has no periods, or where records of this one are gone."""
+    """1, for the part of the request that is not done yet. Raises `InvalidInput` if its records may be gone."""
     group = require_time_group(query)
     if source.is_compacted():
         raise InvalidInput(
-            "source topic is compacted: records that were counted are gone", query=query.name, topic=query.source.topic
+            "source topic is compacted, so a backfill would miss records that the stream has counted",
+            query=query.name,
+            topic=query.source.topic,
         )
-    from_ms = max(0, row.from_ms - group.slack_ms)
+    from_ms = max(0, row.next_ms - group.slack_ms)
     # Before the beginnings are asked: these tell of what retention takes in between.
     found = source.at_time(from_ms) if group.of_record else {}
     begins = source.begins()
@@ -119,7 +126,7 @@ def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends
         _require_archived(query, source, gone, None if kept_from_ms is None else kept_from_ms + group.slack_ms)
         starts |= dict.fromkeys(gone, 0)
     ranges = tuple(source.range(p, min(starts.get(p, 0), end), end) for p, end in sorted(ends.items()))
-    return Recompute(row.id, row.from_ms, row.to_ms, ranges)
+    return Recompute(row.id, row.next_ms, row.to_ms, ranges)
 
 
 def _require_archived(query: Query, source: SourceTopic, gone: dict[int, int], kept_from_ms: int | None) -> None:
@@ -133,7 +140,7 @@ def _require_archived(query: Query, source: SourceTopic, gone: dict[int, int], k
         if not holds(archived, partition, 0, begin):
             first, end = archived.get(partition, (0, 0))
             raise InvalidInput(
-                "source records of the period may have been deleted",
+                "source records of the time range may have been deleted",
                 topic=query.source.topic,
                 partition=partition,
                 first=begin,
@@ -143,8 +150,8 @@ def _require_archived(query: Query, source: SourceTopic, gone: dict[int, int], k
 
 
 def _hint(kept_from_ms: int | None) -> str:
-    archive = "archive a topic before its retention ends: `rollforward archive`"
+    archive = "set archive_url and run `rollforward archive` before retention deletes records"
     if kept_from_ms is None:
         return archive
     kept_from = datetime.fromtimestamp(kept_from_ms / 1000, UTC).isoformat(timespec="minutes")
-    return f"the topic's retention leaves periods from {kept_from} on whole; for older ones {archive}"
+    return f"start the backfill at {kept_from} or later; to backfill older ranges, {archive}"

@@ -33,6 +33,7 @@ from pipelines.engine.servers import StoreServers
 from pipelines.engine.small import ATTEMPT, NotComputed, TooLarge
 from pipelines.engine.source import SourceTopic
 from pipelines.engine.spark import SparkStart
+from pipelines.engine.time_index import Extent, find_extents
 from pipelines.plan import Query
 from pipelines.settings import Settings
 from statestore.batches import Planned, Range, Recompute, count_offsets
@@ -193,6 +194,17 @@ class Stager:
         self._log.info("period is computed", batch=planned.batch, **staged.compared.to_json())
         reach("driver.recomputed")
         return staged.batch
+
+    def extents(self, part: Recompute) -> list[Extent] | None:
+        """Where the records of a time range lie in its offset ranges; None if a record makes the job fail."""
+        try:
+            with self._own_session(long=True) as session:
+                read = self._source.input(session, part.ranges)
+                return find_extents(self._query, read, from_ms=part.from_ms, to_ms=part.to_ms)
+        except (PySparkException, Py4JJavaError) as error:
+            if data_error(error) is None:
+                raise
+            return None
 
     def failure(self, query: Query, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
         """Why the batch fails of records in these ranges, staging nothing; None where it does not."""

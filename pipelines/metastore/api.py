@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from typing import Annotated, Any
 
 import structlog
@@ -26,7 +27,7 @@ from fastapi.responses import HTMLResponse, JSONResponse
 from fastapi.security import HTTPBearer
 from fastapi.security.utils import get_authorization_scheme_param
 from fastapi.staticfiles import StaticFiles
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, ConfigDict, Field
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException as StarletteHTTPException
@@ -37,8 +38,9 @@ from pipelines.database import unavailable
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.log import VALUE_BYTES_MAX
 from pipelines.metastore.service import Metastore
-from pipelines.metastore.statement import read_statement
+from pipelines.metastore.statement import DEPLOY, Statement, read_statement, schedule_backfill
 from pipelines.metastore.validate import DESIRED, PIPELINE, unknown_pipeline
+from pipelines.schedules import BackfillSchedule, parse_schedule, schedule_of
 from pipelines.settings import Settings
 from pipelines.sql import Code, SqlError
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
@@ -53,11 +55,37 @@ OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
 _bearer = HTTPBearer(auto_error=False, description="the token that `rollforward serve` names at its start")
 
 
+class ScheduleIn(BaseModel):
+    """A backfill schedule."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    cron: str = Field(description="when to run, as five cron fields", examples=["0 2 * * *"])
+    lookback: str = Field(description="how far back to recompute, in hours, days or weeks", examples=["3d"])
+    timezone: str = Field("UTC", description="IANA time zone of the cron expression")
+    queries: list[str] = Field([], description="tables to recompute; empty means all that are grouped by time")
+
+    def parsed(self) -> BackfillSchedule:
+        """Raises `InvalidInput`."""
+        return parse_schedule(self.cron, self.lookback, self.timezone, self.queries)
+
+
 class StatementIn(BaseModel):
     """A statement."""
 
     statement: str = Field(description="SQL of a pipeline, or RESUME name; PAUSE name; DROP PIPELINE name;")
     pipeline: str = Field("", description="name of the pipeline that the SQL is to become")
+    backfill_schedule: ScheduleIn | None = Field(None, description="backfill schedule of the deployed pipeline")
+
+    def parsed(self) -> Statement:
+        """Raises `InvalidInput` and `SqlError`."""
+        statement = read_statement(self.statement, self.pipeline)
+        if self.backfill_schedule is None:
+            return statement
+        if statement.kind != DEPLOY:
+            hint = "name the pipeline to deploy, or use PUT /pipelines/{name}/backfill-schedule"
+            raise InvalidInput("backfill_schedule is only allowed when deploying a pipeline", hint=hint)
+        return replace(statement, backfill=self.backfill_schedule.parsed())
 
 
 class OutcomeOut(BaseModel):
@@ -222,7 +250,7 @@ def _routes(service: Service) -> APIRouter:
     ) -> dict[str, Any]:
         """Returns when the command is in the log. Send it again with the same key when no answer came."""
         with _restored(service):
-            return metastore.execute(read_statement(body.statement, body.pipeline), idempotency_key).to_json()
+            return metastore.execute(body.parsed(), idempotency_key).to_json()
 
     @routes.get("/statements/{key:path}", tags=["statements"], summary="Learn whether a statement is in the log")
     def outcome(key: str) -> dict[str, Any]:
@@ -246,6 +274,21 @@ def _routes(service: Service) -> APIRouter:
             if body is None:
                 raise HTTPException(404, unknown_pipeline(name, snapshot.names(PIPELINE)).message)
             return _pipeline(name, body, snapshot.get(DESIRED, name))
+
+    schedule_path = "/pipelines/{name}/backfill-schedule"
+
+    @routes.put(schedule_path, tags=["definitions"], summary="Set a backfill schedule", response_model=OutcomeOut)
+    def set_schedule(name: str, body: ScheduleIn) -> dict[str, Any]:
+        """Replaces the current schedule. The pipeline keeps running."""
+        return schedule(name, body.parsed())
+
+    @routes.delete(schedule_path, tags=["definitions"], summary="Remove a backfill schedule", response_model=OutcomeOut)
+    def remove_schedule(name: str) -> dict[str, Any]:
+        return schedule(name, None)
+
+    def schedule(name: str, backfill: BackfillSchedule | None) -> dict[str, Any]:
+        with _restored(service):
+            return metastore.execute(schedule_backfill(name, backfill)).to_json()
 
     @routes.get("/log", tags=["log"], summary="The newest commands, what was set aside, and where the log stands")
     def about(newest: Annotated[int, Query(ge=1, le=1_000)] = 100) -> dict[str, Any]:
@@ -275,7 +318,12 @@ def _restored(service: Service) -> Iterator[None]:
 
 
 def _pipeline(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> dict[str, Any]:
-    return {"name": name, "desired": (desired or {}).get("state"), **body}
+    try:
+        schedule = schedule_of(desired)
+        shown = None if schedule is None else schedule.to_json()
+    except InvalidInput as error:
+        shown = {"error": str(error)}
+    return {"name": name, "desired": (desired or {}).get("state"), "backfill_schedule": shown, **body}
 
 
 async def _refused(_: Request, error: StarletteHTTPException) -> JSONResponse:

@@ -10,9 +10,11 @@ import structlog
 
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.lent import keep
+from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.statement import Statement, deploy_script, start_pipeline, stop_pipeline
-from pipelines.metastore.validate import RUNNING, STOPPED, check
+from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
 from pipelines.registry import PipelineDefinition, Registry
+from pipelines.schedules import BackfillSchedule, schedule_of
 from pipelines.settings import Settings
 from statestore.errors import Unavailable
 
@@ -46,11 +48,23 @@ def execute(statement: Statement, settings: Settings, key: str | None = None) ->
 
 
 def deploy(
-    sql: str, pipeline: str, settings: Settings, registry: Registry, *, origin: str = ""
+    sql: str,
+    pipeline: str,
+    settings: Settings,
+    registry: Registry,
+    *,
+    origin: str = "",
+    backfill: BackfillSchedule | None = None,
 ) -> tuple[PipelineDefinition, bool]:
     """Deploy a script; gives the definition and whether it changed anything. Raises as `Metastore.execute` does."""
-    outcome = execute(deploy_script(sql, pipeline, origin=origin), settings)
+    outcome = execute(deploy_script(sql, pipeline, origin=origin, backfill=backfill), settings)
     return registry.pipeline(pipeline), outcome.changed
+
+
+def stored_schedule(registry: Registry, pipeline: str) -> BackfillSchedule | None:
+    """The pipeline's backfill schedule, if it has one. Raises `InvalidInput` if the stored one is damaged."""
+    with registry.engine.connect() as connection:
+        return schedule_of(Snapshot(connection).get(DESIRED, pipeline))
 
 
 def want(

@@ -442,7 +442,7 @@ def _encoded(statement: Statement, accepted: Accepted, head: Head, key: str) -> 
         kind=statement.kind,
         pipeline=statement.pipeline,
         names=accepted.names or statement.names,
-        statement=statement.text,
+        statement=statement.logged,
         changes=accepted.changes,
         at_ms=int(time.time() * 1000),
     )
@@ -467,7 +467,7 @@ def _require_applicable(value: bytes, head: Head, snapshot: Snapshot) -> None:
 
 
 def _repeated(known: Applied, statement: Statement) -> Outcome:
-    if (known.kind, known.pipeline, known.statement) != (statement.kind, statement.pipeline, statement.text):
+    if (known.kind, known.pipeline, known.statement) != (statement.kind, statement.pipeline, statement.logged):
         raise InvalidInput(
             "idempotency key was used for another statement", key=known.key, hint="give each statement a key of its own"
         )

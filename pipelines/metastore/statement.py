@@ -1,8 +1,8 @@
 """A statement as a client sends it: its text, what kind it is, and whom it concerns.
 
 Kinds: `deploy` (a script of SQL becomes a pipeline), `start` and `stop` (RESUME and PAUSE: whether it is to run),
-`drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, a table or a query). The text is what
-people see in the log; the kind and the names decide.
+`drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, a table or a query), `schedule` (set or
+remove a pipeline's backfill schedule). The text is what people see in the log; the kind and the names decide.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 
 from pipelines.metastore.command import NAME_LENGTH_MAX
+from pipelines.schedules import BackfillSchedule
 from pipelines.sql import Code, SqlError, parse_statement
 from pipelines.sql.error import invalid_input
 from pipelines.sql.statements import count_statements
@@ -18,7 +19,8 @@ from pipelines.sql.tree import AlterSource, Control, CreateAs, CreateSource, Cre
 from statestore.errors import InvalidInput
 
 DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"
-KINDS = (DEPLOY, START, STOP, DROP, SQL)
+SCHEDULE = "schedule"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE)
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
 _VERBS = {"RESUME": START, "PAUSE": STOP}
 
@@ -27,7 +29,8 @@ _VERBS = {"RESUME": START, "PAUSE": STOP}
 class Statement:
     """See above. `pipeline` is the pipeline that it makes or concerns, `names` what it defines besides.
 
-    `origin` is the pipeline that a deployed one is a copy of, and empty for any other statement.
+    `origin` is the pipeline that a deployed one is a copy of, and empty for any other statement. `backfill` is the
+    schedule to set: a deploy without one keeps the current schedule, a `schedule` statement without one removes it.
     """
 
     kind: str
@@ -35,11 +38,23 @@ class Statement:
     text: str
     names: tuple[str, ...] = ()
     origin: str = ""
+    backfill: BackfillSchedule | None = None
+
+    @property
+    def logged(self) -> str:
+        """The text that the command log shows, and that a repeated idempotency key must match."""
+        return self.text if self.backfill is None else f"{self.text}\n-- {self.backfill.describe()}"
 
 
-def deploy_script(sql: str, pipeline: str, *, origin: str = "") -> Statement:
+def deploy_script(sql: str, pipeline: str, *, origin: str = "", backfill: BackfillSchedule | None = None) -> Statement:
     """The script becomes the pipeline."""
-    return Statement(DEPLOY, pipeline, sql, origin=origin)
+    return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill)
+
+
+def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> Statement:
+    """Sets the pipeline's backfill schedule; None removes it."""
+    verb = "remove" if backfill is None else "set"
+    return Statement(SCHEDULE, pipeline, f"-- {verb} the backfill schedule of {pipeline}", backfill=backfill)
 
 
 def start_pipeline(pipeline: str) -> Statement:

@@ -8,7 +8,7 @@ Definitions by kind:
 
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
                           "deployed_at"}, of a clone also "origin": whose copy it is
-    desired    <name>    {"state": "running" or "stopped"}
+    desired    <name>    {"state": "running" or "stopped"}, with a backfill schedule also "backfill": see `schedules.py`
     result     <topic>   {"pipeline"}: who alone writes this topic, INSERT INTO apart
     relation   <NAME>    a stream or table that one statement made: see `relations.py`
     dropped    <name>    {"topics": {topic: id}, "groups": […]}: what a dropped pipeline left and nobody needs; for
@@ -24,9 +24,10 @@ from typing import Any, Protocol
 
 from pipelines import names
 from pipelines.metastore.command import Change, drop, put
-from pipelines.metastore.statement import DEPLOY, KINDS, SQL, START, STOP, Statement
+from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query, plan_hash, query_from_json
 from pipelines.resolve import resolved_as
+from pipelines.schedules import with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
 from statestore.errors import InvalidInput
 
@@ -89,7 +90,9 @@ def check(statement: Statement, default_tasks: int) -> None:
     if statement.kind not in KINDS:
         raise InvalidInput("statement is of an unknown kind", kind=statement.kind, known=", ".join(KINDS))
     if statement.kind == DEPLOY:
-        parse_pipeline(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
+        parsed = parse_pipeline(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
+        if statement.backfill is not None:
+            statement.backfill.select(parsed.queries)
 
 
 def validate(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool = False) -> Accepted:
@@ -104,6 +107,8 @@ def validate(statement: Statement, snapshot: Definitions, world: World, *, share
         raise unknown_pipeline(statement.pipeline, snapshot.names(PIPELINE))
     if statement.kind in (START, STOP):
         return _desire(statement.pipeline, RUNNING if statement.kind == START else STOPPED, snapshot)
+    if statement.kind == SCHEDULE:
+        return _schedule(statement, snapshot)
     return drop_changes(statement.pipeline, snapshot)
 
 
@@ -121,7 +126,7 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
     existing = snapshot.get(PIPELINE, pipeline)
     if existing is not None:
         if _same(parsed.queries, planned_queries(existing)):
-            return Accepted(())
+            return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
         raise InvalidInput(
             "pipeline is deployed with other statements", pipeline=pipeline, hint="deploy it under another name"
         )
@@ -146,7 +151,8 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
     }
     if statement.origin:
         body["origin"] = statement.origin
-    changes = [put(PIPELINE, parsed.name, body), put(DESIRED, parsed.name, {"state": STOPPED})]
+    desired = with_schedule({"state": STOPPED}, statement.backfill)
+    changes = [put(PIPELINE, parsed.name, body), put(DESIRED, parsed.name, desired)]
     changes += [put(RESULT, query.output_topic, {"pipeline": parsed.name}) for query in parsed.queries]
     if left is not None:
         changes.append(drop(DROPPED, parsed.name))
@@ -226,6 +232,15 @@ def kept_topics(topics: Iterable[str], snapshot: Definitions) -> list[Change]:
 def _desire(pipeline: str, state: str, snapshot: Definitions) -> Accepted:
     now = snapshot.get(DESIRED, pipeline) or {}
     return Accepted(() if now.get("state") == state else (put(DESIRED, pipeline, {**now, "state": state}),))
+
+
+def _schedule(statement: Statement, snapshot: Definitions) -> Accepted:
+    """Set or remove the backfill schedule of a deployed pipeline."""
+    if statement.backfill is not None:
+        statement.backfill.select(planned_queries(snapshot.get(PIPELINE, statement.pipeline)))
+    now = snapshot.get(DESIRED, statement.pipeline) or {"state": STOPPED}
+    wanted = with_schedule(now, statement.backfill)
+    return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))
 
 
 def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:

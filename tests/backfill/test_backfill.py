@@ -276,7 +276,7 @@ def test_a_period_that_kills_every_driver_is_given_up_and_the_stream_goes_on(
     visits.send(600)
     pipeline.start()
     caught_up(pipeline, visits)
-    with pytest.raises(RollforwardError, match="2 drivers have begun with it"):
+    with pytest.raises(RollforwardError, match="2 drivers crashed"):
         compute(pipeline, "daily")
     visits.send(60)
     caught_up(pipeline, visits)

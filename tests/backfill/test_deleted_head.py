@@ -84,9 +84,9 @@ def test_what_retention_by_time_keeps_needs_no_archive(visits: Visits, settings:
     head.admin.configure(head.topic, {"retention.ms": str(RETENTION_MS)})
     assert 11 == head.start(group)
     before = now_ms()
-    with pytest.raises(InvalidInput, match=r"leaves periods from .* on whole") as refused:
+    with pytest.raises(InvalidInput, match=r"start the backfill at .* or later") as refused:
         head.start(group, days=-5)
-    [told] = re.findall(r"from (\S+) on whole", str(refused.value))
+    [told] = re.findall(r"at (\S+) or later", str(refused.value))
     least = before - RETENTION_MS + (0 if group == WINDOW else 14 * HOUR_MS)
     assert least < datetime.fromisoformat(told).timestamp() * 1000 < least + HOUR_MS
 

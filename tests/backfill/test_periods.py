@@ -107,7 +107,7 @@ def test_an_aggregation_of_a_table_has_no_periods_to_compute_and_says_why() -> N
 def test_what_is_asked_for_are_whole_days_or_hours() -> None:
     require_whole(query("t"), HOUR_MS, 2 * HOUR_MS)
     for group, bounds in (("d", (0, HOUR_MS)), ("t", (0, 1)), ("t", (HOUR_MS, HOUR_MS))):
-        with pytest.raises(InvalidInput, match="period"):
+        with pytest.raises(InvalidInput, match="time range"):
             require_whole(query(group), *bounds)
 
 

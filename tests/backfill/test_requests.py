@@ -58,7 +58,7 @@ def test_a_request_that_two_drivers_ended_with_fails_and_leaves_the_stream_to_th
         assert RUNNING == state(rows, request)
     assert requests_of(rows).next() is None
     given_up = present(rows.get(request))
-    assert (FAILED, True) == (given_up.state, given_up.error.startswith("2 drivers have begun with it"))
+    assert (FAILED, True) == (given_up.state, given_up.error.startswith("2 drivers crashed"))
     assert behind == present(requests_of(rows).next()).id
 
 
@@ -91,7 +91,7 @@ def test_a_backfill_is_asked_of_the_deployment_of_now(world: World, monkeypatch:
 
     def answer(_: Registry, rows: Recomputes, request: str, *__: object) -> RecomputeRow:
         asked.append(present(rows.get(request)).asked_at)
-        rows.done(request, batch=None, report={})
+        rows.slice_done(request, from_ms=0, to_ms=3_600_000, batch=None, counts={})
         return present(rows.get(request))
 
     monkeypatch.setattr(backfill, "_require_running", lambda *_: None)

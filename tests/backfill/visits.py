@@ -58,6 +58,12 @@ class Visits:
             self._producer.produce(self.topic, value, None, number % 2, None, None, at)
         assert self._producer.flush(60) == 0
 
+    def send_one(self, city: str, at: int) -> None:
+        """One record of this time, to the first partition."""
+        self.sent.append((city, 1, at))
+        self._producer.produce(self.topic, json.dumps({"city": city, "n": 1}).encode(), None, 0, None, None, at)
+        assert self._producer.flush(60) == 0
+
     @property
     def records(self) -> int:
         """How many are in the topic."""

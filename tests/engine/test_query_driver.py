@@ -129,7 +129,8 @@ def period_driver(figures: list[dict[str, Any]], error: Exception | None) -> tup
         "_intake": SimpleNamespace(left=lambda _ends: 0, stands=lambda _planned: None),
         "_stager": SimpleNamespace(stage=stage, most=None, is_small=lambda *_: False, compared=None),
         "_requests": SimpleNamespace(
-            failed=lambda *told: seen["failed"].append(told), done=lambda *told: seen["done"].append(told)
+            failed=lambda *told: seen["failed"].append(told),
+            done=lambda part, *told: seen["done"].append((part.request, *told)),
         ),
         "_commit": lambda *_: None,
         "_report": lambda *_: None,
@@ -189,7 +190,7 @@ def test_a_planned_period_is_counted_before_it_is_begun_again(restarts: int, mon
 def test_a_planned_period_that_drivers_end_of_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     driver, seen = period_driver(NONE_COMMITTED, AssertionError("the period is begun again"))
     finish_planned(driver, 2, monkeypatch)
-    told = "2 drivers have begun with it and ended before it was computed; try a shorter period"
+    told = "2 drivers crashed while computing it; try a shorter range or a lower max_records_per_batch"
     assert {"planned": [NOTHING], "finished": [NOTHING], "failed": [("r", told)], "done": []} == seen
 
 

@@ -10,6 +10,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, inspect, text
 
 import ops.alerts.incidents
+import pipelines.data_starts
 import pipelines.metastore.tables
 import pipelines.recomputes
 import pipelines.registry
@@ -18,6 +19,7 @@ from pipelines.migrations.upgrade import upgrade
 from statestore.errors import FormatUnsupported, InvalidConfig
 
 assert ops.alerts.incidents and pipelines.metastore.tables and pipelines.recomputes and pipelines.registry
+assert pipelines.data_starts
 
 
 def test_the_migrations_make_the_tables_that_the_program_uses(url: str) -> None:
@@ -37,6 +39,7 @@ def test_tables_from_before_there_were_migrations_are_brought_up(url: str) -> No
             "log_position",
             "incidents",
             "recomputes",
+            "data_starts",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))

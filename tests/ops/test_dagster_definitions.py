@@ -32,7 +32,7 @@ def test_a_missing_metastore_shows_no_asset_and_every_sensor(world: World) -> No
     assert not world.home.exists()
     assert assets() == {}
     sensors = build_definitions(settings_now()).get_repository_def().sensor_defs
-    assert {sensor.name for sensor in sensors} == {"alerts", "observe_batches", "reconcile"}
+    assert {sensor.name for sensor in sensors} == {"alerts", "backfill_partitions", "observe_batches", "reconcile"}
     assert all(sensor.default_status is dg.DefaultSensorStatus.RUNNING for sensor in sensors)
 
 

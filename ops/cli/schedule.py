@@ -1,0 +1,108 @@
+"""`schedule`: show, set or remove a pipeline's backfill schedule."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ops.cli.context import registry_of, settings_of_here, stack_of
+from ops.cli.options import Json, PipelineName
+from ops.cli.output import answer, progress, say
+
+if TYPE_CHECKING:
+    from pipelines.registry import Registry
+    from pipelines.schedules import BackfillSchedule
+    from pipelines.settings import Settings
+
+CRON_HELP = "When to backfill, as a cron expression: '0 2 * * *' is 02:00 every day."
+LOOKBACK_HELP = "How far back each backfill recomputes: 6h, 3d or 2w."
+TIMEZONE_HELP = "IANA time zone of the cron expression. Default: UTC."
+QUERY_HELP = "Backfill only this table; repeat for several. Default: every table that is grouped by time."
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command(
+        epilog="[bold]rollforward schedule shop --cron '0 2 * * *' --lookback 3d --timezone Europe/Berlin[/]\n\n"
+        "[bold]rollforward schedule shop --remove[/]"
+    )(schedule)
+
+
+def schedule(
+    pipeline: PipelineName,
+    cron: Annotated[str | None, typer.Option("--cron", metavar="CRON", help=CRON_HELP)] = None,
+    lookback: Annotated[str | None, typer.Option("--lookback", metavar="DURATION", help=LOOKBACK_HELP)] = None,
+    timezone: Annotated[str | None, typer.Option("--timezone", metavar="ZONE", help=TIMEZONE_HELP)] = None,
+    queries: Annotated[list[str] | None, typer.Option("--query", metavar="TABLE", help=QUERY_HELP)] = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the schedule.")] = False,
+    json: Json = False,
+) -> None:
+    """Show, set or remove a pipeline's backfill schedule. Dagster runs it.
+
+    New options replace the whole schedule. The pipeline keeps running, and its state is not touched.
+    """
+    from pipelines.metastore.embedded import execute
+    from pipelines.metastore.statement import schedule_backfill
+
+    wanted = from_options(cron, lookback, timezone, queries, prefix="--")
+    if remove and wanted is not None:
+        raise typer.BadParameter("--remove cannot be combined with a new schedule")
+    settings = settings_of_here()
+    changed = (remove or wanted is not None) and execute(schedule_backfill(pipeline, wanted), settings).changed
+    with registry_of(settings) as registry:
+        found, warnings = current_schedule(registry, pipeline)
+    dagster = reload_dagster(settings) if changed else ""
+    if json:
+        shown = None if found is None else found.to_json()
+        answer({"pipeline": pipeline, "changed": changed, "backfill_schedule": shown, "warnings": warnings})
+        return
+    if found is None:
+        say(f"Pipeline {pipeline} has no backfill schedule.")
+    show_schedule(found, warnings)
+    if dagster:
+        say(f"Dagster {dagster}")
+
+
+def from_options(
+    cron: str | None, lookback: str | None, timezone: str | None, queries: list[str] | None, *, prefix: str
+) -> BackfillSchedule | None:
+    """The schedule that the options describe; None if none is given. Raises `InvalidInput`, `typer.BadParameter`."""
+    from pipelines.schedules import parse_schedule
+
+    if cron is None and lookback is None and timezone is None and not queries:
+        return None
+    if cron is None or lookback is None:
+        raise typer.BadParameter(f"a backfill schedule needs both {prefix}cron and {prefix}lookback")
+    return parse_schedule(cron, lookback, "UTC" if timezone is None else timezone, queries or ())
+
+
+def current_schedule(registry: Registry, pipeline: str) -> tuple[BackfillSchedule | None, list[str]]:
+    """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
+    from pipelines.deploy import deployed_queries
+    from pipelines.metastore.embedded import stored_schedule
+
+    queries = [deployed.query for deployed in deployed_queries(registry.pipeline(pipeline))]
+    found = stored_schedule(registry, pipeline)
+    return found, [] if found is None else found.warnings(queries)
+
+
+def show_schedule(found: BackfillSchedule | None, warnings: list[str]) -> None:
+    """Print the schedule, if there is one."""
+    if found is not None:
+        say(f"Backfill schedule: {found.describe()}.")
+    for warning in warnings:
+        say(f"Warning: {warning}")
+
+
+def reload_dagster(settings: Settings) -> str:
+    """Make the local stack's Dagster reload its definitions; returns what to report, empty if it is not running."""
+    url = stack_of(settings).status().dagster_url
+    if url is None:
+        return ""
+    from ops.dagster.reload import reload_definitions
+
+    with progress("Updating Dagster") as tell:
+        tell("dagster", "loading the new definitions")
+        loaded = reload_definitions(url)
+    return f"shows it on {url}" if loaded else f"could not load it: reload the definitions on {url}"

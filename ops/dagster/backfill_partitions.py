@@ -1,0 +1,138 @@
+"""The sensor that keeps the backfill assets' partitions in line with the data.
+
+    1 check      sample where each pipeline's data begins, less and less often as the pipeline ages
+    2 publish    fill the partitions that backfills from the command line have recomputed
+    3 reload     reload the local stack's definitions if a first partition or a schedule has changed
+
+Publishing reports events first and records its progress afterwards, so a killed tick may report a partition twice but
+never misses one.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+
+import dagster as dg
+
+from infra.stack import Stack
+from ops.dagster.backfill import metadata_of
+from ops.dagster.backfill_schedules import declared_schedules
+from ops.dagster.deployed import Deployed, opened, read_deployed
+from ops.dagster.partitions import first_day_ms, results_of
+from ops.dagster.reload import reload_definitions
+from ops.environment import settings_now
+from pipelines.data_starts import DataStartRow, DataStarts
+from pipelines.periods import DAY_MS, time_group
+from pipelines.recomputes import RecomputeRow, Recomputes
+from pipelines.registry import Registry
+from pipelines.settings import Settings
+
+RECHECK_MIN_S, RECHECK_MAX_S, RECHECK_EMPTY_S = 15.0, 6 * 3600.0, 3600.0
+# Dagster aborts a tick after 60 s. Steps 1 and 2 each stop after this long and continue at the next tick.
+_STEP_S = 10.0
+_RELOAD_S = 20.0
+
+
+@dg.sensor(
+    name="backfill_partitions",
+    minimum_interval_seconds=15,
+    default_status=dg.DefaultSensorStatus.RUNNING,
+    description="Starts backfill partitions where the data begins, and fills those backfilled from the command line.",
+)
+def backfill_partitions(context: dg.SensorEvaluationContext) -> dg.SensorResult:
+    """One tick."""
+    settings = settings_now()
+    pipelines = [p for p in read_deployed(settings)[0] if any(time_group(query) for query in p.queries)]
+    with opened(settings) as registry:
+        requests = Recomputes(registry.engine).unpublished()
+        before = DataStarts(registry.engine)
+        if settings.bootstrap_servers:
+            _check_starts(context, settings, registry, pipelines, requests)
+        starts = DataStarts(registry.engine)
+        filled = _publish(context.instance, Recomputes(registry.engine), requests, pipelines, starts)
+        schedules = declared_schedules(registry, pipelines)
+    described = {p.name: schedules[p.name].describe() if p.name in schedules else "" for p in pipelines}
+    known = json.loads(context.cursor or "{}")
+    moved = any(first_day_ms(pipeline, before) != first_day_ms(pipeline, starts) for pipeline in pipelines)
+    if moved or any(known.get(name, text) != text for name, text in described.items()):
+        url = Stack(settings.home).status().dagster_url
+        if url is None or not reload_definitions(url, timeout_s=_RELOAD_S):
+            context.log.info("Partitions or schedules have changed. Reload the definitions to see them.")
+    return dg.SensorResult(skip_reason=f"Filled {filled} partitions.", cursor=json.dumps(described))
+
+
+def _check_starts(
+    context: dg.SensorEvaluationContext,
+    settings: Settings,
+    registry: Registry,
+    pipelines: Sequence[Deployed],
+    requests: Sequence[RecomputeRow],
+) -> None:
+    starts, now, deadline = DataStarts(registry.engine), time.time(), time.monotonic() + _STEP_S
+    changed_at = {row.pipeline: row.finished_at for row in sorted(registry.newest_batches(), key=lambda row: row.id)}
+    for pipeline in pipelines:
+        first_ms = first_day_ms(pipeline, starts)
+        # Such a backfill may have added keys before the first partition.
+        urgent = any(row.pipeline == pipeline.name and row.from_ms < first_ms for row in requests)
+        start = starts.get(pipeline.name, pipeline.deployed_at)
+        if not is_due(start, changed_at=changed_at.get(pipeline.name, 0.0), now=now, urgent=urgent):
+            continue
+        # Loading the definitions must not import the Kafka and RocksDB libraries.
+        from ops.earliest import check_start
+
+        try:
+            check_start(registry.pipeline(pipeline.name), settings, registry)
+        except Exception:  # One pipeline must not keep the others from being checked.
+            context.log.exception(f"Cannot find where the data of {pipeline.name} begins.")
+        if time.monotonic() > deadline:
+            return
+
+
+def is_due(start: DataStartRow | None, *, changed_at: float, now: float, urgent: bool = False) -> bool:
+    """Whether to sample a pipeline whose newest batch finished at `changed_at`. The interval doubles each time."""
+    if start is None:
+        return True
+    waited_s = now - start.checked_at
+    if changed_at < start.checked_at:
+        return start.first_ms is None and waited_s >= RECHECK_EMPTY_S
+    return urgent or waited_s >= min(max(start.checked_at - start.first_checked_at, RECHECK_MIN_S), RECHECK_MAX_S)
+
+
+def _publish(
+    instance: dg.DagsterInstance,
+    rows: Recomputes,
+    requests: Sequence[RecomputeRow],
+    pipelines: Sequence[Deployed],
+    starts: DataStarts,
+) -> int:
+    """Report the partitions of finished slices, a day at a time; returns how many."""
+    by_name, deadline, filled = {pipeline.name: pipeline for pipeline in pipelines}, time.monotonic() + _STEP_S, 0
+    for request in requests:
+        pipeline = by_name.get(request.pipeline)
+        if pipeline is None or request.asked_at < pipeline.deployed_at:
+            rows.published(request.id, request.to_ms)
+            continue
+        # Loading the definitions must not import the Kafka and RocksDB libraries.
+        from ops.backfill import Backfilled
+
+        results = [result for result in results_of(pipeline, starts) if result.query.name == request.query]
+        metadata = {**metadata_of(Backfilled.of(request)), "requested from": "command line"}
+        from_ms = max(request.from_ms, request.published_until_ms or 0, first_day_ms(pipeline, starts))
+        # A day whose hours are in two slices is published once it is complete.
+        until_ms = request.next_ms if request.finished_at else request.next_ms // DAY_MS * DAY_MS
+        while from_ms < min(until_ms, (time.time() * 1000 // DAY_MS + 1) * DAY_MS):
+            if time.monotonic() > deadline:
+                return filled
+            to_ms = min(until_ms, (from_ms // DAY_MS + 1) * DAY_MS)
+            for result in results:
+                for key in result.covered(from_ms, to_ms):
+                    event = dg.AssetMaterialization(result.key, partition=key, metadata=metadata)
+                    instance.report_runless_asset_event(event)
+                    filled += 1
+            rows.published(request.id, to_ms)
+            from_ms = to_ms
+        if request.finished_at:
+            rows.published(request.id, until_ms)
+    return filled

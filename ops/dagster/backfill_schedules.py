@@ -1,0 +1,144 @@
+"""One Dagster schedule, `<pipeline>_backfill`, for each pipeline that declares a backfill schedule.
+
+All schedules share the job `scheduled_backfill`, because a job per pipeline would slow down loading. A tick and a run
+read the declaration again, so only a new cron expression or time zone has to wait for a reload of the definitions.
+"""
+
+# Annotations stay real here: Dagster reads an op's configuration from them.
+import time
+from collections.abc import Sequence
+
+import dagster as dg
+import structlog
+from pydantic import Field
+
+from ops.dagster import markdown
+from ops.dagster.backfill import CHECK, BackfillConfig, check_fields, metadata_of, run_backfill
+from ops.dagster.deployed import Deployed, current, deployed
+from ops.dagster.failure import told_to_dagster
+from ops.dagster.partitions import results_of
+from ops.dagster.runs import UNFINISHED
+from ops.environment import settings_now
+from pipelines.data_starts import DataStarts
+from pipelines.metastore.embedded import stored_schedule
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.validate import DESIRED, RUNNING
+from pipelines.plan import Query
+from pipelines.registry import Registry
+from pipelines.schedules import BackfillSchedule, schedule_of
+from statestore.errors import InvalidInput, RollforwardError
+
+log = structlog.get_logger()
+JOB, OP = "scheduled_backfill", "backfill_lookback"
+# Not `PIPELINE_TAG`: a run with that tag holds back recoveries of its pipeline.
+BACKFILL_TAG = "rollforward/backfill"
+TIMEOUT_S = 6 * 3600
+# Dagster must end a run whose process was killed, or later ticks would be skipped for ever.
+_TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": str(2 * TIMEOUT_S)}
+
+
+class LookbackConfig(BackfillConfig):
+    """Options of a scheduled backfill."""
+
+    pipeline: str = Field(description="Name of a pipeline that has a backfill schedule.")
+    at: float = Field(default=0.0, description="The time to look back from, in seconds since 1970; 0 means now.")
+    timeout_s: float = Field(default=TIMEOUT_S, description="Seconds to wait for the driver to finish each table.")
+
+
+@dg.op(name=OP, description="Backfills the look-back range of every table in the pipeline's backfill schedule.")
+def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) -> None:
+    """A table that fails does not keep the others from being backfilled; the run fails at the end."""
+    with told_to_dagster(), current(settings_now()) as registry:
+        pipeline = deployed(registry.pipeline(config.pipeline))
+        schedule = stored_schedule(registry, pipeline.name)
+        if schedule is None:
+            hint = f"set one with `rollforward schedule {pipeline.name} --cron ... --lookback ...`"
+            raise InvalidInput("pipeline has no backfill schedule", pipeline=pipeline.name, hint=hint)
+        for warning in schedule.warnings(pipeline.queries):
+            context.log.warning(warning)
+        at_ms = int((config.at or time.time()) * 1000)
+        failures = []
+        for query in schedule.select(pipeline.queries):
+            try:
+                _backfill(context, registry, pipeline, query, schedule.period(query, at_ms), config)
+            except RollforwardError as error:
+                context.log.error(f"{query.name}: {error}")
+                failures.append(error)
+        if failures:
+            raise failures[0]
+
+
+def _backfill(
+    context: dg.OpExecutionContext,
+    registry: Registry,
+    pipeline: Deployed,
+    query: Query,
+    period: tuple[int, int],
+    config: LookbackConfig,
+) -> None:
+    # A driver that has just died is about to be recovered, and its successor takes the request.
+    done = run_backfill(context.log, registry, pipeline.name, query, period, config, await_driver=True)
+    for result in results_of(pipeline, DataStarts(registry.engine)):
+        if result.query.name != query.name:
+            continue
+        for partition in () if done.dry_run else result.covered(*period):
+            context.log_event(dg.AssetMaterialization(result.key, partition=partition, metadata=metadata_of(done)))
+        context.log_event(dg.AssetCheckEvaluation(result.key, CHECK, **check_fields(done)))  # type: ignore[arg-type]
+
+
+@dg.job(
+    name=JOB,
+    executor_def=dg.in_process_executor,
+    tags=_TAGS,
+    description="Recompute the look-back range of a pipeline's backfill schedule.",
+)
+def scheduled_backfill() -> None:
+    """One step."""
+    backfill_lookback()
+
+
+def declared_schedules(registry: Registry, pipelines: Sequence[Deployed]) -> dict[str, BackfillSchedule]:
+    """The schedules by pipeline, read with one query. A damaged one is logged and left out."""
+    with registry.engine.connect() as connection:
+        desired = Snapshot(connection).all(DESIRED)
+    found = {}
+    for pipeline in pipelines:
+        try:
+            if (schedule := schedule_of(desired.get(pipeline.name))) is not None:
+                found[pipeline.name] = schedule
+        except InvalidInput as error:
+            log.error("backfill schedule ignored", pipeline=pipeline.name, error=str(error))
+    return found
+
+
+def backfill_schedules(registry: Registry, pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition]:
+    """A running schedule for each pipeline that declares one."""
+    return [_schedule(name, schedule) for name, schedule in declared_schedules(registry, pipelines).items()]
+
+
+def _schedule(pipeline: str, schedule: BackfillSchedule) -> dg.ScheduleDefinition:
+    return dg.ScheduleDefinition(
+        name=f"{pipeline}_backfill",
+        job=scheduled_backfill,
+        cron_schedule=schedule.cron,
+        execution_timezone=schedule.timezone,
+        execution_fn=lambda context: _tick(context, pipeline, schedule),
+        default_status=dg.DefaultScheduleStatus.RUNNING,
+        description=markdown.text(f"Backfill of {pipeline}: {schedule.describe()}."),
+    )
+
+
+def _tick(
+    context: dg.ScheduleEvaluationContext, pipeline: str, loaded: BackfillSchedule
+) -> dg.RunRequest | dg.SkipReason:
+    with current(settings_now()) as registry:
+        row, schedule = registry.find(pipeline), stored_schedule(registry, pipeline)
+    if row is None or schedule is None or (schedule.cron, schedule.timezone) != (loaded.cron, loaded.timezone):
+        return dg.SkipReason(f"The backfill schedule of {pipeline} has been changed or removed.")
+    if row.desired != RUNNING:
+        return dg.SkipReason(f"Pipeline {pipeline} is stopped.")
+    tags = {BACKFILL_TAG: pipeline}
+    for run in context.instance.get_runs(dg.RunsFilter(tags=tags, statuses=UNFINISHED), limit=1):
+        return dg.SkipReason(f"The previous backfill, run {run.run_id[:8]}, is still in progress.")
+    config = LookbackConfig(pipeline=pipeline, at=context.scheduled_execution_time.timestamp())
+    return dg.RunRequest(run_config=dg.RunConfig(ops={OP: config}), tags=tags)

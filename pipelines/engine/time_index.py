@@ -1,0 +1,118 @@
+"""An index from hours or days of a result to the source offsets that contribute to them.
+
+Kafka's own time index gives the first record of a time but not the last, and knows nothing of times in columns.
+Without this index, each slice of a backfill would read the source to its end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from pyspark.sql.functions import expr
+
+from pipelines.engine.decode import decoded_ddl, decoder
+from pipelines.engine.input import Input
+from pipelines.engine.job import uncounted
+from pipelines.engine.ordered import with_places
+from pipelines.periods import require_time_group
+from pipelines.plan import Query
+from statestore.batches import Range
+
+# A slice that exceeds the limit anyway, because its records are scattered, grows until it uses one in this many of
+# the offsets it reads. This bounds how often a backfill reads the same record.
+_READ_AMPLIFICATION_MAX = 4
+
+
+class Extent(NamedTuple):
+    """`rows` records of the hour or day at `time_ms` lie in offsets `start` (inclusive) to `end` (exclusive)."""
+
+    time_ms: int
+    partition: int
+    start: int
+    end: int
+    rows: int
+
+
+def find_extents(query: Query, records: Input, *, from_ms: int, to_ms: int) -> list[Extent]:
+    """Run a Spark job that locates the records of a time range. Raises what Spark raises."""
+    group = require_time_group(query)
+    time = f"({group.expression or '`ROWTIME`'})"
+    decode = with_places(decoder(query.source, (), uncounted), raw_keys=False)
+    rows = (
+        records.decoded(decode, f"{decoded_ddl(query.source)}, __partition int, __offset bigint")
+        .where(f"__error IS NULL AND {group.rows(query, from_ms, to_ms)}")
+        .selectExpr(f"{time} - pmod({time}, {group.unit_ms}) AS time_ms", "__partition", "__offset")
+        .groupBy("time_ms", "__partition")
+        .agg(expr("min(__offset)"), expr("max(__offset) + 1"), expr("count(*)"))
+        .collect()
+    )
+    return [Extent(*row) for row in rows]
+
+
+class _Bounds:
+    """The smallest range of each partition that covers everything added."""
+
+    def __init__(self) -> None:
+        self.by_partition: dict[int, tuple[int, int]] = {}
+
+    def add(self, partition: int, start: int, end: int) -> None:
+        low, high = self.by_partition.get(partition, (start, end))
+        self.by_partition[partition] = min(low, start), max(high, end)
+
+    @property
+    def offsets(self) -> int:
+        return sum(end - start for start, end in self.by_partition.values())
+
+
+class TimeIndex:
+    """The extents found so far. `reach_ms` is the window size: rows that much later still belong to a key."""
+
+    def __init__(self, reach_ms: int) -> None:
+        self._reach_ms = reach_ms
+        self._extents: dict[int, dict[int, Extent]] = {}
+        self._unknown: list[Range] = []
+        self._indexed_until: dict[int, int] = {}
+
+    def missing(self, ranges: Sequence[Range]) -> tuple[Range, ...]:
+        """The parts of the ranges that are not indexed yet."""
+        rest = (replace(r, start=max(r.start, self._indexed_until.get(r.partition, 0))) for r in ranges)
+        return tuple(r for r in rest if r.start < r.end)
+
+    def is_beyond(self, ranges: Sequence[Range]) -> bool:
+        """Whether it has indexed offsets past the ranges' ends, as after a truncation of the topic."""
+        return any(self._indexed_until.get(r.partition, 0) > r.end for r in ranges)
+
+    def add(self, ranges: Sequence[Range], extents: Iterable[Extent] | None) -> None:
+        """Record what the ranges hold. With None their times are unknown, and every slice reads them."""
+        self._indexed_until |= {r.partition: r.end for r in ranges}
+        if extents is None:
+            self._unknown += ranges
+        for new in extents or ():
+            known = self._extents.setdefault(new.time_ms, {})
+            old = known.get(new.partition)
+            known[new.partition] = new if old is None else new._replace(start=old.start, rows=old.rows + new.rows)
+
+    def first_slice(self, *, from_ms: int, to_ms: int, limit: int) -> tuple[int, dict[int, tuple[int, int]]]:
+        """The end of the first slice of a time range, and the offsets it needs as (start, end) by partition.
+
+        A slice holds at least one hour or day that has records. It grows while it reads at most `limit` offsets.
+        """
+        times = sorted(time_ms for time_ms in self._extents if from_ms <= time_ms < to_ms + self._reach_ms)
+        own = [time_ms for time_ms in times if time_ms < to_ms]
+        bounds = _Bounds()
+        for r in self._unknown:
+            bounds.add(r.partition, r.start, r.end)
+        chosen, rows, added = None, 0, 0
+        for last_ms, end_ms in zip(own or [from_ms], [*own[1:], to_ms], strict=True):
+            rows += sum(extent.rows for extent in self._extents.get(last_ms, {}).values())
+            while added < len(times) and times[added] < end_ms + self._reach_ms:
+                for extent in self._extents[times[added]].values():
+                    bounds.add(extent.partition, extent.start, extent.end)
+                added += 1
+            if chosen is not None and limit < bounds.offsets < rows * _READ_AMPLIFICATION_MAX:
+                break
+            chosen = end_ms, dict(bounds.by_partition)
+        assert chosen is not None
+        return chosen
