@@ -15,9 +15,14 @@ EXPECTED = ("output.json", "error.txt")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The option."""
+    """The plugin's options."""
     group = parser.getgroup("rollforward")
     group.addoption("--no-rollforward", action="store_true", help="do not collect folders with statements.sql as tests")
+    group.addoption(
+        "--rollforward-strict",
+        action="store_true",
+        help="fail cases with unlisted output topics, undeclared input topics or an empty error.txt",
+    )
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
@@ -51,7 +56,8 @@ class CaseItem(pytest.Item):
         from pipelines.testing.case import read_folder
         from pipelines.testing.run import run_case
 
-        outcome = run_case(lambda: read_folder(self.path.parent), self.name, session)
+        strict = self.config.getoption("--rollforward-strict")
+        outcome = run_case(lambda: read_folder(self.path.parent), self.name, session, strict=strict)
         if outcome.error is not None:
             raise CaseFailed(outcome.error)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json as jsonlib
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -12,14 +11,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ops.cli.options import Json
+from ops.cli.output import answer, say
 
 if TYPE_CHECKING:
     from pipelines.testing.run import Outcome
 
 EPILOG = (
     "[bold]rollforward test -s statements.sql -i input.json -o output.json[/]\n\n"
-    "[bold]rollforward test cases/[/]   every subfolder is a case\n\n"
-    "[bold]rollforward test cases/ --json[/]   one line a case, for machines"
+    "[bold]rollforward test cases/[/]   run every subfolder as a case\n\n"
+    "[bold]rollforward test cases/ --json[/]   print one JSON object per case"
 )
 
 
@@ -30,37 +30,43 @@ def register(app: typer.Typer) -> None:
 
 def test(
     folder: Annotated[
-        Path | None, typer.Argument(metavar="[DIR]", help="Run every subfolder of it that holds a case.")
+        Path | None, typer.Argument(metavar="[DIR]", help="A folder of cases, or one case's folder.")
     ] = None,
     statements: Annotated[
-        Path | None, typer.Option("-s", "--sql-file", metavar="FILE", help="Statements of one case.")
+        Path | None, typer.Option("-s", "--sql-file", metavar="FILE", help="SQL statements of a single case.")
     ] = None,
     inputs: Annotated[
-        Path | None, typer.Option("-i", "--input-file", metavar="FILE", help='Its records: {"inputs": […]}.')
+        Path | None, typer.Option("-i", "--input-file", metavar="FILE", help='Input records: {"inputs": […]}.')
     ] = None,
     outputs: Annotated[
-        Path | None, typer.Option("-o", "--output-file", metavar="FILE", help='What must come out: {"outputs": […]}.')
+        Path | None, typer.Option("-o", "--output-file", metavar="FILE", help='Expected records: {"outputs": […]}.')
     ] = None,
+    strict: Annotated[
+        bool,
+        typer.Option(
+            "--strict", help="Also fail on unlisted output topics, undeclared input topics and an empty error.txt."
+        ),
+    ] = False,
     json: Json = False,
 ) -> None:
-    """Check statements with records in and records out, without Kafka and without deploying anything.
+    """Run SQL statements over sample records and compare the output, without Kafka.
 
-    A case is statements.sql, input.json and output.json; with error.txt in place of output.json its last statement must
-    be refused with that text. Every record gives its own result, as with emit='every-record'. Exit status 0 if all
-    passed, 1 if not.
+    A case is a folder with statements.sql, input.json and output.json. To expect an error from the last statement,
+    replace output.json with error.txt, which holds an error code or part of the message. Aggregations emit one result
+    per input record. The exit status is 0 if every case passed and 1 otherwise.
     """
     failed = passed = 0
     started = time.monotonic()
-    for outcome in _outcomes(folder, statements, inputs, outputs):
+    for outcome in _outcomes(folder, statements, inputs, outputs, strict=strict):
         passed, failed = passed + outcome.passed, failed + (not outcome.passed)
         _tell(outcome, as_json=json)
     if not json and folder is not None:
-        typer.echo(f"{passed} passed, {failed} failed in {time.monotonic() - started:.1f} s")
+        say(f"{passed} passed, {failed} failed in {time.monotonic() - started:.1f} s")
     raise typer.Exit(1 if failed else 0)
 
 
 def _outcomes(
-    folder: Path | None, statements: Path | None, inputs: Path | None, outputs: Path | None
+    folder: Path | None, statements: Path | None, inputs: Path | None, outputs: Path | None, *, strict: bool
 ) -> Iterator[Outcome]:
     from ops.testing import session
     from pipelines.testing.case import case_folders, read_files, read_folder
@@ -68,20 +74,20 @@ def _outcomes(
 
     if folder is not None:
         if statements or inputs or outputs:
-            raise typer.BadParameter("give DIR, or -s, -i and -o")
+            raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
         for case in case_folders(folder):
-            yield run_case(partial(read_folder, case), case.name, session)
+            yield run_case(partial(read_folder, case), case.name, session, strict=strict)
         return
     if statements is None or inputs is None or outputs is None:
-        raise typer.BadParameter("give DIR, or -s, -i and -o")
-    yield run_case(lambda: read_files(statements, inputs, outputs), statements.stem, session)
+        raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
+    yield run_case(lambda: read_files(statements, inputs, outputs), statements.stem, session, strict=strict)
 
 
 def _tell(outcome: Outcome, *, as_json: bool) -> None:
     if as_json:
         fields = {"case": outcome.case, "passed": outcome.passed, "error": outcome.error}
-        print(jsonlib.dumps(fields, ensure_ascii=False), flush=True)
+        answer(fields)
         return
-    typer.echo(f"{'passed' if outcome.passed else 'FAILED'}  {outcome.case}")
+    say(f"{'passed' if outcome.passed else 'FAILED'}  {outcome.case}")
     if outcome.error is not None:
-        typer.echo("\n".join(f"    {line}" for line in outcome.error.splitlines()))
+        say("\n".join(f"    {line}" for line in outcome.error.splitlines()))

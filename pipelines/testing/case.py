@@ -1,10 +1,11 @@
-"""One case: a folder, or three files, with statements and records in and either records out or a refusal."""
+"""A test case: SQL statements, input records, and either the expected records or the expected error."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
 
+from pipelines.testing.files import read_text
 from pipelines.testing.records import Record, read_records
 from statestore.errors import InvalidInput
 
@@ -13,7 +14,7 @@ STATEMENTS, INPUT, OUTPUT, ERROR = "statements.sql", "input.json", "output.json"
 
 @dataclass(frozen=True)
 class Case:
-    """`error` is what the refusal of the last statement must say, None where records are expected."""
+    """`error` is the content of error.txt: the last statement must be rejected. None if records are expected."""
 
     name: str
     statements: str
@@ -25,32 +26,30 @@ class Case:
 def read_files(statements: Path, inputs: Path, outputs: Path) -> Case:
     """A case of three files. Raises `InvalidInput`."""
     records = read_records(inputs, "inputs"), read_records(outputs, "outputs")
-    return Case(statements.stem, _text(statements), *records)
+    return Case(statements.stem, read_text(statements), *records)
 
 
 def read_folder(folder: Path) -> Case:
     """The case of a folder. Raises `InvalidInput`."""
-    statements = _text(folder / STATEMENTS)
+    statements = read_text(folder / STATEMENTS)
     inputs = read_records(folder / INPUT, "inputs") if (folder / INPUT).exists() else []
     if (folder / ERROR).exists():
-        return Case(folder.name, statements, inputs, [], _text(folder / ERROR).strip())
+        return Case(folder.name, statements, inputs, [], read_text(folder / ERROR).strip())
     if not (folder / OUTPUT).exists():
-        raise InvalidInput("case expects nothing", folder=folder, hint=f"add {OUTPUT} or {ERROR}")
+        raise InvalidInput("the case has no expected result", folder=folder, hint=f"add {OUTPUT} or {ERROR}")
     return Case(folder.name, statements, inputs, read_records(folder / OUTPUT, "outputs"))
 
 
 def case_folders(root: Path) -> list[Path]:
-    """Every subfolder that is a case, sorted. Raises `InvalidInput` if there is none."""
+    """The subfolders of `root`, sorted, or `root` itself if it has none and is a case. Raises `InvalidInput`.
+
+    Hidden folders and `__pycache__` are skipped. Any other subfolder counts, so a misnamed file fails its case.
+    """
     if not root.is_dir():
-        raise InvalidInput("folder does not exist", folder=root)
-    found = sorted(path for path in root.iterdir() if path.is_dir())
+        raise InvalidInput("the folder does not exist", folder=root)
+    found = sorted(path for path in root.iterdir() if path.is_dir() and not path.name.startswith((".", "__pycache__")))
+    if not found and (root / STATEMENTS).exists():
+        return [root.resolve()]
     if not found:
-        raise InvalidInput("folder has no cases", folder=root, hint=f"a case is a subfolder with {STATEMENTS}")
+        raise InvalidInput("the folder has no cases", folder=root, hint=f"add a subfolder that contains {STATEMENTS}")
     return found
-
-
-def _text(path: Path) -> str:
-    try:
-        return path.read_text()
-    except (OSError, ValueError) as error:
-        raise InvalidInput("file cannot be read", file=path, reason=str(error)) from error

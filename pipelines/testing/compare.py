@@ -13,18 +13,22 @@ from pipelines.testing.records import Delimited, Number, Record
 RELATIVE = 1e-9
 
 
-def difference(expected: Sequence[Record], found: Mapping[str, Sequence[Record]]) -> str | None:
-    """The first record of each topic that differs, None if there is none.
+def difference(
+    expected: Sequence[Record], found: Mapping[str, Sequence[Record]], *, strict: bool = False
+) -> str | None:
+    """The first differing record of each topic, or None if all match. `found` has every topic that a query writes.
 
-    `found` are the records of every topic that queries write; a topic of them that is not expected must be empty,
-    unless it is no expected record's topic at all: then nothing is said of it.
+    Topics without an expected record are ignored, so that a case can check only some of its queries. They must be
+    empty if `strict` is set, or if the case expects no records at all.
     """
     topics = dict.fromkeys(record.topic for record in expected)
-    told = [_of_topic(topic, [r for r in expected if r.topic == topic], found.get(topic, ())) for topic in topics]
-    if not topics and any(found.values()):
-        topic = next(topic for topic, records in found.items() if records)
-        told.append(_of_topic(topic, [], found[topic]))
-    return "\n".join(text for text in told if text is not None) or None
+    if strict or not topics:
+        topics |= dict.fromkeys(found)
+    reports = (_of_topic(topic, [r for r in expected if r.topic == topic], found.get(topic, ())) for topic in topics)
+    lines = [report for report in reports if report is not None]
+    if unwritten := [topic for topic in topics if topic not in found]:
+        lines.append(f"no query writes to {', '.join(unwritten)}; the output topics are: {', '.join(found) or 'none'}")
+    return "\n".join(lines) or None
 
 
 def _of_topic(topic: str, expected: Sequence[Record], found: Sequence[Record]) -> str | None:

@@ -15,11 +15,11 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, query_to_json
-from pipelines.sql import Parsed, SqlError
+from pipelines.sql import Code, Parsed, SqlError
 from pipelines.sql import tree as t
 from pipelines.sql.catalogue import Relation
 from pipelines.sql.defaults import with_defaults
-from pipelines.sql.error import Refusal, locate
+from pipelines.sql.error import Refusal, locate, reject
 from pipelines.testing.topics import Stored
 
 TASKS = 1
@@ -121,10 +121,9 @@ class Definitions:
             case t.Define() | t.Show() | t.Describe():
                 pass
             case statement:
-                message = f"a test has no {type(statement).__name__.upper()}"
-                raise _refused(
-                    parsed, Refusal(statement.at, message, "its statements define streams, tables and queries")
-                )
+                message = "this statement needs a running service and cannot be used in a test case"
+                hint = "to check a query, write it as CREATE STREAM or CREATE TABLE ... AS SELECT"
+                raise _refused(parsed, reject(Code.STATEMENT_NOT_ALLOWED, statement.at, message, hint))
 
     def _decide(self, text: str) -> None:
         self._memory.apply(self._accepted(text))

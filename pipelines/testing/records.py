@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from pipelines.testing.files import read_text
 from statestore.errors import InvalidInput
-
-FIELDS = ("topic", "key", "value", "timestamp", "window", "headers")
 
 
 @dataclass(frozen=True)
@@ -48,12 +47,12 @@ def read_records(path: Path, name: str) -> list[Record]:
     """The list `name` of a file. Raises `InvalidInput` for a file that is not of the format."""
     try:
         # Numbers keep their digits: a decimal must not go through a double.
-        content = json.loads(path.read_text(), parse_float=Number)
-    except (OSError, ValueError) as error:
-        raise InvalidInput("records cannot be read", file=path, reason=str(error)) from error
+        content = json.loads(read_text(path), parse_float=Number)
+    except ValueError as error:
+        raise InvalidInput("the file is not valid JSON", file=path, reason=str(error)) from error
     if not isinstance(content, dict) or not isinstance(content.get(name), list):
-        raise InvalidInput("records are not of the format", file=path, hint=f'write {{"{name}": [{{"topic": …}}]}}')
-    return [_record(fields, path) for fields in content[name]]
+        raise InvalidInput(f'the file has no "{name}" list', file=path, hint=f'write {{"{name}": [{{"topic": …}}]}}')
+    return [_record(fields, path, number) for number, fields in enumerate(content[name], 1)]
 
 
 class Number(float):
@@ -86,34 +85,41 @@ class Delimited(str):
         return re.sub(rf'^"([^"\r\n{mark}]+)"(?={mark}|$)', r"\1", self)
 
 
-def _record(fields: Any, path: Path) -> Record:
+def _record(fields: Any, path: Path, number: int) -> Record:
     if not isinstance(fields, dict) or not isinstance(fields.get("topic"), str):
-        raise InvalidInput("record has no topic", file=path, record=str(fields)[:80])
-    timestamp = fields.get("timestamp")
-    return Record(
-        fields["topic"],
-        fields.get("key"),
-        fields.get("value"),
-        None if timestamp is None else int(timestamp),
-        _window(fields.get("window"), path),
-        _headers(fields.get("headers"), path),
-    )
-
-
-def _window(window: Any, path: Path) -> Window | None:
-    if window is None:
-        return None
+        raise InvalidInput('a record must be an object with a "topic" string', file=path, record=number)
     try:
-        return Window(int(window["start"]), int(window["end"]))
-    except (TypeError, KeyError, ValueError):
-        raise InvalidInput("window needs start and end", file=path, window=str(window)[:80]) from None
+        return Record(
+            fields["topic"],
+            fields.get("key"),
+            fields.get("value"),
+            _timestamp(fields.get("timestamp")),
+            _window(fields.get("window")),
+            _headers(fields.get("headers")),
+        )
+    except ValueError as error:
+        raise InvalidInput(str(error), file=path, record=number) from None
 
 
-def _headers(headers: Any, path: Path) -> tuple[tuple[str, str | None], ...] | None:
+def _timestamp(timestamp: Any) -> int | None:
+    try:
+        return None if timestamp is None else int(timestamp)
+    except (TypeError, ValueError, OverflowError):
+        raise ValueError('"timestamp" must be a number of milliseconds since 1970') from None
+
+
+def _window(window: Any) -> Window | None:
+    try:
+        return None if window is None else Window(int(window["start"]), int(window["end"]))
+    except (TypeError, KeyError, ValueError, OverflowError):
+        raise ValueError('"window" must be an object with "start" and "end" in milliseconds') from None
+
+
+def _headers(headers: Any) -> tuple[tuple[str, str | None], ...] | None:
     if headers is None:
         return None
     try:
         named = ({str(name).upper(): value for name, value in header.items()} for header in headers)
         return tuple((str(header["KEY"]), header.get("VALUE")) for header in named)
     except (TypeError, KeyError, AttributeError):
-        raise InvalidInput("headers are a list of KEY and VALUE", file=path, headers=str(headers)[:80]) from None
+        raise ValueError('"headers" must be a list of objects with "KEY" and "VALUE"') from None

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pipelines.plan import Source
-from pipelines.sql import SqlError, parse_script
+from pipelines.sql import Code, SqlError, parse_script
 from pipelines.sql.statements import count_statements
-from pipelines.testing.case import Case
+from pipelines.testing.case import ERROR, Case
 from pipelines.testing.compare import difference
 from pipelines.testing.definitions import Definitions
 from pipelines.testing.topics import Stored, Topic, topics_of
@@ -35,54 +35,70 @@ class Outcome:
         return self.error is None
 
 
-def run_case(read: Callable[[], Case], name: str, spark: Session) -> Outcome:
-    """Read and run one case. Whatever goes wrong in it is the outcome's error."""
+def run_case(
+    read: Callable[[], Case], name: str, spark: Session, *, strict: bool = False, batch_records: int | None = None
+) -> Outcome:
+    """Read and run one case. Anything that goes wrong becomes the outcome's error.
+
+    With `strict`, the case must list the records of every output topic, send input only to topics that its statements
+    declare, and name the error that it expects. `batch_records` is the batch size of aggregations (see `evaluate`).
+    """
     try:
         case = read()
-        return Outcome(name, _refused(case) if case.error is not None else _evaluated(case, spark))
+        if case.error is not None:
+            return Outcome(name, _check_rejection(case.statements, case.error, strict=strict))
+        return Outcome(name, _check_records(case, spark, strict=strict, batch_records=batch_records))
     except (SqlError, RollforwardError) as error:
         return Outcome(name, str(error))
     except Exception as error:  # a case that crashes is a failed case, and the others go on
         return Outcome(name, f"{type(error).__name__}: {error}")
 
 
-def _refused(case: Case) -> str | None:
-    """The last statement must be refused, and no other."""
+def _check_rejection(statements: str, expected: str, *, strict: bool) -> str | None:
+    """The last statement must be rejected with the expected error, and all others accepted."""
     definitions = Definitions()
-    statements = parse_script(case.statements)
     done = 0
     try:
-        for parsed in statements:
+        for parsed in parse_script(statements):
             definitions.execute(parsed)
             done += 1
     except (SqlError, RollforwardError) as error:
-        if _statements_behind(case.statements, done):
-            return f"statement {done + 1} is refused, and it is not the last one:\n{error}"
-        if case.error and not _says(str(error), case.error):
-            return f"the refusal does not say `{case.error}`:\n{error}"
-        return None
-    return "no statement is refused"
+        if (total := count_statements(statements)) > done + 1:
+            return f"statement {done + 1} of {total} was rejected, but only the last one should be:\n{error}"
+        if strict and not expected:
+            return f"{ERROR} is empty; in strict mode it must give a code or part of the message:\n{error}"
+        return _error_difference(error, expected)
+    return f"{ERROR} expects the last statement to be rejected, but it was accepted"
 
 
-def _statements_behind(text: str, done: int) -> bool:
-    """Whether there are statements behind the one that was refused, which is the next after `done` others."""
-    return count_statements(text) > done + 1
+def _error_difference(error: Exception, expected: str) -> str | None:
+    """error.txt holds a code, part of the message, or a code on its first line and part of the message below."""
+    first, _, rest = expected.partition("\n")
+    if (code := first.strip()) in Code.__members__:
+        if getattr(error, "code", None) != code:
+            return f"expected the error code {code}, but the error is:\n{error}"
+        expected = rest.strip()
+    if not _contains(str(error), expected):
+        return f"the error message does not contain `{expected}`:\n{error}"
+    return None
 
 
-def _says(told: str, wanted: str) -> bool:
-    """Whether the refusal has the text. Places in it, as ksqlDB's versions write them differently, do not count."""
+def _contains(message: str, wanted: str) -> bool:
+    """Whether the message has the text, ignoring white space, a final period and positions such as `line 2:55`."""
     parts = (part.strip() for part in _PLACE.split(_squeezed(wanted)))
-    return all(part in _squeezed(told) for part in parts)
+    return all(part in _squeezed(message) for part in parts)
 
 
 def _squeezed(text: str) -> str:
     return " ".join(text.split()).rstrip(".")
 
 
-def _evaluated(case: Case, spark: Session) -> str | None:
-    topics, written = _run(case, spark)
+def _check_records(case: Case, spark: Session, *, strict: bool, batch_records: int | None) -> str | None:
+    topics, written = _run(case, spark, batch_records)
+    if strict and (unread := [name for name, topic in topics.items() if not topic.source.columns]):
+        return f"input records go to {', '.join(unread)}, which no stream or table declares as its topic"
     found = {name: topics[name].read()[first:] for name, first in written.items()}
-    return difference(case.outputs, found)
+    return difference(case.outputs, found, strict=strict)
 
 
 def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:
@@ -91,7 +107,7 @@ def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:
     return {name: topics[name].records[first:] for name, first in written.items()}
 
 
-def _run(case: Case, spark: Session) -> tuple[dict[str, Topic], dict[str, int]]:
+def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[dict[str, Topic], dict[str, int]]:
     """All topics after the run, and how many records of the input those have that queries write to."""
     # Imports Spark, which a refusal does not need.
     from pipelines.testing.evaluate import evaluate
@@ -109,7 +125,7 @@ def _run(case: Case, spark: Session) -> tuple[dict[str, Topic], dict[str, int]]:
     for query in definitions.queries():
         target = topics[query.output_topic]
         written.setdefault(query.output_topic, len(target.records))
-        target.records += evaluate(query, topics[query.source.topic], spark())
+        target.records += evaluate(query, topics[query.source.topic], spark(), batch_records)
     return topics, written
 
 

@@ -72,7 +72,8 @@ def _bytes(value: Any, form: str, columns: list[Column]) -> bytes | None:
     try:
         return kafka_format.encode(plain, kind)
     except ValueError as error:
-        raise InvalidInput("key or value does not fit its column", column=columns[0].name, value=value) from error
+        message = f"an input record does not match its column's type, {kind.upper()}"
+        raise InvalidInput(message, column=columns[0].name, value=value) from error
 
 
 def _dump(value: Any) -> str:

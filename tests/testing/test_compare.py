@@ -69,6 +69,25 @@ def test_a_difference_is_told(found: list[Record]) -> None:
     assert difference([ONE], {"t": found}) is not None
 
 
+def test_an_unlisted_topic_counts_only_in_strict_mode() -> None:
+    found = {"t": [ONE], "u": [replace(ONE, topic="u")], "empty": []}
+    assert difference([ONE], found) is None
+    report = difference([ONE], found, strict=True)
+    assert report is not None
+    assert ["topic u: record 1 differs (0 expected, 1 found)"] == [x for x in report.splitlines() if x[0] != " "]
+
+
+def test_a_case_that_expects_nothing_fails_on_any_record() -> None:
+    assert difference([], {"empty": []}) is None
+    assert difference([], {"empty": [], "t": [ONE]}) is not None
+
+
+def test_a_misspelt_topic_is_reported_with_the_real_ones() -> None:
+    report = difference([ONE], {"T": [replace(ONE, topic="T")]})
+    assert report is not None
+    assert "no query writes to t; the output topics are: T" == report.splitlines()[-1]
+
+
 def test_a_time_that_is_not_expected_does_not_count() -> None:
     assert difference([replace(ONE, timestamp=None)], {"t": [ONE]}) is None
 
@@ -94,6 +113,15 @@ def test_the_first_difference_of_a_topic_is_shown_with_both_records() -> None:
 def test_a_file_of_another_format_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "input.json").write_text(content)
     with pytest.raises(InvalidInput):
+        read_records(tmp_path / "input.json", "inputs")
+
+
+@pytest.mark.parametrize(
+    "field", [{"timestamp": "noon"}, {"timestamp": [1]}, {"window": {"start": 1}}, {"window": 5}, {"headers": [1]}]
+)
+def test_a_malformed_field_is_reported_with_its_name_and_record(tmp_path: Path, field: dict) -> None:
+    (tmp_path / "input.json").write_text(json.dumps({"inputs": [{"topic": "t"}, {"topic": "t", **field}]}))
+    with pytest.raises(InvalidInput, match=f'"{next(iter(field))}" must be .* record=`2`'):
         read_records(tmp_path / "input.json", "inputs")
 
 

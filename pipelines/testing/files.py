@@ -1,0 +1,16 @@
+"""Reads the files of a case."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pipelines import textfiles
+from statestore.errors import InvalidInput
+
+
+def read_text(path: Path) -> str:
+    """The file's text, decoded as a deployed SQL file is. Raises `InvalidInput`, also if the file is missing."""
+    try:
+        return textfiles.read_text(path)
+    except OSError as error:
+        raise InvalidInput("cannot read the file", file=path, reason=error.strerror) from error
