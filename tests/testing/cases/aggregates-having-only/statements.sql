@@ -1,3 +1,0 @@
-CREATE STREAM I (k INT KEY, a INT, b BIGINT, s STRING, d DOUBLE, arr ARRAY<INT>)
-  WITH (kafka_topic='i', value_format='JSON');
-CREATE TABLE O AS SELECT s, LEN(s) as l FROM I GROUP BY s HAVING COUNT(s)=2;

@@ -1,2 +1,0 @@
-CREATE STREAM a (k STRING KEY, name VARCHAR) WITH (kafka_topic='t', value_format='JSON');
-ALTER TABLE a ADD COLUMN foo STRING;

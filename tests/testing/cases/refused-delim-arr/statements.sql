@@ -1,1 +1,0 @@
-CREATE STREAM X (a ARRAY<INT>) WITH (kafka_topic='t', value_format='DELIMITED');

@@ -1,1 +1,0 @@
-CREATE STREAM X (a INT) WITH (kafka_topic='t', format='JSON', value_format='JSON');

@@ -1,1 +1,0 @@
-CREATE STREAM s (a INT) WITH (kafka_topic='s', value_format='Yaml');

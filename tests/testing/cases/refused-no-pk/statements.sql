@@ -1,1 +1,0 @@
-CREATE TABLE X (a INT) WITH (kafka_topic='t', value_format='JSON');

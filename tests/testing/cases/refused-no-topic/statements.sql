@@ -1,1 +1,0 @@
-CREATE STREAM X (a INT) WITH (value_format='JSON');

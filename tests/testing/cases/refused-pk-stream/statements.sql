@@ -1,1 +1,0 @@
-CREATE STREAM X (a INT PRIMARY KEY, b INT) WITH (kafka_topic='t', value_format='JSON');

@@ -1,1 +1,0 @@
-CREATE STREAM X (rowtime INT, a INT) WITH (kafka_topic='t', value_format='JSON');

@@ -1,1 +1,0 @@
-CREATE STREAM s (v INT) WITH (kafka_topic='s', value_format='JSON', window_type='session');

@@ -1,1 +1,0 @@
-CREATE TABLE t (k INT PRIMARY KEY, v INT) WITH (kafka_topic='t', value_format='JSON', window_type='tumbling');

@@ -1,0 +1,3 @@
+CREATE STREAM hives (hive INT KEY, meadow STRING, frames INT, honey_kg DECIMAL(4, 1), swarming BOOLEAN, checked DATE)
+  WITH (kafka_topic='hives', value_format='JSON');
+CREATE STREAM losses AS SELECT hive, meadow FROM hives WHERE honey_kg * swarming > 0;

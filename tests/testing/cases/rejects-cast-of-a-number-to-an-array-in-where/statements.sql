@@ -1,0 +1,3 @@
+CREATE STREAM routes (route STRING KEY, crag STRING, bolts INT, pitches ARRAY<BIGINT>, gear MAP<STRING, BIGINT>, dry BOOLEAN)
+  WITH (kafka_topic='routes', value_format='JSON');
+CREATE STREAM bolted AS SELECT * FROM routes WHERE ARRAY_LENGTH(CAST(bolts AS ARRAY<BIGINT>)) > 0;

@@ -1,0 +1,1 @@
+CREATE STREAM ratings (film STRING, stars INT) WITH (kafka_topic='ratings', value_format='DELIMITED', value_delimiter='::');

@@ -1,0 +1,1 @@
+DROP STREAM last_years_hives;

@@ -1,0 +1,3 @@
+CREATE STREAM hives (hive INT KEY, meadow STRING, frames INT, honey_kg DECIMAL(4, 1), swarming BOOLEAN, checked DATE)
+  WITH (kafka_topic='hives', value_format='JSON');
+CREATE STREAM swarms AS SLECT hive, meadow FROM hives;

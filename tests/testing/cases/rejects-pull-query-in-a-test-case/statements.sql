@@ -1,0 +1,3 @@
+CREATE TABLE members (card INT PRIMARY KEY, club STRING, dues INT, sports ARRAY<STRING>)
+  WITH (kafka_topic='members', value_format='JSON');
+SELECT * FROM members WHERE card = 12;

@@ -1,0 +1,1 @@
+CREATE STREAM rates (code STRING KEY, rate DOUBLE) WITH (format='JSON');

@@ -1,0 +1,1 @@
+CREATE STREAM rates WITH (kafka_topic='rates', value_format='JSON');

@@ -1,0 +1,1 @@
+CREATE TABLE currencies (code STRING, digits INT) WITH (kafka_topic='currencies', value_format='JSON');

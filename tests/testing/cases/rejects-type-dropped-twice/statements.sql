@@ -1,0 +1,3 @@
+CREATE TYPE postcode AS STRING;
+DROP TYPE postcode;
+DROP TYPE postcode;

@@ -1,0 +1,1 @@
+CREATE STREAM swarms AS SELECT hive, meadow FROM hives;

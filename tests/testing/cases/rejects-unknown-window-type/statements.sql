@@ -1,0 +1,2 @@
+CREATE STREAM visits (visitor STRING KEY, pages INT)
+  WITH (kafka_topic='visits', value_format='JSON', window_type='calendar', window_size='1 day');

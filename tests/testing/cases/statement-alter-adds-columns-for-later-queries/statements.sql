@@ -1,0 +1,10 @@
+CREATE TYPE allergens AS ARRAY<STRING>;
+CREATE STREAM dishes (dish STRING KEY, cents INT) WITH (kafka_topic='dishes', value_format='JSON');
+CREATE STREAM old_menu AS SELECT * FROM dishes;
+ALTER STREAM dishes ADD `mayContain` allergens, ADD COLUMN kcal INT;
+CREATE STREAM new_menu AS SELECT * FROM dishes;
+ALTER STREAM dishes ADD COLUMN vegan BOOLEAN;
+CREATE STREAM diet_menu AS SELECT dish, vegan, kcal FROM dishes;
+CREATE TABLE suppliers (supplier INT PRIMARY KEY, town STRING) WITH (kafka_topic='suppliers', value_format='JSON');
+ALTER TABLE suppliers ADD organic BOOLEAN;
+CREATE TABLE supplier_labels AS SELECT supplier, organic FROM suppliers;
