@@ -388,7 +388,7 @@ class PipelineDriver:
         self.totals.batches += 1
         self._metrics.batch_done(done)
         row = BatchRow(pipeline=self.name, finished_at=time.time(), **vars(done))
-        self._heart.report(lambda registry: registry.add_batch(row))
+        self._heart.report(lambda registry: registry.add_batch(row, deployed_at=self._row.deployed_at))
 
 
 def cpu_seconds() -> float:

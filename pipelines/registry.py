@@ -13,7 +13,21 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from sqlalchemy import JSON, BigInteger, Float, Integer, String, Text, delete, func, select
+from sqlalchemy import (
+    JSON,
+    BigInteger,
+    ColumnElement,
+    Double,
+    Float,
+    Integer,
+    String,
+    Text,
+    delete,
+    false,
+    func,
+    select,
+    update,
+)
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.database import Base, open_database
@@ -81,6 +95,19 @@ class BatchRow(Base):
     state_bytes: Mapped[int] = mapped_column(BigInteger)
     offsets: Mapped[dict[str, Any]] = mapped_column(JSON)
     finished_at: Mapped[float] = mapped_column(Float)
+
+
+class TotalsRow(Base):
+    """Running totals of a pipeline's newest deployment, which outlive the pruning of its batch rows.
+
+    Batch rows of this pipeline name with an id below `first_batch_id` belong to a dropped pipeline.
+    """
+
+    __tablename__ = "totals"
+    pipeline: Mapped[str] = mapped_column(String(100), primary_key=True)
+    deployed_at: Mapped[float] = mapped_column(Double)
+    first_batch_id: Mapped[int] = mapped_column(BigInteger)
+    records: Mapped[int] = mapped_column(BigInteger)
 
 
 class RecoveryRow(Base):
@@ -220,16 +247,19 @@ class Registry:
 
     # Batches and recoveries.
 
-    def add_batch(self, row: BatchRow) -> None:
-        """Record a finished batch; the oldest beyond `ROWS_KEPT` go."""
-        self._add(BatchRow, row)
+    def add_batch(self, row: BatchRow, *, deployed_at: float | None = None) -> None:
+        """Record a finished batch of the deployment made at `deployed_at`, by default the current one.
 
-    def _add(self, kind: type[BatchRow] | type[RecoveryRow], row: BatchRow | RecoveryRow) -> None:
+        The oldest rows beyond `ROWS_KEPT` go, except each query's newest.
+        """
         with self._session() as session:
+            # The write comes first: SQLite cannot wait for its write lock in a transaction that has read.
             session.add(row)
             session.flush()
+            _add_to_totals(session, row, deployed_at)
             if row.id % _ROWS_GO == 0:
-                session.execute(delete(kind).where(kind.id <= row.id - ROWS_KEPT))
+                newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
+                session.execute(delete(BatchRow).where(BatchRow.id <= row.id - ROWS_KEPT, BatchRow.id.not_in(newest)))
 
     def batches(self, *, after: int = 0, pipeline: str | None = None, limit: int = 1000) -> list[BatchRow]:
         """Batches with an id above `after`, oldest first."""
@@ -245,59 +275,104 @@ class Registry:
         with self._session() as session:
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id.desc()).limit(1)).first()
 
+    # The rest leaves out the batches of a dropped pipeline that had the same name.
+
     def records(self, pipeline: str) -> int:
-        """Records in the batches that are kept, over all queries."""
-        total = select(func.coalesce(func.sum(BatchRow.records), 0)).where(BatchRow.pipeline == pipeline)
+        """Input records since the pipeline was deployed, summed over its queries."""
         with self._session() as session:
-            return int(session.scalar(total) or 0)
+            totals = _totals(session, pipeline)
+            return 0 if totals is None else totals.records
 
     def records_since(self, pipeline: str, query: str, *, since: float) -> int:
         """Input records of a query's batches that finished at or after `since`."""
-        mine = (BatchRow.pipeline == pipeline, BatchRow.query == query, BatchRow.finished_at >= since)
+        return self._sum(BatchRow.records, pipeline, query, since)
+
+    def dead_letters(self, pipeline: str, query: str, *, since: float) -> int:
+        """Dead letters of the kept batches of a query that finished at or after `since`."""
+        return self._sum(BatchRow.dead_letters, pipeline, query, since)
+
+    def _sum(self, column: Mapped[int], pipeline: str, query: str, since: float) -> int:
         with self._session() as session:
-            return int(session.scalar(select(func.sum(BatchRow.records)).where(*mine)) or 0)
+            mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.finished_at >= since)
+            return int(session.scalar(select(func.sum(column)).where(*mine)) or 0)
 
     def last_batches(self, pipeline: str, query: str, *, limit: int = 200) -> list[BatchRow]:
         """The newest batches of a query, newest first."""
-        mine = select(BatchRow).where(BatchRow.pipeline == pipeline, BatchRow.query == query)
         with self._session() as session:
+            mine = select(BatchRow).where(_batches_of(session, pipeline), BatchRow.query == query)
             return list(session.scalars(mine.order_by(BatchRow.id.desc()).limit(limit)))
 
     def first_batch(self, pipeline: str, query: str, *, after: int) -> BatchRow | None:
         """The first of the kept batches of a query whose number is above `after`."""
-        mine = (BatchRow.pipeline == pipeline, BatchRow.query == query, BatchRow.batch > after)
         with self._session() as session:
+            mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.batch > after)
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id).limit(1)).first()
 
-    def dead_letters(self, pipeline: str, query: str, *, since: float) -> int:
-        """Dead letters of the kept batches of a query that finished at or after `since`."""
-        mine = (BatchRow.pipeline == pipeline, BatchRow.query == query, BatchRow.finished_at >= since)
-        with self._session() as session:
-            return int(session.scalar(select(func.coalesce(func.sum(BatchRow.dead_letters), 0)).where(*mine)) or 0)
-
     def newest_batches(self, pipeline: str | None = None) -> list[BatchRow]:
-        """The newest batch of each query, of one pipeline or of all."""
+        """The newest batch of each query, of one pipeline or of all.
+
+        For all, no definition is read, so a dropped pipeline counts until the next of its name finishes a batch.
+        """
         newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
-        if pipeline is not None:
-            newest = newest.where(BatchRow.pipeline == pipeline)
         with self._session() as session:
+            if pipeline is None:
+                counted = (BatchRow.pipeline == TotalsRow.pipeline) & (BatchRow.id >= TotalsRow.first_batch_id)
+                newest = newest.join_from(BatchRow, TotalsRow, counted)
+            else:
+                newest = newest.where(_batches_of(session, pipeline))
             return list(session.scalars(select(BatchRow).where(BatchRow.id.in_(newest)).order_by(BatchRow.query)))
 
     def all_records(self) -> dict[str, int]:
-        """Records in the batches that are kept, by pipeline; one without batches is left out."""
-        total = select(BatchRow.pipeline, func.sum(BatchRow.records)).group_by(BatchRow.pipeline)
+        """`records` of every pipeline that has finished a batch. Reads no definition, like `newest_batches` for all."""
         with self._session() as session:
-            return {pipeline: int(records) for pipeline, records in session.execute(total)}
+            return {row.pipeline: row.records for row in session.scalars(select(TotalsRow))}
 
     def add_recovery(self, pipeline: str, cause: str, plan: dict[str, Any]) -> None:
         """Record how a task was opened; the oldest beyond `ROWS_KEPT` go."""
-        self._add(RecoveryRow, RecoveryRow(pipeline=pipeline, cause=cause, plan=plan, finished_at=time.time()))
+        row = RecoveryRow(pipeline=pipeline, cause=cause, plan=plan, finished_at=time.time())
+        with self._session() as session:
+            session.add(row)
+            session.flush()
+            if row.id % _ROWS_GO == 0:
+                session.execute(delete(RecoveryRow).where(RecoveryRow.id <= row.id - ROWS_KEPT))
 
     def recoveries(self, pipeline: str, *, since: float = 0.0) -> list[RecoveryRow]:
         """Openings finished at or after `since` (seconds since the epoch), oldest first."""
         wanted = select(RecoveryRow).where(RecoveryRow.pipeline == pipeline, RecoveryRow.finished_at >= since)
         with self._session() as session:
             return list(session.scalars(wanted.order_by(RecoveryRow.id)))
+
+
+def _deployed_at(session: Session, pipeline: str) -> float | None:
+    """When the pipeline was deployed; None without a readable definition."""
+    try:
+        return float(Snapshot(session.connection()).get(PIPELINE, pipeline)["deployed_at"])
+    except (KeyError, TypeError, ValueError):
+        return None
+
+
+def _totals(session: Session, pipeline: str) -> TotalsRow | None:
+    """The pipeline's totals, unless they are those of an earlier deployment."""
+    totals = session.get(TotalsRow, pipeline)
+    return totals if totals is not None and _deployed_at(session, pipeline) in (None, totals.deployed_at) else None
+
+
+def _batches_of(session: Session, pipeline: str) -> ColumnElement[bool]:
+    totals = _totals(session, pipeline)
+    return false() if totals is None else (BatchRow.pipeline == pipeline) & (BatchRow.id >= totals.first_batch_id)
+
+
+def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -> None:
+    if deployed_at is None:
+        deployed_at = _deployed_at(session, row.pipeline) or 0.0
+    mine = update(TotalsRow).where(TotalsRow.pipeline == row.pipeline, TotalsRow.deployed_at == deployed_at)
+    if session.connection().execute(mine.values(records=TotalsRow.records + row.records)).rowcount:
+        return
+    # The driver of a dropped pipeline may report its last batch after the name was deployed again.
+    if _deployed_at(session, row.pipeline) in (None, deployed_at):
+        session.merge(
+            TotalsRow(pipeline=row.pipeline, deployed_at=deployed_at, first_batch_id=row.id, records=row.records)
+        )
 
 
 def _begun(now: float, deployed_at: float) -> float:

@@ -40,6 +40,7 @@ def test_tables_from_before_there_were_migrations_are_brought_up(url: str) -> No
             "incidents",
             "recomputes",
             "data_starts",
+            "totals",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))

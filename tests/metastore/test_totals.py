@@ -1,0 +1,71 @@
+"""The record count that `status` shows: every input record of the current deployment, once."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+from sqlalchemy import text
+
+from ops import control
+from pipelines import registry as registry_module
+from pipelines.metastore.command import put
+from pipelines.metastore.validate import PIPELINE
+from pipelines.recomputes import Recomputes
+from pipelines.registry import Registry
+from tests.support.batches import batch_row
+from tests.support.metastore import LocalLog
+
+FIRST, SECOND = 1_700_000_000.123456, 1_700_000_100.654321
+
+
+@pytest.fixture
+def registry(url):
+    with closing(Registry(url)) as opened:
+        deploy(opened, FIRST)
+        yield opened
+
+
+def deploy(registry, at):
+    LocalLog(registry.engine).change(put(PIPELINE, "p", {"sql": "", "sources": [], "queries": [], "deployed_at": at}))
+
+
+def shown(registry):
+    status = control.status(registry, "p")
+    return status.records, status.lag, status.newest_batches
+
+
+def test_pruning_loses_neither_the_total_nor_an_idle_query(registry, monkeypatch):
+    monkeypatch.setattr(registry_module, "ROWS_KEPT", 5)
+    monkeypatch.setattr(registry_module, "_ROWS_GO", 2)
+    registry.add_batch(batch_row("p", "idle", 0, records=1))
+    for number in range(11):
+        registry.add_batch(batch_row("p", "busy", number, records=10))
+    assert 6 == len(registry.batches())
+    assert (111, 0, {"busy": 10, "idle": 0}) == shown(registry)
+
+
+def test_a_pipeline_does_not_inherit_the_numbers_of_a_dropped_one(registry):
+    registry.add_batch(batch_row("p", "old", 7, records=100, lag=5, dead_letters=3))
+    deploy(registry, SECOND)
+    assert (0, 0, {}) == shown(registry)
+    registry.add_batch(batch_row("p", "old", 8, records=100), deployed_at=FIRST)
+    registry.add_batch(batch_row("p", "new", 0, records=2), deployed_at=SECOND)
+    assert (2, 0, {"new": 0}) == shown(registry)
+    assert ({"p": 2}, ["new"]) == (registry.all_records(), [row.query for row in registry.newest_batches()])
+    assert 0 == registry.dead_letters("p", "old", since=0)
+
+
+def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry, url):
+    registry.add_batch(batch_row("p", "dropped", 0, records=9, finished_at=FIRST - 1))
+    registry.add_batch(batch_row("p", "q", 0, records=1502, finished_at=FIRST + 1))
+    registry.add_batch(batch_row("p", "q", 1, records=1502, finished_at=FIRST + 2))
+    Recomputes(registry.engine).ask("p", "q", from_ms=0, to_ms=1, dry_run=False)
+    with registry.engine.begin() as connection:
+        connection.execute(text("UPDATE recomputes SET batch = 1"))
+        connection.execute(text("DROP TABLE totals"))
+        connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
+    with closing(Registry(url)) as migrated:
+        assert (1502, 0, {"q": 1}) == shown(migrated)
+        migrated.add_batch(batch_row("p", "q", 2, records=1))
+        assert 1503 == migrated.records("p")
