@@ -30,7 +30,7 @@ _UNITS = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 def machine(settings: Settings) -> Iterator[Finding]:
     """Everything that is of this machine alone."""
-    yield from _java()
+    yield from _java(settings)
     yield _memory(settings)
     yield _open_files()
     for what, folder in {"disk of the stores": settings.states, "disk of the home": settings.home}.items():
@@ -38,13 +38,18 @@ def machine(settings: Settings) -> Iterator[Finding]:
     yield _monitoring(settings)
 
 
-def _java() -> Iterator[Finding]:
+def _java(settings: Settings) -> Iterator[Finding]:
+    configured = settings.java_home
     try:
-        java = find_java(cache_folder())
+        java = find_java(cache_folder(), environ=None if configured is None else {"JAVA_HOME": str(configured)})
     except InfraError as raised:
         yield told("java", raised)
+        return
+    if configured is not None and java.rejected:
+        reason = java.rejected[0].removeprefix("JAVA_HOME: ")
+        yield error("java", f"java_home is not usable: {reason}", "correct java_home, or remove the setting")
     else:
-        yield ok("java", f"{java.version} from {java.origin}")
+        yield ok("java", f"{java.version} from {java.origin if configured is None else 'java_home'}")
 
 
 def _memory(settings: Settings) -> Finding:

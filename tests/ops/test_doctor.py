@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from ops.cli.main import app
 from ops.doctor.examine import examine
 from ops.doctor.finding import Level
+from ops.doctor.machine import machine as machine_findings
 from pipelines import names
 from pipelines.metastore.embedded import deploy
 from pipelines.registry import Registry
@@ -89,3 +90,10 @@ def test_without_kafka_the_rest_is_examined_all_the_same(tmp_path: Path, monkeyp
     assert 1 == done.exit_code
     assert "kafka does not answer" in done.stdout and "fix: check that the broker runs" in done.stdout
     assert "disk of the stores" in done.stdout and "deployed pipelines: 0" in done.stdout
+
+
+def test_the_configured_java_is_checked_and_a_login_is_not_shown(tmp_path: Path) -> None:
+    settings = Settings(home=tmp_path, java_home=tmp_path, alertmanager_url="http://u:hunter2@alerts:9093/?t=hunter2")
+    found = {finding.what: finding for finding in machine_findings(settings)}
+    assert Level.ERROR == found["java"].level
+    assert "Alertmanager at http://alerts:9093/" == found["alerts"].text
