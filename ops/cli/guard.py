@@ -9,6 +9,8 @@ Wrong usage has the kind `Usage`, and a SQL error has a `code`. An unexpected er
 
 from __future__ import annotations
 
+import inspect
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -26,6 +28,10 @@ _WRONG_USAGE = 2
 
 class Guarded(TyperGroup):
     """The root command: turns errors into messages, for all commands below it."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        _unwrap_help(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Take in the words. A command says itself whether it answers in JSON, unless its own words cannot be parsed."""
@@ -54,6 +60,13 @@ class Guarded(TyperGroup):
             else:
                 note(error_text(described))
             raise typer.Exit(1) from None
+
+
+def _unwrap_help(command: Any) -> None:
+    """Join the lines of each paragraph. Typer would keep a docstring's line breaks and add the terminal's."""
+    command.help = command.help and re.sub(r"(?<!\n)\n(?!\n)", " ", inspect.cleandoc(command.help))
+    for subcommand in getattr(command, "commands", {}).values():
+        _unwrap_help(subcommand)
 
 
 @contextmanager
