@@ -232,6 +232,9 @@ class Settings(BaseSettings):
     alert_routes: list[AlertRoute] = Field(
         [], description="Rules for which alert starts which Dagster job. They replace the built-in rules."
     )
+    alert_match: dict[str, str] = Field(
+        {}, description="Labels that an alert must have to count as this installation's, in a shared Alertmanager."
+    )
     alert_webhook_url: _HttpUrl = Field(
         "",
         repr=False,

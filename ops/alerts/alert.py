@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
+import structlog
+
 from statestore.errors import InvalidInput
+
+log = structlog.get_logger()
+# In one webhook request, and of this service in one poll.
+ALERTS_MAX = 1_000
+# Labels of one alert, and its annotations.
+FIELDS_MAX = 100
+TEXT_MAX = 4_096
+_FINGERPRINT_MAX = 255
+# UTF-8 cannot encode a lone surrogate, and PostgreSQL cannot store NUL.
+_UNSTORABLE = re.compile("[\ud800-\udfff\0]")
+_HINT = "send what Alertmanager sends: API version 2 or webhook payload version 4"
 
 
 @dataclass(frozen=True)
@@ -31,23 +46,51 @@ class Alert:
 
 
 def from_api(alerts: Any) -> list[Alert]:
-    """The answer of `/api/v2/alerts`: all firing, silenced and inhibited ones among them as muted.
+    """The answer of `/api/v2/alerts`: all firing alerts, with silenced and inhibited ones marked as muted.
 
-    Raises `InvalidInput` for anything else.
+    Malformed entries are skipped. Raises `InvalidInput` if it is not a list, or if every entry is malformed.
     """
-    return [_read(entry, ended=False, muted=_muted(entry)) for entry in _list(alerts)]
+    return _readable(_list(alerts), lambda entry: _read(entry, ended=False, muted=_muted(entry)))
 
 
 def from_webhook(payload: Any) -> list[Alert]:
-    """A webhook's body: firing and resolved ones. Silenced ones are not sent. Raises `InvalidInput`."""
-    entries = payload.get("alerts") if isinstance(payload, dict) else None
-    return [_read(entry, ended=entry.get("status") == "resolved", muted=False) for entry in _list(entries)]
+    """A webhook's body: firing and resolved alerts. Raises as `from_api` does, and for more than `ALERTS_MAX`."""
+    entries = _list(payload.get("alerts") if isinstance(payload, dict) else None)
+    if len(entries) > ALERTS_MAX:
+        hint = f"set max_alerts: {ALERTS_MAX} in Alertmanager's webhook_configs, or group by more labels"
+        raise InvalidInput("too many alerts in one request", alerts=len(entries), limit=ALERTS_MAX, hint=hint)
+    return _readable(entries, lambda entry: _read(entry, ended=entry.get("status") == "resolved", muted=False))
 
 
-def _list(entries: Any) -> list[dict[str, Any]]:
-    if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
-        raise InvalidInput("not alerts", hint="send what Alertmanager sends: its API version 2, its webhook version 4")
+def storable(value: object, limit: int = TEXT_MAX) -> str:
+    """The value as text that every database and JSON encoder accepts, cut to `limit` characters."""
+    return _UNSTORABLE.sub("\ufffd", str(value)[:limit])
+
+
+def storable_fields(fields: Mapping[Any, object]) -> dict[str, str]:
+    """Labels or annotations with every name and value made `storable`."""
+    return {storable(name): storable(value) for name, value in fields.items()}
+
+
+def _list(entries: Any) -> list[Any]:
+    if not isinstance(entries, list):
+        raise InvalidInput("expected a list of alerts", hint=_HINT)
     return entries
+
+
+def _readable(entries: list[Any], read: Callable[[Any], Alert]) -> list[Alert]:
+    """One malformed alert must not hide the others, and Alertmanager does not resend a rejected request."""
+    alerts, problem = [], ""
+    for entry in entries:
+        try:
+            alerts.append(read(entry))
+        except (KeyError, AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            problem = repr(error)[:200]
+    if problem and not alerts:
+        raise InvalidInput("malformed alert", error=problem, hint=_HINT)
+    if problem:
+        log.warning("malformed alerts skipped", skipped=len(entries) - len(alerts), error=problem)
+    return alerts
 
 
 def _muted(entry: dict[str, Any]) -> bool:
@@ -56,18 +99,26 @@ def _muted(entry: dict[str, Any]) -> bool:
 
 
 def _read(entry: dict[str, Any], *, ended: bool, muted: bool) -> Alert:
-    try:
-        return Alert(
-            fingerprint=str(entry["fingerprint"]),
-            labels={str(name): str(value) for name, value in entry["labels"].items()},
-            annotations={str(name): str(value) for name, value in (entry.get("annotations") or {}).items()},
-            starts_at=_seconds(entry["startsAt"]),
-            ended_at=_seconds(entry["endsAt"]) if ended else None,
-            muted=muted,
-        )
-    except (KeyError, AttributeError, TypeError, ValueError) as error:
-        raise InvalidInput("not an alert", error=repr(error), hint="send what Alertmanager sends") from error
+    labels, annotations = entry["labels"], entry.get("annotations") or {}
+    if max(len(labels), len(annotations)) > FIELDS_MAX:
+        raise ValueError(f"more than {FIELDS_MAX} labels or annotations")
+    return Alert(
+        fingerprint=_fingerprint(str(entry["fingerprint"])),
+        labels=storable_fields(labels),
+        annotations=storable_fields(annotations),
+        starts_at=_seconds(entry["startsAt"]),
+        ended_at=_seconds(entry["endsAt"]) if ended else None,
+        muted=muted,
+    )
+
+
+def _fingerprint(text: str) -> str:
+    """One that cannot be stored is hashed, so that different alerts stay different."""
+    if text == storable(text, _FINGERPRINT_MAX):
+        return text
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
 def _seconds(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
+    moment = datetime.fromisoformat(text)
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()

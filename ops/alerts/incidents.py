@@ -36,13 +36,14 @@ from sqlalchemy import (
 )
 from sqlalchemy.orm import Mapped, mapped_column
 
-from ops.alerts.alert import Alert
+from ops.alerts.alert import Alert, storable, storable_fields
 from ops.alerts.routes import Route, route_of
 from pipelines.database import Base, writing
 
 # Prometheus sends again each minute, so a restarted Alertmanager is empty for that long.
 QUIET_S = 150.0
 KEPT = 2_000
+_NAME_MAX, _PIPELINE_MAX = 255, 100
 _MISSED = "was over before a run could begin"
 
 
@@ -90,6 +91,8 @@ class Incidents:
                     self._firing(connection, alert, moment)
             if complete:
                 _close_quiet(connection, moment)
+            if alerts:
+                _forget_old(connection)
 
     def _firing(self, connection: Connection, alert: Alert, now: float) -> None:
         if _seen(connection, alert, now):
@@ -108,12 +111,13 @@ class Incidents:
             connection.execute(update(_TABLE).where(_TABLE.c.id == newest["id"]).values(**again))
             return
         route = route_of(self._routes, alert.labels)
+        pipeline = alert.labels.get("pipeline", "") if route is None else route.pipeline_of(alert.labels)
         connection.execute(
             insert(_TABLE).values(
                 fingerprint=alert.fingerprint,
                 open_fingerprint=alert.fingerprint,
-                name=alert.name,
-                pipeline="" if route is None else route.pipeline_of(alert.labels),
+                name=alert.name[:_NAME_MAX],
+                pipeline=pipeline[:_PIPELINE_MAX],
                 labels=dict(alert.labels),
                 annotations=dict(alert.annotations),
                 job="" if route is None else route.job,
@@ -126,7 +130,6 @@ class Incidents:
                 outcome="" if route else "no route names this alert",
             )
         )
-        _forget_old(connection)
 
     def waiting(self) -> list[dict[str, Any]]:
         """Open incidents that want a run and are not known to have one, oldest first."""
@@ -143,7 +146,7 @@ class Incidents:
     def newest(self, limit: int = 50, *, pipeline: str = "") -> list[dict[str, Any]]:
         """The newest first."""
         wanted = select(_TABLE).order_by(_TABLE.c.id.desc()).limit(limit)
-        return self._read(wanted.where(_TABLE.c.pipeline == pipeline) if pipeline else wanted)
+        return self._read(wanted.where(_TABLE.c.pipeline == storable(pipeline)) if pipeline else wanted)
 
     def link(self, incident: int, *, run_id: str, url: str) -> None:
         """The run that was started about it."""
@@ -165,10 +168,15 @@ class Incidents:
 
     def _read(self, wanted: Select[Any]) -> list[dict[str, Any]]:
         with self._engine.connect() as connection:
-            return [dict(row) for row in connection.execute(wanted).mappings()]
+            return [_readable(dict(row)) for row in connection.execute(wanted).mappings()]
 
     def _writing(self) -> AbstractContextManager[Connection]:
         return writing(self._engine)
+
+
+def _readable(row: dict[str, Any]) -> dict[str, Any]:
+    """Earlier versions stored labels and annotations as they came, including text that cannot be encoded."""
+    return row | {name: storable_fields(row[name]) for name in ("labels", "annotations")}
 
 
 def _without_run() -> Select[Any]:

@@ -6,7 +6,7 @@
     restart = true                                        # end a driver that lives too, if it began before the alert
     pipeline = "{pipeline}"                               # from the alert's labels, or a name
 
-The first route that matches counts. Without the table, ROUTES.
+The first route that matches counts. Without the table, ROUTES. Routes see only this service's alerts: see `is_own`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pipelines.settings import Settings
 
 NONE = "none"
+SERVICE_LABEL = "service"
+_OWN_RULES = "Rollforward"
 RECOVER = "recover_pipeline"
 SNAPSHOT = "snapshot_pipelines"
 COLLECT = "collect_snapshots"
@@ -43,7 +45,7 @@ class Route:
         """The pipeline's name; empty if the alert does not tell."""
         try:
             return self.pipeline.format_map(labels)
-        except (KeyError, ValueError, IndexError):
+        except (KeyError, ValueError, IndexError, AttributeError, TypeError):
             return ""
 
 
@@ -72,6 +74,23 @@ def routes_of(settings: Settings) -> tuple[Route, ...]:
     if not settings.alert_routes:
         return ROUTES
     return tuple(Route(route.match, route.job, route.pipeline, route.restart) for route in settings.alert_routes)
+
+
+def is_own(labels: Mapping[str, str], settings: Settings) -> bool:
+    """Whether an alert concerns this service. Installations may share an Alertmanager and their pipelines' names.
+
+    It must carry every label of `alert_match`. Its `service` label must be this service, unless `alert_match` or its
+    route names another. Older rule files set no such label: those alerts count if they come from one of our rules or
+    match a route.
+    """
+    if any(labels.get(name) != value for name, value in settings.alert_match.items()):
+        return False
+    route = next((route for route in routes_of(settings) if route.takes(labels)), None)
+    service = labels.get(SERVICE_LABEL)
+    if not service:
+        return route is not None or labels.get("alertname", "").startswith(_OWN_RULES)
+    named = SERVICE_LABEL in settings.alert_match or (route is not None and SERVICE_LABEL in route.match)
+    return named or service == settings.service
 
 
 def route_of(routes: Sequence[Route], labels: Mapping[str, str]) -> Route | None:

@@ -12,7 +12,7 @@ from fastapi import APIRouter, Query, status
 
 from ops.alerts.alert import from_webhook
 from ops.alerts.incidents import Incidents
-from ops.alerts.routes import routes_of
+from ops.alerts.routes import is_own, routes_of
 from pipelines.database import open_database
 from pipelines.settings import Settings
 
@@ -23,15 +23,16 @@ def alert_routes(settings: Settings) -> APIRouter:
 
     @router.post("/alerts", status_code=status.HTTP_202_ACCEPTED)
     def take(payload: dict[str, Any]) -> dict[str, int]:
-        """Take in what Alertmanager tells (webhook payload version 4)."""
+        """Receive Alertmanager's webhook (payload version 4). Alerts of other services are ignored."""
         alerts = from_webhook(payload)
+        own = [alert for alert in alerts if is_own(alert.labels, settings)]
         with closing(_Database(settings)) as database:
-            Incidents(database.engine, routes_of(settings)).take_in(alerts, complete=False)
+            Incidents(database.engine, routes_of(settings)).take_in(own, complete=False)
         return {"alerts": len(alerts)}
 
     @router.get("/incidents")
     def list_incidents(pipeline: str = "", limit: Annotated[int, Query(ge=1, le=1_000)] = 50) -> list[dict[str, Any]]:
-        """The newest incidents first, with the runs that were started about them."""
+        """List incidents and their runs, newest first."""
         with closing(_Database(settings)) as database:
             return Incidents(database.engine, routes_of(settings)).newest(limit, pipeline=pipeline)
 

@@ -16,16 +16,16 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         epilog="[bold]rollforward incidents --json | jq '.[] | select(.closed_at == null)'[/]\n\n"
-        "Which alert starts what: alert_routes in rollforward.toml, docs/alerts.md."
+        "The setting alert_routes decides which alert starts which job."
     )(incidents)
 
 
 def incidents(
-    pipeline: Annotated[str, typer.Option(help="Of this pipeline alone.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="The newest so many.")] = 20,
+    pipeline: Annotated[str, typer.Option(help="Show only this pipeline's incidents.")] = "",
+    limit: Annotated[int, typer.Option(min=1, help="How many incidents to show.")] = 20,
     json: Json = False,
 ) -> None:
-    """Show the newest incidents: the alert, the run that was started about it, how it ended."""
+    """List the newest incidents: the alert, the run that it started, and the outcome."""
     from ops.alerts.incidents import Incidents
     from ops.alerts.routes import routes_of
 
@@ -36,10 +36,10 @@ def incidents(
         answer(found)
         return
     if not found:
-        say("There was no incident.")
+        say("No incidents.")
         return
     table(
-        ("id", "alert", "pipeline", "began", "until", "job", "run", "outcome"),
+        ("id", "alert", "pipeline", "opened", "closed", "job", "run", "outcome"),
         [
             (
                 *(str(row["id"]), row["name"], row["pipeline"], _time(row["opened_at"])),

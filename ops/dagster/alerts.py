@@ -18,14 +18,16 @@ import dagster as dg
 from dagster import DagsterRunStatus as Status
 
 from infra.stack import Stack
+from ops.alerts.alert import ALERTS_MAX
 from ops.alerts.alertmanager import firing
 from ops.alerts.incidents import Incidents
-from ops.alerts.routes import COLLECT, RECOVER, SNAPSHOT, route_of, routes_of
+from ops.alerts.routes import COLLECT, RECOVER, SNAPSHOT, is_own, route_of, routes_of
 from ops.dagster.deployed import opened
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, LaunchConfig, RecoverConfig
 from ops.dagster.maintenance import COLLECT_OP, SNAPSHOT_OP, WORK_JOBS, WorkConfig
 from ops.dagster.runs import PIPELINE_TAG, run_in_progress
 from ops.environment import settings_now
+from ops.runbooks import FOLDER, pointer
 from pipelines.settings import Settings
 from statestore.errors import Unavailable
 
@@ -38,7 +40,7 @@ _TROUBLE = (Status.FAILURE, Status.CANCELED)
     jobs=[*JOBS, *WORK_JOBS],
     minimum_interval_seconds=5,
     default_status=dg.DefaultSensorStatus.RUNNING,
-    description="Asks Alertmanager what fires, and starts one run for each incident that has a route.",
+    description="Polls Alertmanager for this service's alerts and starts one run for each incident that has a route.",
 )
 def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One tick."""
@@ -48,8 +50,9 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         said = _hear(settings, incidents)
         # By pipeline: what is asked for now is not at work yet, and one trouble may be several incidents.
         requests: dict[str, dg.RunRequest] = {}
+        known = registry.pipeline_names()
         for incident in incidents.waiting():
-            request = _about(context.instance, settings, incidents, incident, registry.pipeline_names(), requests)
+            request = _about(context.instance, settings, incidents, incident, known, requests)
             if request is not None:
                 context.log.info(f"incident {incident['id']}: {incident['name']} starts {request.job_name}")
                 requests[incident["pipeline"]] = request
@@ -64,14 +67,18 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 def _hear(settings: Settings, incidents: Incidents) -> str:
     """Steps 1 and 2; gives what is to be told of them."""
     if not settings.alertmanager_url:
-        return "no Alertmanager: set alertmanager_url, or `rollforward up --fetch-monitoring`"
+        return "There is no Alertmanager: set alertmanager_url or run `rollforward up --fetch-monitoring`."
     try:
         heard = firing(settings.alertmanager_url)
     except Unavailable as error:
         # Silence is no news: nothing is closed, and what the webhook told stands.
         return str(error)
-    incidents.take_in(heard, complete=True)
-    return f"{len(heard)} alerts fire"
+    own = [alert for alert in heard if is_own(alert.labels, settings)]
+    # In a flood, alerts that start a run come first. A list that is cut says nothing about what has ended.
+    own.sort(key=lambda alert: route_of(routes_of(settings), alert.labels) is None)
+    incidents.take_in(own[:ALERTS_MAX], complete=len(own) <= ALERTS_MAX)
+    cut = f", of which {ALERTS_MAX} are tracked" if len(own) > ALERTS_MAX else ""
+    return f"{len(own)} alerts fire for service {settings.service}{cut}; {len(heard) - len(own)} others are ignored."
 
 
 def _about(
@@ -85,6 +92,10 @@ def _about(
     """Steps 3 and 4 for one incident without a known run; `asked` are the pipelines for which a run is asked already."""
     key, pipeline = run_key(incident), incident["pipeline"]
     if _linked(instance, settings, incidents, incident):
+        return None
+    if not is_own(incident["labels"], settings):
+        # It was stored by an earlier version, or under other settings.
+        incidents.finish(incident["id"], "the alert belongs to another service")
         return None
     if pipeline not in known:
         incidents.finish(
@@ -122,6 +133,7 @@ def run_key(incident: Mapping[str, Any]) -> str:
 def _config(incident: Mapping[str, Any], *, restart: bool) -> dict[str, Any]:
     pipeline, summary = incident["pipeline"], incident["annotations"].get("summary", "")
     page = incident["annotations"].get("runbook_url", "")
+    page = pointer(page) if page.startswith(f"{FOLDER}/") else page
     reason = f"alert {incident['name']}: {summary}" + (f" (runbook: {page})" if page else "")
     match incident["job"]:
         case name if name == RECOVER:

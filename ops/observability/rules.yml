@@ -1,39 +1,40 @@
-# Alerts on the drivers' figures (docs/metrics.md). The table `alert_routes` says which of them start a run; each has a
-# page in docs/runbooks. Severity `page` wakes someone, `ticket` waits for the morning.
+# Alerts on the drivers' metrics (docs/metrics.md). The setting `alert_routes` decides which of them start a run, and
+# `rollforward runbook NAME` says what to do. Severity `page` is urgent; `ticket` can wait for working hours.
+# Every aggregation and join keeps the `service` label, so that installations can share Prometheus and Alertmanager.
 groups:
   - name: rollforward
     rules:
       - alert: RollforwardDriverDown
-        # A planned stop takes the target away; a driver that died leaves it.
+        # A planned stop removes the scrape target; a crash leaves it.
         expr: up{job="rollforward"} == 0
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "driver of {{ $labels.pipeline }} does not answer"
+          summary: "The driver of {{ $labels.pipeline }} cannot be scraped"
           runbook_url: docs/runbooks/RollforwardDriverDown.md
       - alert: RollforwardCommitStalled
-        # The stream waits while a period is computed again, and has its two minutes for a commit from the period's end.
+        # The stream waits during a backfill slice, so the two minutes count from the end of the slice.
         expr: |
-          sum by (pipeline, query) (rollforward_source_lag_records) > 0
-            and on (pipeline, query) time() - rollforward_last_commit_timestamp_seconds > 120
-            and on (pipeline) time() - rollforward_driver_started_timestamp_seconds > 120
-            and on (pipeline) rollforward_driver_state{state="running"} == 1
-            unless on (pipeline, query) max_over_time(rollforward_recompute_running[2m]) == 1
+          sum by (service, pipeline, query) (rollforward_source_lag_records) > 0
+            and on (service, pipeline, query) time() - rollforward_last_commit_timestamp_seconds > 120
+            and on (service, pipeline) time() - rollforward_driver_started_timestamp_seconds > 120
+            and on (service, pipeline) rollforward_driver_state{state="running"} == 1
+            unless on (service, pipeline, query) max_over_time(rollforward_recompute_running[2m]) == 1
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} has {{ $value }} records waiting and commits nothing"
+          summary: "{{ $labels.pipeline }}.{{ $labels.query }} has {{ $value }} records waiting and has stopped committing"
           runbook_url: docs/runbooks/RollforwardCommitStalled.md
       - alert: RollforwardRecomputeSlow
-        # Not min_over_time: of a driver that has just started it would see nothing but the period.
+        # min_over_time would fire at once for a driver that starts with a backfill.
         expr: rollforward_recompute_running == 1
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} waits for a period computed again for more than an hour"
+          summary: "{{ $labels.pipeline }}.{{ $labels.query }} has been waiting for a backfill for more than an hour"
           runbook_url: docs/runbooks/RollforwardRecomputeSlow.md
       - alert: RollforwardLagHigh
-        expr: sum by (pipeline, query) (rollforward_source_lag_records) > 1000000
+        expr: sum by (service, pipeline, query) (rollforward_source_lag_records) > 1000000
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -42,44 +43,44 @@ groups:
       - alert: RollforwardTaskDown
         expr: |
           rollforward_task_running == 0
-            and on (pipeline) rollforward_driver_state{state="running"} == 1
+            and on (service, pipeline) rollforward_driver_state{state="running"} == 1
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "task {{ $labels.task }} of {{ $labels.pipeline }} is not open"
+          summary: "Task {{ $labels.task }} of {{ $labels.pipeline }} is not running"
           runbook_url: docs/runbooks/RollforwardTaskDown.md
       - alert: RollforwardRecoverySlow
         expr: rollforward_driver_state{state="recovering"} == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pipeline }} recovers for more than five minutes"
+          summary: "{{ $labels.pipeline }} has been recovering for more than five minutes"
           runbook_url: docs/runbooks/RollforwardRecoverySlow.md
       - alert: RollforwardSnapshotOld
-        expr: max by (pipeline) (rollforward_snapshot_age_seconds) > 3600
+        expr: max by (service, pipeline) (rollforward_snapshot_age_seconds) > 3600
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "newest snapshot of a task of {{ $labels.pipeline }} is {{ $value | humanizeDuration }} old"
+          summary: "A task of {{ $labels.pipeline }} has had no snapshot for {{ $value | humanizeDuration }}"
           runbook_url: docs/runbooks/RollforwardSnapshotOld.md
       - alert: RollforwardDeadLetters
-        expr: sum by (pipeline, query) (increase(rollforward_dead_letter_records_total[10m])) > 0
+        expr: sum by (service, pipeline, query) (increase(rollforward_dead_letter_records_total[10m])) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} could not use {{ $value }} records in ten minutes"
+          summary: "{{ $labels.pipeline }}.{{ $labels.query }} sent {{ $value }} records to the dead-letter topic in ten minutes"
           runbook_url: docs/runbooks/RollforwardDeadLetters.md
       - alert: RollforwardStateDiskFull
         expr: rollforward_state_disk_free_bytes / rollforward_state_disk_size_bytes < 0.1
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "disk of the stores of {{ $labels.pipeline }} has {{ $value | humanizePercentage }} free"
+          summary: "The state disk of {{ $labels.pipeline }} has {{ $value | humanizePercentage }} free"
           runbook_url: docs/runbooks/RollforwardStateDiskFull.md
       - alert: RollforwardMetricsStale
         expr: time() - rollforward_gathered_timestamp_seconds > 60
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "driver of {{ $labels.pipeline }} answers, but has gathered no figures for a minute"
+          summary: "The driver of {{ $labels.pipeline }} responds but has not updated its metrics for a minute"
           runbook_url: docs/runbooks/RollforwardMetricsStale.md

@@ -37,83 +37,86 @@ def _histogram(name: str, text: str, buckets: tuple[float, ...], *labels: str) -
     return Metric(f"rollforward_{name}", "histogram", text, labels, buckets)
 
 
-DRIVER_STATE = _gauge("driver_state", "1 for the driver's state, 0 for the others", "state")
-DRIVER_STARTED = _gauge("driver_started_timestamp_seconds", "when the driver began, in seconds since 1970")
-DRIVER_MEMORY = _gauge("driver_memory_bytes", "resident memory of the driver and all below it")
-GATHERED = _gauge("gathered_timestamp_seconds", "when the gathered figures were last brought together")
+DRIVER_STATE = _gauge("driver_state", "1 for the driver's current state, 0 for the other states.", "state")
+DRIVER_STARTED = _gauge("driver_started_timestamp_seconds", "Unix time at which the driver started.")
+DRIVER_MEMORY = _gauge("driver_memory_bytes", "Resident memory of the driver and its child processes.")
+GATHERED = _gauge("gathered_timestamp_seconds", "Unix time of the last background collection of metrics.")
 
-RECORDS = _counter("records", "input records in finished batches", "query")
-DEAD_LETTERS = _counter("dead_letter_records", "records that went to the dead letters", "query")
+RECORDS = _counter("records", "Input records in committed batches. Backfills are not counted.", "query")
+DEAD_LETTERS = _counter("dead_letter_records", "Records written to the dead-letter topic.", "query")
 LATE_RECORDS = _counter(
     "expired_window_record_drop",
-    "late records, once for each window; Kafka Streams' expired-window-record-drop",
+    "Late records, counted once per window they missed, like Kafka Streams' expired-window-record-drop.",
     "query",
 )
-CHANGED = _counter("changed_keys", "keys that batches changed", "query")
-BATCHES = _counter("batches", "finished batches", "query")
-BATCH_SECONDS = _histogram("batch_seconds", "from a batch's plan to its end", BATCH_BUCKETS_S, "query")
+CHANGED = _counter("changed_keys", "Keys changed, summed over batches.", "query")
+BATCHES = _counter("batches", "Committed batches.", "query")
+BATCH_SECONDS = _histogram(
+    "batch_seconds", "Duration of a batch, from planning to completion.", BATCH_BUCKETS_S, "query"
+)
 COMMIT_SECONDS = _histogram(
-    "batch_commit_seconds", "commits of a batch's tasks, side by side", BATCH_BUCKETS_S, "query"
+    "batch_commit_seconds", "Time to commit all tasks of a batch, which commit concurrently.", BATCH_BUCKETS_S, "query"
 )
 LAST_COMMIT = _gauge(
-    "last_commit_timestamp_seconds", "when the newest batch was committed; 0 before the first", "query"
+    "last_commit_timestamp_seconds", "Unix time of the last commit; 0 before this driver's first.", "query"
 )
-BATCH = _gauge("newest_batch", "number of the newest finished batch; -1 before the first", "query")
-EPOCH = _gauge("driver_epoch", "the query's epoch: it rises with every driver", "query")
+BATCH = _gauge("newest_batch", "Number of the last batch that this driver committed; absent before its first.", "query")
+EPOCH = _gauge("driver_epoch", "The query's epoch, which increases with each new driver.", "query")
 LAG = _gauge(
     "source_lag_records",
-    "offsets of the source partition that no planned batch holds, also those that are no records",
+    "Offsets of the source partition that are in no planned batch yet, including transaction markers.",
     "query",
     "partition",
 )
 RECOMPUTE_RUNNING = _gauge(
-    "recompute_running", "1 while a period is computed again, for which the stream waits; else 0", "query"
+    "recompute_running", "1 while the stream waits for a step of a backfill, otherwise 0.", "query"
 )
 
-SERVER_UP = _gauge("store_server_up", "1 for a store server that answers, 0 for one that does not", "server")
-TASK_RUNNING = _gauge("task_running", "1 for a task that is open, 0 for one that recovers or failed", "query", "task")
-TASK_BATCH = _gauge("task_committed_batch", "the task's newest committed batch", "query", "task")
-STORE_KEYS = _gauge("store_keys", "keys in the task's store, as RocksDB estimates", "query", "task")
-STORE_BYTES = _gauge("store_bytes", "the task's store on disk and in memory tables", "query", "task")
+SERVER_UP = _gauge("store_server_up", "1 if the store server responds, otherwise 0.", "server")
+TASK_RUNNING = _gauge("task_running", "1 if the task is running, 0 if it is recovering or has failed.", "query", "task")
+TASK_BATCH = _gauge("task_committed_batch", "Number of the task's last committed batch.", "query", "task")
+STORE_KEYS = _gauge("store_keys", "RocksDB's estimate of the number of keys in the task's store.", "query", "task")
+STORE_BYTES = _gauge("store_bytes", "Size of the task's store on disk and in memtables.", "query", "task")
 STORE_MEMORY = _gauge(
     "store_memory_bytes",
-    "memory that the task's store holds: its memtables, block_cache, table_readers (of RocksDB), and entry_cache",
+    "Memory of the task's store, by part: RocksDB's memtables, block_cache and table_readers, and entry_cache.",
     "query",
     "task",
     "part",
 )
-DISK_FREE = _gauge("state_disk_free_bytes", "free space of the disk that holds the stores")
-DISK_SIZE = _gauge("state_disk_size_bytes", "size of the disk that holds the stores")
+DISK_FREE = _gauge("state_disk_free_bytes", "Free space on the disk that holds the stores.")
+DISK_SIZE = _gauge("state_disk_size_bytes", "Size of the disk that holds the stores.")
 
-RECOVERIES = _counter("recoveries", "openings of a task, by the way that its plan took", "query", "way")
-RECOVERY_SECONDS = _histogram("recovery_seconds", "one task's opening", LONG_BUCKETS_S, "query", "way")
-RECOVERY_RECORDS = _counter("recovery_records", "changelog records replayed", "query")
-RECOVERY_DONE = _gauge("recovery_done_ratio", "how far the opening under way is, 0 to 1", "query", "task")
+RECOVERIES = _counter("recoveries", "Task recoveries. The label `way` is the recovery strategy.", "query", "way")
+RECOVERY_SECONDS = _histogram("recovery_seconds", "Duration of one task's recovery.", LONG_BUCKETS_S, "query", "way")
+RECOVERY_RECORDS = _counter("recovery_records", "Changelog records replayed in recoveries.", "query")
+RECOVERY_DONE = _gauge("recovery_done_ratio", "Progress of the current recovery, from 0 to 1.", "query", "task")
 
 SNAPSHOT_AGE = _gauge(
     "snapshot_age_seconds",
-    "age of the task's newest snapshot, whoever took it; 0 while it holds all that is committed",
+    "Seconds since the task's newest snapshot, or since its first commit if it has none; "
+    "0 while the newest snapshot holds everything committed.",
     "query",
     "task",
 )
-SNAPSHOT_SECONDS = _gauge("snapshot_seconds", "how long the task's newest snapshot took", "query", "task")
-SNAPSHOT_BYTES = _gauge("snapshot_bytes", "bytes that the newest snapshot names", "query", "task")
-SNAPSHOT_UPLOADED = _gauge("snapshot_uploaded_bytes", "bytes of them that had to travel", "query", "task")
+SNAPSHOT_SECONDS = _gauge("snapshot_seconds", "Duration of the task's newest snapshot.", "query", "task")
+SNAPSHOT_BYTES = _gauge("snapshot_bytes", "Size of all files that the newest snapshot refers to.", "query", "task")
+SNAPSHOT_UPLOADED = _gauge("snapshot_uploaded_bytes", "Bytes uploaded for the newest snapshot.", "query", "task")
 SNAPSHOT_COPY = _gauge(
     "snapshot_copy_seconds",
-    "how long the newest snapshot's copy took: a flush beside the task's work, then links, for which the task waits",
+    "Duration of the newest snapshot's local copy: a concurrent flush, then hard links, during which the task waits.",
     "query",
     "task",
 )
 SNAPSHOT_LOSS = _gauge(
     "snapshot_throughput_loss_ratio",
-    "part of its speed that the query loses in batches beside snapshots, against those between; below 0 it is noise",
+    "Share of throughput lost in batches that overlap a snapshot, relative to the others. Negative values are noise.",
     "query",
 )
 
 PARTS = {
-    "The driver": (DRIVER_STATE, DRIVER_STARTED, DRIVER_MEMORY, GATHERED),
-    "Batches of a query": (
+    "Driver": (DRIVER_STATE, DRIVER_STARTED, DRIVER_MEMORY, GATHERED),
+    "Batches": (
         *(RECORDS, DEAD_LETTERS, LATE_RECORDS, CHANGED, BATCHES),
         *(BATCH_SECONDS, COMMIT_SECONDS, LAST_COMMIT, BATCH, EPOCH, LAG, RECOMPUTE_RUNNING),
     ),
@@ -130,13 +133,18 @@ METRICS = tuple(metric for part in PARTS.values() for metric in part)
 
 _HEAD = """# Metrics
 
-Every driver serves its own figures, and those of its store servers, at `http://127.0.0.1:<port>/metrics`. The port is
-in `rollforward status --json`, and with the pipeline's name in `<home>/metrics/<pipeline>.json`, which Prometheus reads
-as service discovery (`file_sd_configs`). The file stays when a driver dies, so that its absence is seen (`up == 0`),
-and goes with a planned stop. `metrics = false` in `rollforward.toml` turns it off, `metrics_port` fixes the port.
+Each driver serves Prometheus metrics for itself and its store servers at `http://127.0.0.1:<port>/metrics`.
+`rollforward status --json` shows the port. Set `metrics_port` to fix it, or `metrics = false` to turn metrics off.
 
-Each figure has the label `pipeline`. Those of batches, recoveries and snapshots are told when they happen; the others
-are brought together every ten seconds, beside the stream: a scrape never waits for a store server or for Kafka.
+The driver also writes its address to `<home>/metrics/<pipeline>.json`, for Prometheus's `file_sd_configs`. A planned
+stop removes the file. A crash leaves it, so the target shows `up == 0`.
+
+Every metric has the label `pipeline`. The file adds the target label `service`, which tells installations apart in a
+shared Prometheus; if you scrape a fixed port instead, set that label in your scrape configuration.
+[Alerts](alerts.md) describes the setup, the rules and the dashboards.
+
+Batch and recovery counters are updated as events happen. A background thread collects the other metrics every ten
+seconds, so a scrape never waits for a store server or Kafka.
 """
 
 
@@ -144,7 +152,7 @@ def document() -> str:
     """`docs/metrics.md`."""
     lines = [_HEAD]
     for title, metrics in PARTS.items():
-        lines += [f"## {title}", "", "| name | kind | labels | what it says |", "|---|---|---|---|"]
+        lines += [f"## {title}", "", "| Name | Type | Labels | Description |", "|---|---|---|---|"]
         lines += [f"| `{m.name}` | {m.kind} | {', '.join(m.labels) or '–'} | {m.text} |" for m in metrics]
         lines.append("")
     return "\n".join(lines)

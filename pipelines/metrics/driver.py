@@ -105,7 +105,7 @@ class DriverMetrics:
                 self.gather()
             except Exception as error:
                 # The thread must outlive whatever one gathering meets.
-                log.warning("figures could not be gathered", pipeline=self._name, error=str(error)[:300])
+                log.warning("cannot collect metrics", pipeline=self._name, error=str(error)[:300])
             if self._ended.wait(GATHER_EVERY_S):
                 return
 
@@ -133,7 +133,7 @@ class DriverMetrics:
         try:
             lags = driver.lags()
         except RollforwardError as error:
-            log.warning("lag is not known", pipeline=self._name, query=query, error=str(error))
+            log.warning("cannot read the source lag", pipeline=self._name, query=query, error=str(error))
             return
         for partition, lag in lags.items():
             self._set(names.LAG, lag, query, str(partition))

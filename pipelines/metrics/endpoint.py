@@ -1,6 +1,8 @@
 """The address at which a driver is scraped, and the file by which Prometheus finds it.
 
-    <home>/metrics/<pipeline>.json     [{"targets": ["127.0.0.1:<port>"], "labels": {"pipeline": "<pipeline>"}}]
+    <home>/metrics/<pipeline>.json     [{"targets": ["127.0.0.1:<port>"], "labels": {"pipeline": …, "service": …}}]
+
+Prometheus adds these labels to every series of the target, including `up`.
 
 Written atomically when the endpoint answers. A driver that dies leaves it, so that its death shows as a target that is
 down; the next driver writes its own over it, and a planned stop deletes it. Loopback only: whoever wants the figures
@@ -34,6 +36,7 @@ class Endpoint:
 
     def __init__(self, pipeline: str, settings: Settings, registry: CollectorRegistry) -> None:
         self._pipeline = pipeline
+        self._service = settings.service
         self._asked = settings.metrics_port
         self._registry = registry
         self._file = targets_folder(settings.home) / f"{pipeline}.json"
@@ -45,10 +48,10 @@ class Endpoint:
         try:
             self._server = start_http_server(self._asked, HOST, self._registry)
         except OSError as error:
-            log.warning("metrics are not served", pipeline=self._pipeline, port=self._asked, error=str(error))
+            log.warning("cannot serve metrics", pipeline=self._pipeline, port=self._asked, error=str(error))
             return None
         port: int = self._server[0].server_port
-        labels = {"pipeline": self._pipeline}
+        labels = {"pipeline": self._pipeline, "service": self._service}
         self._content = json.dumps([{"targets": [f"{HOST}:{port}"], "labels": labels}])
         self._file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         beside = self._file.with_suffix(f".{os.getpid()}.tmp")

@@ -23,7 +23,7 @@ def shown(*words: str) -> str:
 
 
 def test_incidents_show_alert_run_and_outcome(world: World) -> None:
-    assert "There was no incident." in shown("incidents")
+    assert "No incidents." in shown("incidents")
     world.deploy("sales")
     incidents = Incidents(world.registry.engine, ROUTES)
     incidents.take_in([STALLED], complete=False)

@@ -32,6 +32,7 @@ from pipelines.metrics.endpoint import Endpoint, targets_folder
 from pipelines.registry import RUNNING
 from tests.ops.dagster_world import World
 from tests.support.present import present
+from tests.support.refusing import refusing_address
 from tests.support.waiting import await_
 
 TOKEN = "a-token-for-tests-only"
@@ -52,7 +53,7 @@ def webhook(world: World) -> Iterator[str]:
     env = {
         **os.environ,
         "ROLLFORWARD_API_TOKEN": TOKEN,
-        "ROLLFORWARD_BOOTSTRAP_SERVERS": "127.0.0.1:9",
+        "ROLLFORWARD_BOOTSTRAP_SERVERS": refusing_address(),
         "ROLLFORWARD_REQUEST_TIMEOUT_S": "2",
     }
     command = [sys.executable, "-m", "ops.cli.main", "serve", "--port", "0"]
@@ -124,12 +125,13 @@ def test_one_trouble_is_one_run_whatever_restarts(
     began = time.monotonic()
     waiting.labels("sales").set(500)
     [told] = await_("the webhook's incident", incidents.newest)
+    assert world.service == told["labels"]["service"]
     print(f"alert to incident by webhook: {time.monotonic() - began:.1f} s")
     [first], [again] = tick(instance).run_requests or [], tick(instance).run_requests or []
     assert first.run_key == again.run_key
     assert ("recover_pipeline", "sales") == (first.job_name, first.tags["rollforward/pipeline"])
     config = first.run_config["ops"]["recover"]["config"]
-    assert "sales is stalled (runbook: docs/runbooks/RollforwardCommitStalled.md)" in config["reason"]
+    assert "sales is stalled (runbook: rollforward runbook RollforwardCommitStalled)" in config["reason"]
     assert config["restart_if_older_than"] == told["starts_at"]
     run = instance.create_run_for_job(recover_pipeline, run_config=first.run_config, tags=first.tags)
     assert not tick(instance).run_requests
@@ -212,5 +214,5 @@ def test_an_alertmanager_that_is_away_is_said_and_ends_nothing(
 ) -> None:
     world.deploy("sales")
     assert "no Alertmanager" in str(tick(instance).skip_reason)
-    monkeypatch.setenv("ROLLFORWARD_ALERTMANAGER_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("ROLLFORWARD_ALERTMANAGER_URL", f"http://{refusing_address()}")
     assert "Alertmanager does not answer" in str(tick(instance).skip_reason)

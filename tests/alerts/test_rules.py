@@ -58,9 +58,11 @@ def rules() -> dict[str, dict[str, Any]]:
     return {rule["alert"]: rule for rule in group["rules"]}
 
 
-def firing_after(minutes: int, series: dict[str, str], expected: set[str]) -> subprocess.CompletedProcess[str]:
-    """Whether exactly the expected alerts fire, by promtool."""
-    count = {f'ALERTS{{alertname="{name}",alertstate="firing"}}': name in expected for name in rules()}
+def firing_after(
+    minutes: int, series: dict[str, str], expected: set[str], *, labels: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Whether exactly the expected alerts fire, among those with these labels, by promtool."""
+    count = {f'ALERTS{{alertname="{name}",alertstate="firing",{labels}}}': name in expected for name in rules()}
     tests = [
         {
             "expr": f"sum({selector}) or vector(0)",
@@ -94,6 +96,17 @@ def test_a_good_day_wakes_nobody(fetched: None) -> None:
 def test_the_rule_fires_on_its_trouble_alone(fetched: None, alert: str) -> None:
     done = firing_after(60, CALM | TROUBLE[alert], {alert})
     assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("alert", sorted(TROUBLE))
+def test_an_alert_names_the_service_in_trouble_and_not_its_namesake(fetched: None, alert: str) -> None:
+    def of(service: str, series: dict[str, str]) -> dict[str, str]:
+        return {name.replace("{", f'{{service="{service}",'): values for name, values in series.items()}
+
+    both = of("prod", CALM) | of("staging", CALM | TROUBLE[alert])
+    for labels, expected in (('service="staging"', {alert}), ('service!="staging"', set())):
+        done = firing_after(60, both, expected, labels=labels)
+        assert 0 == done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from pipelines.settings import Settings
 from pipelines.sql import parse_pipeline
 from tests.ops.dagster_world import SQL, World, world
 from tests.support.present import present
+from tests.support.refusing import refusing_address
 
 __all__ = ["world"]
 
@@ -114,7 +115,7 @@ def test_a_dry_run_can_be_withdrawn_at_any_time_and_a_correction_before_it_begin
 
 def driver_of(rows: Recomputes, tmp_path: Path) -> tuple[QueryDriver, DriverMetrics]:
     """A driver that is not started, and its figures."""
-    settings = Settings(home=tmp_path, bootstrap_servers="127.0.0.1:1", metrics=False)
+    settings = Settings(home=tmp_path, bootstrap_servers=refusing_address(), metrics=False)
     [query] = parse_pipeline(SQL.format(topic="events", table="cities"), pipeline="sales").queries
     kafka, log_file = settings.kafka_config(), tmp_path / "servers.log"
     servers = StoreServers("sales", 1, tmp_path, kafka, transactions=settings.transactions, log_file=log_file)
