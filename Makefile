@@ -14,7 +14,7 @@ PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --n
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test test-full test-installed test-upgrade slow crash crash-matrix crash-cluster bench \
-	bench-recovery bench-stores game-day monitoring lint types screenshots lock clean
+	bench-recovery bench-stores game-day monitoring lint types docs screenshots lock clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,6 +86,9 @@ lint: setup ## check style, format and the direction of imports
 
 types: setup ## check the types of the source
 	@$(BIN)/mypy
+
+docs: setup ## regenerate the CLI and settings references
+	@$(BIN)/python -m ops.reference
 
 screenshots: setup ## run the demo and take the pictures of the Dagster pages in docs/images
 	@$(BIN)/rollforward demo --keep

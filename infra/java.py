@@ -127,7 +127,19 @@ def _probe(launcher: Path) -> tuple[Path, int, bool]:
     if version < VERSION_MIN:
         raise _Unusable(f"{launcher} is version {version}")
     # Asked, not computed: `java` on PATH may be a script or a link far from its home.
-    return Path(properties["java.home"]), version, has_module
+    home = Path(properties["java.home"])
+    if has_module and launcher.resolve() != (home / "bin" / "java").resolve():
+        # The launcher may be our own wrapper, which accepts the option by dropping it. Spark starts the home's launcher.
+        has_module = _starts(home / "bin" / "java", SPARK_MODULE)
+    return home, version, has_module
+
+
+def _starts(launcher: Path, option: str) -> bool:
+    try:
+        _properties(launcher, option)
+    except _Unusable:
+        return False
+    return True
 
 
 def _properties(launcher: Path, *options: str) -> dict[str, str]:

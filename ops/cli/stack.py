@@ -107,7 +107,10 @@ def monitored(settings: Settings) -> Monitored:
 
 
 def status(json: Json = False) -> None:
-    """Show the state of the local stack's processes and of every pipeline."""
+    """Show the state of the local stack's processes and of every pipeline.
+
+    The records column is the number of input records read, summed over the pipeline's queries.
+    """
     settings = settings_of_here()
     stack = stack_of(settings).status()
     pipelines = pipeline_statuses(settings)
@@ -140,7 +143,7 @@ def _pipeline_row(pipeline: PipelineStatus) -> tuple[object, ...]:
     pid = pipeline.pid and str(pipeline.pid)
     return (
         *(pipeline.pipeline, pipeline.desired, pipeline.state, pid, age),
-        *(pipeline.records, pipeline.lag, batches, note),
+        *(pipeline.records, pipeline.lag if pipeline.alive else None, batches, note),
     )
 
 

@@ -63,7 +63,7 @@ class Installation:
         )
         if shown:
             print(done.stdout)
-        assert 0 == done.returncode, done.stdout
+        assert 0 == done.returncode, "" if shown else done.stdout
         return done.stdout
 
 
