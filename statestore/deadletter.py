@@ -6,6 +6,7 @@ import json
 from base64 import b64decode
 from dataclasses import dataclass, replace
 
+from statestore.dead_letter_reasons import readable_reason
 from statestore.errors import InvalidInput
 from statestore.kafka.producer import Headers
 
@@ -49,7 +50,7 @@ def dead_letter(text: str) -> DeadLetter:
     if any(fields.get(name) is None for name in _ORIGIN):
         raise InvalidInput("dead letter has no origin", reason=fields.get("reason"))
     headers = [
-        ("reason", str(fields["reason"])[:_REASON_MAX].encode()),
+        ("reason", readable_reason(str(fields["reason"]))[:_REASON_MAX].encode()),
         ("source-topic", str(fields["topic"]).encode()),
         ("source-partition", str(fields["partition"]).encode()),
         ("source-offset", str(fields["offset"]).encode()),

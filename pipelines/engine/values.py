@@ -3,6 +3,9 @@
 This is the slow and complete way, for formats and types that Arrow's JSON reader does not know and for records that it
 does not take. It converts what ksqlDB's readers convert: any JSON value to a string, the text of a number to a number,
 fields in any case. A column that is not there is null. Everything that does not fit raises ValueError.
+
+The error texts decide which task gets a dead letter, so they must not change. Reword what users see in
+`statestore/dead_letter_reasons.py`.
 """
 
 from __future__ import annotations
