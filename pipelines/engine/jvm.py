@@ -90,6 +90,7 @@ def end() -> None:
     global _ended
     with _launching:
         _ended = True
+    _silence_accumulator_server()
     deadline = time.monotonic() + _END_S
     while True:
         ours = psutil.Process().children()
@@ -101,6 +102,16 @@ def end() -> None:
             psutil.wait_procs(jvms, timeout=_END_S)
             return
         wait([_launched], timeout=0.1)
+
+
+def _silence_accumulator_server() -> None:
+    """PySpark's accumulator server reads from a connection of the JVM, and prints a traceback when the kill closes it.
+
+    Shutting the server down first would work too, but takes up to a second.
+    """
+    server = getattr(SparkContext._active_spark_context, "_accumulatorServer", None)
+    if server is not None:
+        server.handle_error = lambda _request, _address: None
 
 
 def _is_jvm(process: psutil.Process) -> bool:
