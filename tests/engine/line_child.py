@@ -19,21 +19,22 @@ WORK_S = 8.0
 
 
 def main() -> None:
-    """Print how many jobs of two tasks each query has had done, and the longest time that one of them took."""
+    """Print how many jobs of two tasks each query has had done, and the most other jobs that ended during one."""
     builder = SparkSession.builder.master("local[1]").config("spark.scheduler.mode", "FAIR")
     session = builder.config("spark.ui.enabled", "false").getOrCreate()
-    done: Counter[str] = Counter()
-    longest: dict[str, float] = {}
+    done = Counter(dict.fromkeys(QUERIES, 0))
+    overtaken: Counter[str] = Counter()
     line = Line(pools=7)
     # The first job waits for the workers, which on a busy machine takes longer than all the rest.
     session.sparkContext.parallelize(range(2), 2).foreach(lambda _: None)
     ends = time.monotonic() + WORK_S
 
     def work(query: str) -> None:
-        while (began := time.monotonic()) < ends:
+        while time.monotonic() < ends:
+            before = done.total()
             with line.place(session.sparkContext):
                 session.sparkContext.parallelize(range(2), 2).foreach(lambda _: time.sleep(0.02))
-            longest[query] = max(time.monotonic() - began, longest.get(query, 0.0))
+            overtaken[query] = max(done.total() - before, overtaken[query])
             done[query] += 1
 
     threads = [threading.Thread(target=work, args=(query,), daemon=True) for query in QUERIES]
@@ -42,7 +43,7 @@ def main() -> None:
     for thread in threads:
         thread.join()
     session.stop()
-    print(json.dumps({"done": {query: done[query] for query in QUERIES}, "longest_s": longest}))
+    print(json.dumps({"done": {query: done[query] for query in QUERIES}, "overtaken": overtaken}))
 
 
 if __name__ == "__main__":

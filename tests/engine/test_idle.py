@@ -1,4 +1,4 @@
-"""A pipeline that has nothing to do writes nothing, and hardly works. The goal of 2 % of a core is `make bench`'s."""
+"""An idle pipeline writes nothing. `make bench` measures the CPU that it uses."""
 
 from __future__ import annotations
 
@@ -9,33 +9,15 @@ import pytest
 
 from pipelines.settings import Settings
 from statestore.kafka.admin import Admin
-from tests.benchmarks.cpu import CpuMeter
 from tests.support.feed import SQL, Feed, create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
-# A start's compilers and its spare server are at work for some seconds behind it.
-SETTLE_S, IDLE_S = 20.0, 10.0
-# On a machine at a third of its speed, and no more: polling without pauses costs twenty times that, in every window.
-MOST_OF_A_CORE = 0.06
-WINDOWS = 4
-
-
-def share_of_a_core(root: int) -> float:
-    """What the processes below `root` use of one core during `IDLE_S` seconds, as a fraction."""
-    meter, began = CpuMeter(root), time.monotonic()
-    time.sleep(IDLE_S)
-    return meter.seconds() / (time.monotonic() - began)
-
-
-def calm(window: tuple[float, bool]) -> bool:
-    """Whether little CPU was used, and nothing written, in a window of (share, wrote)."""
-    share, wrote = window
-    return share <= MOST_OF_A_CORE and not wrote
+IDLE_S, WINDOWS = 10.0, 8
 
 
 @pytest.mark.timeout(300)
-def test_an_idle_pipeline_commits_nothing_and_hardly_works(settings: Settings, kafka: str, unique: str) -> None:
+def test_an_idle_pipeline_commits_nothing_and_wakes_for_new_input(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)
     feed = Feed(kafka, unique, seed=3)
     feed.send(500)
@@ -53,20 +35,21 @@ def test_an_idle_pipeline_commits_nothing_and_hardly_works(settings: Settings, k
         pipeline.await_("the input is processed", pipeline.caught_up(feed.sent))
         assert pipeline.process is not None
         root = pipeline.process.pid
-        time.sleep(SETTLE_S)
         before = ends(f"{unique}-")
-        windows: list[tuple[float, bool]] = []
-        # Other tests take turns with it, which costs it CPU of its own, and what they have left open expires: its calmest
-        # window counts. A transaction or an offset of its own would be in the broker's topics in each of them.
-        while len(windows) < WINDOWS and not any(map(calm, windows)):
+
+        def is_quiet_for_a_window() -> bool:
             noted = ends("__")
-            windows.append((share_of_a_core(root), ends("__") != noted))
-        assert {"__consumer_offsets", "__transaction_state"} <= noted.keys()
+            assert {"__consumer_offsets", "__transaction_state"} <= noted.keys()
+            time.sleep(IDLE_S)
+            return ends("__") == noted
+
+        # What other tests left open on the shared broker expires meanwhile. A transaction or an offset commit of this
+        # pipeline would show in every window.
+        assert any(is_quiet_for_a_window() for _ in range(WINDOWS))
         assert ends(f"{unique}-") == before
-        assert any(map(calm, windows)), windows
-        # And it is awake: what comes now is in a result soon.
+        # And it is awake: the same driver processes what comes now.
         feed.send(100)
-        pipeline.await_("more is processed", pipeline.caught_up(feed.sent), 30)
+        pipeline.await_("more is processed", pipeline.caught_up(feed.sent))
         assert pipeline.process.pid == root
     finally:
         pipeline.close()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -25,7 +25,8 @@ def journal(settings: Settings, kafka: str, unique: str) -> Iterator[Journal]:
     deploy(SQL.format(topic=unique), unique, settings, registry)
     (deployed,) = deployed_queries(registry.pipeline(unique))
     registry.close()
-    journal = Journal(deployed, settings.kafka_config(), attempts=3)
+    # Longer than a test may take, so a journal that waits for the broker to abort its open transaction fails.
+    journal = Journal(deployed, replace(settings.kafka_config(), transaction_timeout_ms=900_000), attempts=3)
     journal.own()
     yield journal
     journal.close()
@@ -48,11 +49,8 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
         sends(producer, *about, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(TransactionalProducer, "send_offsets", once)
-    started = time.monotonic()
     journal.finish(planned)
     assert lost
-    # The broker would end it after a minute.
-    assert time.monotonic() - started < 20
     assert 0 == journal._past().done
 
 

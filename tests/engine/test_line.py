@@ -13,7 +13,7 @@ import pytest
 
 from pipelines.engine.line import Line
 from pipelines.settings import Settings
-from tests.engine.line_child import QUERIES, WORK_S
+from tests.engine.line_child import QUERIES
 
 
 @pytest.mark.timeout(300)
@@ -28,11 +28,10 @@ def test_no_query_is_starved(machine: Settings) -> None:
     )
     assert ran.returncode == 0, ran.stderr
     told = json.loads(ran.stdout)
-    done, longest_s = told["done"], told["longest_s"]
+    done = told["done"]
     assert min(done.values()) >= max(done.values()) / 2, told
     # A job waits for one of each other query, not for a whole round of the line.
-    a_job_s = WORK_S / sum(done.values())
-    assert max(longest_s.values()) < 4 * len(QUERIES) * a_job_s, told
+    assert max(told["overtaken"].values()) < 4 * len(QUERIES), told
 
 
 class Given:

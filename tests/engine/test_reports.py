@@ -37,13 +37,12 @@ def test_reports_are_made_in_their_order_and_an_error_ends_none_behind_it() -> N
 def test_a_registry_that_does_not_answer_holds_nobody_up() -> None:
     answers = threading.Event()
     reports = Reports("p", most=3)
-    started = time.monotonic()
+    # Blocks until the end of the test, so a `put` or `close` that waited for it would never return.
     reports.put(answers.wait)
     with capture_logs() as logged:
         for _ in range(10):
             reports.put(lambda: None)
     reports.close(0.2)
-    assert time.monotonic() - started < 5
     # One may have been taken up before the queue was full.
     assert logged[-1]["dropped"] in (7, 8)
     answers.set()
@@ -124,12 +123,10 @@ def test_a_registry_that_does_not_answer_any_more_does_not_keep_a_driver(
     beats = Heart("p", registry, lambda: ("running", []), lambda: None)
     beats.start(metrics_port=None)
     seen = registry.driver_seen
-    monkeypatch.setattr(registry, "driver_seen", lambda *a, **k: (answers.wait(20), seen(*a, **k)))
+    monkeypatch.setattr(registry, "driver_seen", lambda *a, **k: (answers.wait(), seen(*a, **k)))
     beats.beat_now()
-    started = time.monotonic()
     with capture_logs() as logged:
         beats.end("stopped", "")
-    assert time.monotonic() - started < 5
     assert "registry does not answer: the driver ends all the same" in [line["event"] for line in logged]
     # Should it answer yet, the last word is the last.
     answers.set()

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import psutil
 import pyarrow as pa
+import pytest
 from pyspark.sql import SparkSession
+from structlog.testing import capture_logs
 
 from pipelines.engine.spark import start_session, start_workers
 from pipelines.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
@@ -63,7 +66,16 @@ def test_workers_are_reached_by_private_unix_sockets_and_those_of_killed_process
         session.stop()
 
 
-def test_workers_that_do_not_start_ahead_end_nothing(machine: Settings, tmp_path: Path) -> None:
+def test_a_failure_to_start_workers_ahead_is_logged_and_not_raised(
+    machine: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uncaught: list[threading.ExceptHookArgs] = []
+    monkeypatch.setattr(threading, "excepthook", uncaught.append)
     session = start_session(machine, "workers", tmp_path)
     session.stop()
-    start_workers(session).join(timeout=60)
+    with capture_logs() as logged:
+        thread = start_workers(session)
+        thread.join(timeout=120)
+    assert not thread.is_alive()
+    assert [] == uncaught
+    assert ["workers"] == [line["step"] for line in logged if line.get("error")]
