@@ -121,4 +121,4 @@ def _local(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
             database.close()
     except UNUSABLE as error:
         return None, unusable(error)
-    return checkpoint, "" if checkpoint is not None else "local store was not complete"
+    return checkpoint, "" if checkpoint is not None else "local store is incomplete"

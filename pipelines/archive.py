@@ -145,7 +145,7 @@ class Archive:
 def open_archive(config: ObjectsConfig | None, topic: Topic) -> Archive:
     """The archive of a topic. Raises `InvalidConfig` where archiving is turned off."""
     if config is None:
-        raise InvalidConfig("archive is turned off", hint="set archive_url in rollforward.toml: s3://… or file:///…")
+        raise InvalidConfig("archiving is turned off", hint="set archive_url in rollforward.toml: s3://… or file:///…")
     return Archive(open_objects(config), topic)
 
 
@@ -198,7 +198,7 @@ def archive_each(parts: Iterable[Part], work: Callable[[Part], list[Archived]]) 
         except RollforwardError as error:
             failed.append(error)
     for other in failed[1:]:
-        log.error("archiving failed as well", error=str(other))
+        log.error("another topic or partition also failed to archive", error=str(other))
     if failed:
         raise failed[0]
     return done
@@ -223,7 +223,8 @@ def _archive(
             partition=partition,
             archived_to=at,
             first=begin,
-            hint="archive more often than the topic's retention; to begin anew set another archive_url",
+            hint="archive more often than the topic's retention period; to start a new archive, set a different "
+            "archive_url",
         )
     if at > end:
         _require_whole(archive.topic, admin, partition, at)
@@ -248,12 +249,13 @@ def _require_whole(topic: Topic, admin: Admin, partition: int, at: int) -> None:
     end = admin.ends(topic.name, partitions=topic.partitions)[partition]
     if end < at:
         raise Unrecoverable(
-            "source topic has lost records that were archived: it ends before the archive",
+            "source topic was truncated: it now ends before the last archived offset",
             topic=topic.name,
             partition=partition,
             archived_to=at,
             end=end,
-            hint="the archive has records that Kafka has no more; to begin anew set another archive_url",
+            hint="the archive holds records that are no longer in Kafka; to start a new archive, set a different "
+            "archive_url",
         )
 
 
@@ -273,12 +275,13 @@ def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[P
         return
     if [_identity(record) for record in found] != [_identity(last)]:
         raise Unrecoverable(
-            "source topic has lost records that were archived: others have their offsets now",
+            "source topic was truncated: archived offsets now hold different records",
             topic=name,
             partition=partition,
             offset=at,
             archived_to=pieces[-1].end,
-            hint="the archive has records that Kafka has no more; to begin anew set another archive_url",
+            hint="the archive holds records that are no longer in Kafka; to start a new archive, set a different "
+            "archive_url",
         )
 
 
@@ -313,19 +316,25 @@ def read_piece(objects: ObjectStore, piece: Piece) -> pa.Table:
 
     table = pq.read_table(io.BytesIO(objects.get(piece.key)))
     if _end_of(table.schema, piece.key) != piece.end or not table.schema.equals(SCHEMA):
-        raise DataCorrupted("archive has a file that does not fit", key=piece.key, expected_end=piece.end)
+        raise DataCorrupted(
+            "archive file has an unexpected schema or end offset", key=piece.key, expected_end=piece.end
+        )
     return table
 
 
 def _start_of(key: str, prefix: str) -> int:
     start = key.removeprefix(prefix).removesuffix(".parquet")
     if not (start.isdecimal() and len(start) == _DIGITS):
-        raise DataCorrupted("archive has a file that is not ours", key=key, hint="take it away")
+        raise DataCorrupted(
+            "archive contains a file that Rollforward did not write", key=key, hint="move the file out of the archive"
+        )
     return int(start)
 
 
 def _end_of(schema: pa.Schema, key: str) -> int:
     end = (schema.metadata or {}).get(_END)
     if end is None:
-        raise DataCorrupted("archive has a file that is not ours", key=key, hint="take it away")
+        raise DataCorrupted(
+            "archive contains a file that Rollforward did not write", key=key, hint="move the file out of the archive"
+        )
     return int(end)

@@ -76,7 +76,7 @@ def clone(
     """Make or finish the clone `name`, stopped. Raises `InvalidInput` or `OutOfReach` where that is not possible."""
     originals = chosen(row, None, batch)
     if name == row.name:
-        raise InvalidInput("a clone needs a name of its own", pipeline=name)
+        raise InvalidInput("a clone needs a different name from its original", pipeline=name)
     _require_apart(originals)
     for original in originals:
         require_travel(original, settings, store=False)
@@ -112,7 +112,7 @@ def _going_on(version: PastVersion, settings: Settings) -> tuple[tuple[Range, ..
     """Where the copy's input goes on, and where each task's stream time stands. Raises where that cannot be told."""
     query, now = version.deployed.query, version.cut.driver.planned
     if now is None or version.cut.batch < 0:
-        raise InvalidInput("nothing was committed then", query=query.name)
+        raise InvalidInput("no batch had been committed at that point", query=query.name)
     if query.stateless:
         # No store is built that would be refused.
         version.cut.require_known()
@@ -153,16 +153,20 @@ class _Copying:
 
     def _taken(self) -> InvalidInput:
         hint = "choose another name"
-        return InvalidInput("there is another pipeline of this name", pipeline=self.copy.pipeline, hint=hint)
+        return InvalidInput("another pipeline already has this name", pipeline=self.copy.pipeline, hint=hint)
 
     def _write(self, rewrite: Rewrite, version: PastVersion) -> Cloned:
         query, batch = self.copy.query, version.cut.batch
         ranges, orders = _going_on(version, self.settings)
         keys = sum(not is_local(key) for content in self._content(version).values() for key, _ in content)
         origin = {"pipeline": self.original.pipeline, "batch": batch, "keys": keys}
-        self.tell(query.name, "owning its tasks")
+        self.tell(query.name, "taking ownership of its tasks")
         if rewrite.own({ORIGIN: encode_fields(state=COPYING, **origin)}).planned is not None:
-            raise InvalidInput("the clone was started meanwhile", pipeline=self.copy.pipeline, hint="drop it")
+            raise InvalidInput(
+                "the clone was started before it was complete",
+                pipeline=self.copy.pipeline,
+                hint="drop the clone and clone again",
+            )
         reach("clone.marked")
         self.tell(query.name, f"copying {keys:,} keys")
         plan = plan_hash(query)
@@ -189,7 +193,7 @@ def _require_apart(queries: Sequence[DeployedQuery]) -> None:
         raise InvalidInput(
             "queries that read each other's results cannot be cloned",
             queries=", ".join(readers),
-            hint="the clone's result topics begin empty; deploy the statements under another name instead",
+            hint="the clone's result topics would start empty; deploy the statements under another name instead",
         )
 
 
@@ -210,5 +214,8 @@ def _require_alike(original: Query, copy: Query) -> None:
     different = [name for name in fields if getattr(original, name) != getattr(copy, name)]
     if different:
         raise InvalidInput(
-            "the clone's plan is another one", query=original.name, differs=", ".join(different), hint="drop the clone"
+            "the clone's plan differs from the original's",
+            query=original.name,
+            differs=", ".join(different),
+            hint="drop the clone",
         )

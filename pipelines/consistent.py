@@ -68,8 +68,8 @@ class ConsistentReader:
                     return View(batch, rows, ends)
             time.sleep(_PAUSE_S)
         raise Unavailable(
-            "batches leave no time for a consistent view",
+            "could not get a consistent view between two batches",
             query=self._query,
             seconds=timeout_s,
-            hint="ask again, or raise batch_interval_s",
+            hint="retry, or increase batch_interval_s",
         )

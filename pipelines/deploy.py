@@ -180,7 +180,7 @@ def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
     for topic, topic_id in expected.items():
         if topic not in found or found[topic].topic_id != topic_id:
             raise Unrecoverable(
-                "topic is missing" if topic not in found else "topic was deleted and created again",
+                "topic is missing" if topic not in found else "topic was deleted and recreated",
                 topic=topic,
                 recorded_topic_id=topic_id,
                 hint="restore it from a backup, or deploy the pipeline under another name",

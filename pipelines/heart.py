@@ -90,7 +90,11 @@ class Heart:
         last.start()
         last.join(_REPORTS_S)
         if last.is_alive():
-            log.warning("registry does not answer: the driver ends all the same", pipeline=self._pipeline, state=state)
+            log.warning(
+                "database is not responding; the driver exits without recording its final state",
+                pipeline=self._pipeline,
+                state=state,
+            )
 
     def _last(self, state: str, error: str) -> None:
         # Nothing may be told behind this.
@@ -142,4 +146,4 @@ class Heart:
         try:
             step()
         except SQLAlchemyError as error:
-            log.warning("registry cannot be reached", pipeline=self._pipeline, error=str(error).splitlines()[0])
+            log.warning("database is unreachable", pipeline=self._pipeline, error=str(error).splitlines()[0])

@@ -21,7 +21,7 @@ METASTORE_PREFIX = "_rollforward_"
 def require_name(name: str, what: str) -> str:
     """The name, if it is one: it becomes topics, groups and folders. `-` only ever separates."""
     if not _NAME.fullmatch(name) or len(name) > 100:
-        raise InvalidInput(f"{what} name is not allowed", name=name, hint="use up to 100 of a-z, 0-9 and _")
+        raise InvalidInput(f"invalid {what} name", name=name, hint="use at most 100 characters from a-z, 0-9 and _")
     return name
 
 
@@ -83,7 +83,7 @@ def socket_folder() -> Path:
     folder.mkdir(mode=0o700, exist_ok=True)
     if folder.stat().st_uid != os.getuid():
         raise InvalidInput(
-            "socket folder belongs to somebody else", folder=folder, hint="set TMPDIR to a folder of yours"
+            "socket folder is owned by another user", folder=folder, hint="set TMPDIR to a folder that you own"
         )
     folder.chmod(0o700)
     return folder

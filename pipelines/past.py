@@ -128,9 +128,9 @@ def require_travel(deployed: DeployedQuery, settings: Settings, *, store: bool =
     if store and deployed.query.stateless:
         why = "a stateless query has no store"
     elif not settings.transactions:
-        why = "without transactions no batch has an exact version"
+        why = "point-in-time reads need transactions, which are turned off"
     if why:
-        raise InvalidInput("query has no versions of the past", query=deployed.query.name, reason=why)
+        raise InvalidInput("query does not support point-in-time reads", query=deployed.query.name, reason=why)
 
 
 @contextmanager

@@ -160,13 +160,13 @@ class PipelineDriver:
             raise failed
         if self._until_end and not reached:
             # Whoever waits for the end must not take figures of a part for it.
-            hint = "what is done is kept: run it again, and it goes on from there"
+            hint = "committed batches are kept; run the command again to continue"
             raise Unavailable("driver was stopped before the end of its input", pipeline=self.name, hint=hint)
 
     def _start(self) -> None:
         settings = self._settings
         self._servers.launch()
-        early("loops over records", loops.ready)
+        early("JIT compilation", loops.ready)
         deployed = deployed_queries(self._row)
         admin = Admin(settings.kafka_config())
         admin.check()
@@ -198,11 +198,11 @@ class PipelineDriver:
             return
         for driver in self._drivers:
             self._begun.append(beside(f"start of {driver.query.name}", partial(self._begin, driver)))
-        log.info("the tasks are open", pipeline=self.name)
+        log.info("all tasks are open", pipeline=self.name)
 
     def _are_open(self) -> bool:
         """Open every task; False where a stop came meanwhile: a store may take minutes, and the next start begins again."""
-        opening = beside("opening of the tasks", partial(self._servers.ensure, "start"))
+        opening = beside("opening tasks", partial(self._servers.ensure, "start"))
         while not wait([opening], timeout=_STARTING_S).done:
             if self._stop.is_set():
                 return False
@@ -305,7 +305,11 @@ class PipelineDriver:
         deadline = time.monotonic() + patience_s
         while open_ones := self._open_ones():
             if self._hurried.wait(_LOOK_S) or time.monotonic() > deadline:
-                log.warning("open batches are left as they are", pipeline=self.name, queries=open_ones)
+                log.warning(
+                    "exiting with unfinished batches; the next driver will resume them",
+                    pipeline=self.name,
+                    queries=open_ones,
+                )
                 break
         self._quiet.set()
 
@@ -323,12 +327,12 @@ class PipelineDriver:
         taking.start()
         while taking.is_alive():
             if self._aborted.wait(_LOOK_S):
-                log.warning("last snapshots are given up", pipeline=self.name)
+                log.warning("final snapshots cancelled", pipeline=self.name)
                 return
 
     def _take_last(self) -> None:
         taken = self._servers.snapshot()
-        log.info("last snapshots taken", pipeline=self.name, tasks=len(taken))
+        log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """One step of several: whatever it fails of, the others still have to be done, as with the JVM gone at the end."""
@@ -367,7 +371,7 @@ class PipelineDriver:
             return self._metastore.refresh() is None
         except RollforwardError as error:
             # The stream decides for itself whether it can go on without Kafka; this is only a wish that comes late.
-            log.warning("metastore cannot be followed", pipeline=self.name, error=str(error))
+            log.warning("could not read the command log", pipeline=self.name, error=str(error))
             return False
 
     def _look(self) -> tuple[str, list[dict[str, Any]]]:

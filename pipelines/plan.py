@@ -261,7 +261,7 @@ def query_from_json(text: str) -> Query:
     found: dict[str, Any] = json.loads(text)
     version = found.pop("version", None)
     if version != PLAN_VERSION:
-        raise ValueError(f"plan has version {version}, this program reads {PLAN_VERSION}")
+        raise ValueError(f"plan has format version {version}, but this Rollforward version reads {PLAN_VERSION}")
     window = found.pop("window", None)
     return Query(
         source=source_from_fields(found.pop("source")),

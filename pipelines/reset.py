@@ -80,7 +80,9 @@ def reset(
         raise InvalidInput("a query without transactions cannot be reset", query=query.name)
     admin = Admin(kafka)
     require_unchanged(deployed, admin)
-    require_no_reader(deployed, registry, hint="stop and drop the readers, and deploy them again afterwards")
+    require_no_reader(
+        deployed, registry, hint="stop and drop the downstream queries, then deploy them again afterwards"
+    )
     topic = _source(query.source.topic, admin)
     offsets = target_offsets(topic, target, admin, settings.archive_config())
     log = BatchesLog(Reader(kafka), deployed.batches_topic, tasks=query.tasks)
@@ -93,9 +95,13 @@ def reset(
         rewrite.take()
         before = log.driver_log().planned
         _require_possible(deployed, before, topic, only_new=only_new)
-        tell(query.name, "owning its tasks")
+        tell(query.name, "taking ownership of its tasks")
         if rewrite.own({}).planned != before:
-            raise Unavailable("pipeline went on meanwhile", query=query.name, hint="stop it and try again")
+            raise Unavailable(
+                "pipeline processed another batch during the reset",
+                query=query.name,
+                hint="stop the pipeline and try again",
+            )
         ranges = tuple(Range(topic.name, topic.topic_id, p, at, at) for p, at in sorted(offsets.items()))
         batch = 0 if before is None else before.batch + 1
         planned = Planned(batch, plan_hash(query), ranges, floor=batch, cut=0 if before is None else before.cut)
@@ -110,14 +116,16 @@ def reset(
 def _require_possible(deployed: DeployedQuery, before: Planned | None, topic: Topic, *, only_new: bool) -> None:
     """Refuses what a dry run shall refuse as well. A query that was reset or bootstrapped and never ran since is new, too."""
     if before is not None and {r.topic_id for r in before.ranges} - {topic.topic_id}:
-        raise Unrecoverable("source topic was created again: its offsets mean other records", topic=topic.name)
+        raise Unrecoverable(
+            "source topic was deleted and recreated, so the stored offsets are no longer valid", topic=topic.name
+        )
     if only_new and before is not None and (before.batch > 0 or any(r.end > r.start for r in before.ranges)):
         raise InvalidInput(
-            "query has computed something already",
+            "query has already processed records",
             pipeline=deployed.pipeline,
             query=deployed.query.name,
             batch=before.batch,
-            hint=f"to begin anew with all history: `rollforward reset {deployed.pipeline} --to {HISTORY}`",
+            hint=f"to start over with the full history, run `rollforward reset {deployed.pipeline} --to {HISTORY}`",
         )
 
 
@@ -144,7 +152,7 @@ def target_offsets(topic: Topic, target: Target, admin: Admin, archive: ObjectsC
     for partition, offset in wanted.items():
         if partition not in begins or not firsts[partition] <= offset <= ends[partition]:
             raise InvalidInput(
-                "offset is not in the topic",
+                "offset is outside the topic's range",
                 topic=topic.name,
                 partition=partition,
                 offset=offset,

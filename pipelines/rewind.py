@@ -61,7 +61,11 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
     if not found:
         raise InvalidInput("pipeline has no such query", query=query, queries=known)
     if batch is not None and len(found) > 1:
-        raise InvalidInput("every query numbers its own batches", queries=known, hint="name one with --query")
+        raise InvalidInput(
+            "batch numbers are per query, and this pipeline has several queries",
+            queries=known,
+            hint="choose one with --query",
+        )
     return found
 
 
@@ -105,7 +109,7 @@ def rewind(
         version = stack.enter_context(past_version(deployed, settings, batch=batch, at_ms=at_ms, tell=tell))
         now = version.cut.driver.planned
         if now is None:
-            raise InvalidInput("nothing is committed yet", query=deployed.query.name)
+            raise InvalidInput("no batch has been committed yet", query=deployed.query.name)
         ranges = ranges_of(version, now, admin)
         _require_results_again(version, now, ranges)
         ends = {r.partition: r.end for r in ranges}
@@ -117,10 +121,14 @@ def rewind(
         # All of it is built before the tasks are owned: what cannot be had changes nothing.
         entries = {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
         planned = Planned(now.batch + 1, plan_hash(deployed.query), ranges, floor=now.floor_behind, cut=now.cut)
-        tell(deployed.query.name, "owning its tasks")
+        tell(deployed.query.name, "taking ownership of its tasks")
         if rewrite.own({}).planned != now:
-            raise Unavailable("pipeline went on meanwhile", query=deployed.query.name, hint="stop it and try again")
-        tell(deployed.query.name, "writing the difference")
+            raise Unavailable(
+                "pipeline processed another batch during the rewind",
+                query=deployed.query.name,
+                hint="stop the pipeline and try again",
+            )
+        tell(deployed.query.name, "writing the changed keys")
         group = names.group(deployed.pipeline, deployed.query.name)
         written = rewrite.commit(entries, planned, {}, group, orders=orders)
         puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
@@ -135,16 +143,16 @@ def require_rewritable(query: Query, *, source_partitions: int) -> None:
     """
     why = ""
     if query.changelog:
-        why = "rows that its table's topic has compacted away are not read again, nor are their groups put right"
+        why = "it reads a table, and rows removed by compaction cannot be replayed to correct their groups"
     elif query.having is not None and query.emission == ON_COMMIT:
-        why = "a result that HAVING showed only between two batches is not taken back when one batch has both"
+        why = "replay may merge batches, and would then not retract a result that passed HAVING only between them"
     elif source_partitions > 1 and query.window is not None:
-        why = "records of several partitions may come in another order again, and then others are too late"
+        why = "replay may interleave the source partitions differently, which changes which records are late"
     elif source_partitions > 1 and query.having is not None:
-        why = "records of several partitions may come in another order again, and then HAVING shows other results"
+        why = "replay may interleave the source partitions differently, which changes the results that pass HAVING"
     if why:
         raise InvalidInput(
-            "query cannot be brought back to a version of the past",
+            "query cannot be rewound",
             query=query.name,
             reason=why,
             hint="clone the pipeline at that batch instead",
@@ -155,14 +163,12 @@ def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Ran
     """Raises `InvalidInput` where the result topic has results that no record behind the batch writes again."""
     why, stands = "", {r.partition: r.end for r in now.ranges}
     if version.cut.batch < now.floor_behind:
-        why = (
-            f"batch {now.floor_behind}, a reset or a period that was computed again, wrote results of records before it"
-        )
+        why = f"batch {now.floor_behind} was a reset or a backfill, and replay would not reproduce its results"
     elif any(r.end > stands.get(r.partition, 0) for r in ranges):
-        why = "the query was brought back since, and has not read again all that the batch has"
+        why = "the query was rewound earlier and has not caught up with that batch yet"
     if why:
         raise InvalidInput(
-            "query cannot be brought back to this batch",
+            "query cannot be rewound to this batch",
             query=version.deployed.query.name,
             batch=version.cut.batch,
             reason=why,
@@ -198,7 +204,7 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
     ]
     if readers:
         raise InvalidInput(
-            "results would reach their readers a second time",
+            "downstream queries would read the results twice",
             query=deployed.query.name,
             readers=", ".join(readers),
             hint=hint,
@@ -212,23 +218,23 @@ def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, 
     recorded = {r.topic_id for r in now.ranges}
     if found is None or recorded != {found.topic_id}:
         raise Unrecoverable(
-            "source topic is missing or was created again: its offsets mean other records", topic=source
+            "source topic is missing or was recreated, so the stored offsets are no longer valid", topic=source
         )
     ends = {int(partition): end for partition, end in version.cut.ends().items()}
     if version.cut.recorded() < now.cut:
         raise InvalidInput(
-            "source topic has lost records that were read: where the input stood at the batch means other records now",
+            "source topic was truncated after this batch, so the batch's offsets are no longer valid",
             topic=source,
             batch=version.cut.batch,
             first=now.cut,
-            hint="take a batch from `first` on that has changed something, or deploy the pipeline under another name",
+            hint="choose a batch with changes, numbered `first` or later, or deploy the pipeline under another name",
         )
     begins = admin.begins(source, partitions=found.partitions)
     gone = {p: begins[p] for p in begins if begins[p] > ends.get(p, 0)}
     if gone:
         partition, begin = next(iter(gone.items()))
         raise InvalidInput(
-            "source records behind the batch were deleted, so the query could not run forward from it",
+            "source records after this batch were deleted, so the query could not replay them",
             topic=source,
             partition=partition,
             wanted=ends.get(partition, 0),

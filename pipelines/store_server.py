@@ -1,7 +1,8 @@
-"""A store server on a machine of its own: `python -m pipelines.store_server --listen tls://10.0.0.7:9400 --states /data`.
+"""Run a store server on its own machine: `python -m pipelines.store_server --listen tls://10.0.0.7:9400 --states /data`.
 
-It serves one pipeline's drivers, one after the other, and outlives them. Kafka and snapshots are configured as for a
-driver, by `rollforward.toml` and the environment; token, certificate and key as `statestore/channel.py` says.
+The server hosts the stores of one pipeline and keeps running when its driver restarts. It reads its Kafka and snapshot
+settings as a driver does, from `rollforward.toml` and the environment. Its token, certificate and private key come
+from the ROLLFORWARD_STORE_* environment variables.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from statestore.server import serve
 def main() -> None:
     """Entry point of the process."""
     parser = argparse.ArgumentParser(prog="rollforward-store-server", description=__doc__)
-    parser.add_argument("--listen", required=True, help="tls://host:port, as drivers and workers reach it")
-    parser.add_argument("--states", type=Path, required=True, help="folder of the stores on this machine")
+    parser.add_argument(
+        "--listen", required=True, help="the address that drivers and Spark workers connect to, as tls://host:port"
+    )
+    parser.add_argument("--states", type=Path, required=True, help="the directory for this machine's stores")
     arguments = parser.parse_args()
     logs.json_to_stderr()
     try:

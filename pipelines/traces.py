@@ -76,7 +76,7 @@ def traces_of(settings: Settings, pipeline: str) -> Traces:
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
         raise InvalidConfig(
-            "otlp_endpoint is set, and OpenTelemetry is not installed",
+            "otlp_endpoint is set, but OpenTelemetry is not installed",
             error=error,
             hint="pip install 'rollforward[traces]'",
         ) from error

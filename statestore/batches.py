@@ -197,7 +197,7 @@ def _fields(record: Record, topic: str) -> dict[str, Any]:
     version = fields.pop("version", None)
     if version != VERSION:
         raise FormatUnsupported(
-            "batches topic has records of another version", topic=topic, found=version, supported=VERSION
+            "batches topic has records in an unsupported format version", topic=topic, found=version, supported=VERSION
         )
     return fields
 

@@ -118,7 +118,7 @@ class BringUp:
             try:
                 found = self._restore(plan, found)
             except (ObjectMissing, DataCorrupted, Unavailable, InvalidConfig) as error:
-                log.warning("snapshot failed", task=self._spec.name, key=plan.snapshot, error=str(error))
+                log.warning("could not restore snapshot", task=self._spec.name, key=plan.snapshot, error=str(error))
                 found = self._without(found, plan.snapshot, error)
                 continue
             try:
@@ -129,7 +129,7 @@ class BringUp:
                 self._close()
                 wipe(self._spec.folder)
                 is_lost = isinstance(error, DataCorrupted)
-                event = "snapshot is not of this timeline" if is_lost else "snapshot is damaged"
+                event = "snapshot does not match the committed history" if is_lost else "snapshot is corrupt"
                 log.error(event, task=self._spec.name, key=plan.snapshot, error=str(error))
                 found = self._without(found, plan.snapshot, error)
 
@@ -142,7 +142,7 @@ class BringUp:
         found = replace(found, positions=tuple(one.position for one in recorded))
         for key, manifest in manifests.items():
             if reason := hazards.why_of_another_timeline(self._spec, manifest, found):
-                log.error("snapshot is not of this timeline", task=self._spec.name, key=key, error=reason)
+                log.error("snapshot does not match the committed history", task=self._spec.name, key=key, error=reason)
         return found
 
     def _planned(self, found: Found) -> RecoveryPlan:
@@ -160,7 +160,7 @@ class BringUp:
     def _without(self, found: Found, key: str, error: RollforwardError) -> Found:
         found = found.without(key, f"it could not be restored: {error}")
         if self._database is None and found.checkpoint is not None:
-            found = replace(found, checkpoint=None, problem="local store gave way to a snapshot")
+            found = replace(found, checkpoint=None, problem="local store was deleted to restore a snapshot")
         return found
 
     def _keep_or_begin(self, plan: RecoveryPlan) -> None:
@@ -211,10 +211,10 @@ class BringUp:
             self._close()
             wipe(folder)
             raise Unavailable(
-                "replay took longer than the changelog keeps deletions",
+                "replay took longer than the changelog's tombstone retention",
                 task=self._spec.name,
                 seconds=round(age_s),
-                hint="raise delete.retention.ms of the changelog",
+                hint="increase delete.retention.ms on the changelog topic",
             )
 
     def _restore(self, plan: RecoveryPlan, found: Found) -> Found:
@@ -237,7 +237,7 @@ class BringUp:
         except RollforwardError as error:
             self._close()
             wipe(self._spec.folder)
-            raise DataCorrupted("restored store is not what its manifest says", error=error) from error
+            raise DataCorrupted("restored store does not match its manifest", error=error) from error
         rates = found.rates.with_restore(restored.bytes, restored.seconds, offered.scheme)
         save_rates(self._spec.folder.parent, rates)
         return replace(found, rates=rates)
@@ -252,7 +252,11 @@ class BringUp:
         assert self._database is not None
         stands = self._database.checkpoint()
         if stands is None or (stands.batch, stands.stores) != (manifest.batch, manifest.stores):
-            raise DataCorrupted("store stands elsewhere", batch=stands and stands.batch, manifest=manifest.batch)
+            raise DataCorrupted(
+                "store is at a different batch or offset than its manifest",
+                batch=stands and stands.batch,
+                manifest=manifest.batch,
+            )
 
     def _require_digest(self, manifest: Manifest, found: Found) -> None:
         """Raise `DataCorrupted` if snapshot and tail do not give the version that was committed, `TaskCorrupted` if damaged."""
@@ -262,7 +266,9 @@ class BringUp:
         digest, _ = digest_of(Placement(self._spec.store).scan(self._database.database))
         committed = found.position.digest
         if self._is_comparable(found) and digest != committed:
-            raise DataCorrupted("it does not lead to the committed version", digest=digest, committed=committed)
+            raise DataCorrupted(
+                "checksum after replay differs from the committed checksum", digest=digest, committed=committed
+            )
 
     def _is_to_be_read(self, manifest: Manifest, found: Found) -> bool:
         """Whether what a snapshot leads to is read: where nothing else tells that it is right, and it is small.
@@ -291,7 +297,7 @@ class BringUp:
         if self._repository is None or not found.ahead:
             return
         keys = list(found.ahead.values())
-        log.error("deleting snapshots that are ahead of what is committed", task=self._spec.name, keys=keys)
+        log.error("deleting snapshots that are ahead of the committed batch", task=self._spec.name, keys=keys)
         self._repository.objects.delete(keys)
 
     def _standing(self, found: Found) -> Standing:
@@ -301,13 +307,13 @@ class BringUp:
         is_other = self._epoch is not None and standing.newest_epoch != self._epoch
         if is_other or _batch(standing.position) != found.batch:
             raise Fenced(
-                "a newer owner has the task",
+                "a newer driver owns the task",
                 task=self._spec.name,
                 epoch=self._epoch,
                 newest=standing.newest_epoch,
                 batch=_batch(standing.position),
                 planned_with=found.batch,
-                hint="nothing to do: the newer owner goes on with the work",
+                hint="no action needed: the newer driver continues the work",
             )
         return standing
 

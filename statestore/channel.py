@@ -42,7 +42,11 @@ def may_listen(address: Path | str) -> bool:
 def _secret(name: str, what: str) -> str:
     value = os.environ.get(name, "")
     if not value:
-        raise InvalidConfig(f"{what} is not in the environment", variable=name, hint="set it for every process")
+        raise InvalidConfig(
+            f"{what} is not configured",
+            variable=name,
+            hint="set this environment variable for every driver, worker and store server",
+        )
     return value
 
 
@@ -54,7 +58,7 @@ def client(address: Path | str) -> Any:
     """A Flight client of the server at `address`. Connects when it is first used."""
     if not is_remote(address):
         return flight.FlightClient(_location(address))
-    authority = Path(_secret(CA, "certificate authority of the store servers")).read_bytes()
+    authority = Path(_secret(CA, "the store servers' CA certificate")).read_bytes()
     return flight.FlightClient(_location(address), tls_root_certs=authority)
 
 
@@ -62,7 +66,7 @@ def options(address: Path | str, timeout_s: float | None) -> Any:
     """Options of every call to that server: its bound in seconds, and the token."""
     if not is_remote(address):
         return flight.FlightCallOptions(timeout=timeout_s)
-    token = f"Bearer {_secret(TOKEN, 'token of the store servers')}"
+    token = f"Bearer {_secret(TOKEN, 'the store server token')}"
     return flight.FlightCallOptions(timeout=timeout_s, headers=[(_HEADER.encode(), token.encode())])
 
 
@@ -70,12 +74,12 @@ def server_arguments(address: Path | str) -> dict[str, Any]:
     """What a Flight server takes to listen at `address`."""
     if not is_remote(address):
         return {"location": _location(address)}
-    chain = Path(_secret(CERTIFICATE, "certificate of the store server")).read_bytes()
-    key = Path(_secret(KEY, "key of the store server")).read_bytes()
+    chain = Path(_secret(CERTIFICATE, "the store server's certificate")).read_bytes()
+    key = Path(_secret(KEY, "the store server's private key")).read_bytes()
     return {
         "location": _location(address),
         "tls_certificates": [(chain, key)],
-        "middleware": {"token": _RequireToken(_secret(TOKEN, "token of the store servers"))},
+        "middleware": {"token": _RequireToken(_secret(TOKEN, "the store server token"))},
     }
 
 

@@ -49,7 +49,7 @@ def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
         # What `cache=True` does, but for damaged files.
         made._cache = _Kept(function)
     except RuntimeError as error:
-        log.debug("machine code is not kept", function=function.__qualname__, error=str(error))
+        log.debug("Numba cache is not available", function=function.__qualname__, error=str(error))
     return cast(Callable[P, T], made)
 
 
@@ -63,7 +63,7 @@ class _Kept(FunctionCache):
         try:
             return super().load_overload(signature, context)
         except Exception as error:
-            log.info("kept machine code cannot be read", function=self._name, error=str(error))
+            log.info("could not read the Numba cache", function=self._name, error=str(error))
             with suppress(OSError):
                 self.flush()
             return None
@@ -72,7 +72,7 @@ class _Kept(FunctionCache):
         try:
             super().save_overload(signature, data)
         except Exception as error:
-            log.info("machine code cannot be kept", function=self._name, error=str(error))
+            log.info("could not write the Numba cache", function=self._name, error=str(error))
 
 
 def inlined(function: Callable[P, T]) -> Callable[P, T]:

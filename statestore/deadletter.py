@@ -48,7 +48,9 @@ def dead_letter(text: str) -> DeadLetter:
     """From its JSON, as rows have it. Raises `InvalidInput` for one that does not say where the record came from."""
     fields = json.loads(text)
     if any(fields.get(name) is None for name in _ORIGIN):
-        raise InvalidInput("dead letter has no origin", reason=fields.get("reason"))
+        raise InvalidInput(
+            "dead letter has no source topic, partition, offset or timestamp", reason=fields.get("reason")
+        )
     headers = [
         ("reason", readable_reason(str(fields["reason"]))[:_REASON_MAX].encode()),
         ("source-topic", str(fields["topic"]).encode()),

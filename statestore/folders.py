@@ -74,6 +74,6 @@ def sync(path: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        raise Unavailable("file or folder cannot be synced", path=path, error=error) from error
+        raise Unavailable("could not sync a file or folder to disk", path=path, error=error) from error
     finally:
         os.close(descriptor)

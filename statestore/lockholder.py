@@ -67,7 +67,7 @@ def end_zombie(folder: Path) -> bool:
         same = abs(_started_s(process) - about["started_s"]) <= _SAME_S
         if not same or _MODULE not in " ".join(process.cmdline()) or process.pid == os.getpid():
             return False
-        log.warning("ending a zombie store server", pid=process.pid, folder=str(folder))
+        log.warning("killing an orphaned store server that holds the store's lock", pid=process.pid, folder=str(folder))
         process.kill()
         process.wait(timeout=10)
     except psutil.NoSuchProcess:

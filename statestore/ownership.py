@@ -40,15 +40,15 @@ def _require(newest: int, epoch: int, who: str) -> None:
             owner=who,
             epoch=epoch,
             newest=newest,
-            hint="nothing to do: the newer driver goes on with the work",
+            hint="no action needed: the newer driver continues the work",
         )
     if newest < epoch:
         raise Fenced(
-            "kafka has lost this driver's start",
+            "Kafka has lost this driver's start record",
             owner=who,
             epoch=epoch,
             newest=newest,
-            hint="start the pipeline again, unless that was done since kafka was put back",
+            hint="start the pipeline again, unless it was already restarted after Kafka was restored",
         )
 
 

@@ -25,7 +25,7 @@ def within(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
     thread.start()
     thread.join(seconds)
     if thread.is_alive():
-        raise TimeoutError(f"{what} takes longer than {seconds:.1f} s")
+        raise TimeoutError(f"{what} timed out after {seconds:.1f} s")
     if raised:
         # Left in the list it would be in a cycle with what the call holds.
         raise raised.pop()

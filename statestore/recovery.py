@@ -63,9 +63,9 @@ def require_no_records(spec: TaskSpec, reader: Reader, first: int) -> None:
     chunks: Iterator[list[Record]] = reader.read(spec.store.changelog_topic, spec.number, start=first)
     if next(chunks, None):
         raise Unrecoverable(
-            "changelog has records, but the batches topic knows of no committed batch",
+            "changelog has records, but the batches topic has no committed batch",
             task=spec.name,
             changelog=spec.store.changelog_topic,
             batches=spec.batches_topic,
-            hint="the batches topic was deleted or emptied: restore it, or start the query anew under another name",
+            hint="the batches topic was deleted or emptied: restore it, or deploy the query under another name",
         )

@@ -93,7 +93,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         task = self._task(command)
         _require_not_older(task, command)
         if command["epoch"] > task.epoch:
-            raise Unavailable("task is still an older driver's", task=task.spec.name, epoch=task.epoch)
+            raise Unavailable("task is still open under an older driver's epoch", task=task.spec.name, epoch=task.epoch)
         return task
 
     # Flight's entry points: each turns our errors into Flight's.
@@ -192,11 +192,13 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 found = [(task, meter.figures()) for task, meter in list(self._restoring.items())]
                 return {"restoring": [{"task": task, **figures} for task, figures in found if figures is not None]}
             case _:
-                raise InvalidInput("server has no such action", action=name)
+                raise InvalidInput("unknown store server action", action=name)
 
     def _snapshot(self, task: Task) -> dict[str, Any]:
         if self._snapshotter is None:
-            raise InvalidConfig("snapshots are turned off", hint="set snapshot_url, or leave it empty for a folder")
+            raise InvalidConfig(
+                "snapshots are turned off", hint="set snapshot_url, or leave it empty to use a local folder"
+            )
         return self._snapshotter.take(task)
 
     def _figures(self, task: Task) -> dict[str, Any]:
@@ -216,12 +218,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         if old is not None:
             if old.spec.pipeline != spec.pipeline:
                 raise InvalidConfig(
-                    "store server has a task of this name of another pipeline",
+                    "store server already hosts a task with this name for another pipeline",
                     task=spec.name,
                     server=self._config.name,
                     pipeline=spec.pipeline,
                     other=old.spec.pipeline,
-                    hint="give each pipeline store servers of its own; restart this one if the other pipeline is gone",
+                    hint="give each pipeline its own store servers; restart this server if the other pipeline was dropped",
                 )
             # Epochs are of one batches topic: a pipeline that was dropped and deployed again begins anew.
             if old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
@@ -267,7 +269,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         if epoch != old.epoch:
             require_newest(BatchesLog(self._reader, spec.batches_topic, tasks=spec.tasks), epoch, spec.transactional_id)
         if epoch < old.epoch:
-            log.warning("task is of a time that kafka has lost", task=spec.name, epoch=epoch, lost=old.epoch)
+            log.warning(
+                "task's previous epoch is no longer in Kafka; reopening it under a lower epoch",
+                task=spec.name,
+                epoch=epoch,
+                lost=old.epoch,
+            )
 
     def _here(self, spec: TaskSpec) -> TaskSpec:
         """The task with its folder on this machine: the driver knows only its own."""

@@ -181,13 +181,13 @@ class Task:
             yield
         except TaskCorrupted as error:
             if in_query and not is_damage(error):
-                hint = "ask again"
+                hint = "retry the query"
                 raise Unavailable("local store cannot be read", task=self.spec.name, error=error, hint=hint) from error
             with self._lock:
                 # A reader may be at files that the task has let go by now.
                 if database is self._database:
                     self._spoil(error)
-            hint = "nothing to do: the store is made again from snapshot and changelog"
+            hint = "no action needed: the store will be restored from a snapshot or the changelog"
             raise Unavailable("local store cannot be used", task=self.spec.name, error=error, hint=hint) from error
 
     def _spoil(self, error: TaskCorrupted) -> None:
@@ -209,7 +209,7 @@ class Task:
                 undo.callback(database.close)
                 checkpoint = database.checkpoint()
                 if checkpoint is None:
-                    problem = "local store was not complete"
+                    problem = "local store is incomplete"
             except UNUSABLE as error:
                 problem = unusable(error)
         found = gather(self.spec, self._reader, self._admin, self._position, checkpoint, problem, asked)
@@ -317,7 +317,7 @@ class Task:
             while self.committed_batch < batch:
                 left = deadline - time.monotonic()
                 if self._staged is None or self._staged.batch != batch or left <= 0:
-                    raise Unavailable("batch before is not committed", task=self.spec.name, batch=batch)
+                    raise Unavailable("previous batch is not committed", task=self.spec.name, batch=batch)
                 self._turned.wait(left)
 
     def begin_read(self) -> None:
@@ -398,7 +398,9 @@ class Task:
         with self._lock:
             if token != self.token or self.state is not TaskState.RUNNING:
                 raise Unavailable(
-                    "rows were merged with another version of the state", task=self.spec.name, batch=batch
+                    "rows were computed from an outdated store version; the batch will be retried",
+                    task=self.spec.name,
+                    batch=batch,
                 )
             return Staged(batch, attempt, token, order)
 
@@ -413,7 +415,11 @@ class Task:
         """The attempt is complete: it replaces what an earlier attempt of the batch staged."""
         with self._lock:
             if staged.token != self.token:
-                raise Unavailable("task went on while rows were staged", task=self.spec.name, batch=staged.batch)
+                raise Unavailable(
+                    "store version changed during staging; the batch will be retried",
+                    task=self.spec.name,
+                    batch=staged.batch,
+                )
             staged.closed = True
             # Should this fail half-way, what an earlier attempt said must not be committed with half of this one's rows.
             self._staged = None
@@ -495,7 +501,7 @@ class Task:
         if local.true_count:
             keys = keys.filter(pc.invert(local))
         if len(keys) and (tasks_of(self._placement.owners(keys), self.spec.tasks) != self.spec.number).any():
-            raise InvariantBroken("a row of another task arrived", task=self.spec.name)
+            raise InvariantBroken("received a row that belongs to another task", task=self.spec.name)
 
     # Committing.
 
@@ -640,11 +646,11 @@ class Task:
         """The outcome is unknown, or the producer is gone: the newest driver and the position decide."""
         self.state = TaskState.BROKEN
         require_newest(self._batches, self.epoch, self.spec.transactional_id)
-        self._log.warning("commit outcome unknown, asking kafka", batch=batch, error=str(cause))
+        self._log.warning("commit outcome unknown; checking Kafka", batch=batch, error=str(cause))
         stood = self.committed_batch
         self.open()
         if self.committed_batch < stood:
-            self._log.error("kafka has lost committed batches", batch=self.committed_batch, lost=stood)
+            self._log.error("Kafka has lost committed batches", batch=self.committed_batch, lost=stood)
         if self.committed_batch >= batch:
             return True
         raise Unavailable("batch was not committed", task=self.spec.name, batch=batch, error=cause) from cause
@@ -701,11 +707,13 @@ class Task:
                 or self._position is None
                 or self.repository is None
             ):
-                raise Unavailable("task has no committed version to copy", task=self.spec.name, state=self.state.value)
+                raise Unavailable(
+                    "task has no committed version to snapshot", task=self.spec.name, state=self.state.value
+                )
             self._database.database.copy_to(folder)
             checkpoint = self._database.checkpoint()
             if checkpoint is None or checkpoint.batch != self._position.batch:
-                raise InvariantBroken("store of a running task stands elsewhere", task=self.spec.name)
+                raise InvariantBroken("store of a running task is not at the committed batch", task=self.spec.name)
             topic_id = self.repository.layout.batches_topic_id
             return describe(self.spec, topic_id, self._position, checkpoint, self.steps.since_last())
 

@@ -59,7 +59,9 @@ def _parse(raw: bytes, folder: Path) -> Checkpoint:
         fields = json.loads(raw)
         found = fields["format"]
         if found != FORMAT:
-            raise FormatUnsupported("local store has another format", folder=folder, found=found, supported=FORMAT)
+            raise FormatUnsupported(
+                "local store has an unsupported format version", folder=folder, found=found, supported=FORMAT
+            )
         stores = {name: ChangelogPosition(**position) for name, position in fields.pop("stores").items()}
         return Checkpoint(**fields, stores=stores)
     except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -77,7 +79,7 @@ class TaskDatabase:
     def __init__(self, folder: Path, stores: list[str], config: RocksConfig, *, read_only: bool = False) -> None:
         for taken in OWN_SPACES.intersection(stores):
             hint = "deploy its query under another name"
-            raise InvalidConfig("store has the name of a family that is kept beside stores", store=taken, hint=hint)
+            raise InvalidConfig("store name is reserved for an internal column family", store=taken, hint=hint)
         self.folder = folder
         self.database = Database(folder, [*stores, CHECKPOINT], config, read_only=read_only)
 

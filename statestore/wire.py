@@ -57,7 +57,7 @@ def from_flight(error: Exception) -> errors.RollforwardError:
         except (ValueError, KeyError):
             pass
     first_line = str(error).splitlines()[0] if str(error) else type(error).__name__
-    return errors.Unavailable("store server does not answer", error=first_line)
+    return errors.Unavailable("store server is not responding", error=first_line)
 
 
 def task_to_fields(spec: TaskSpec) -> dict[str, Any]:

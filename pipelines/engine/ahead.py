@@ -65,7 +65,7 @@ class Ahead:
         while not begun.staged.done():
             self._cancel()
             wait([begun.staged], timeout=_CANCEL_S)
-        log.info("job of the next batch is given up", query=self._query, batch=begun.planned.batch)
+        log.info("cancelled the prefetch of the next batch", query=self._query, batch=begun.planned.batch)
 
     def close(self) -> None:
         """Begin nothing more."""

@@ -51,7 +51,7 @@ def archived_part(config: ObjectsConfig, archive: Archive, wanted: Range) -> Arc
     pieces = archive.pieces(wanted.partition)
     if not pieces or pieces[0].start > wanted.start or pieces[-1].end < wanted.end:
         raise Unrecoverable(
-            "archive does not hold the records",
+            "archive does not contain the requested records",
             topic=wanted.topic,
             partition=wanted.partition,
             wanted=f"{wanted.start}-{wanted.end}",

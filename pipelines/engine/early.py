@@ -31,7 +31,7 @@ def early(name: str, step: Callable[[], object]) -> threading.Thread:
         try:
             step()
         except Exception as error:
-            log.info("step was not taken ahead", step=name, error=text_of(error)[:500])
+            log.info("warm-up step failed; it will run again when needed", step=name, error=text_of(error)[:500])
 
     thread = threading.Thread(target=run, daemon=True, name=name)
     thread.start()

@@ -168,7 +168,9 @@ def ordered(exchanges: Exchanges, order: RecordOrder) -> ArrowFunction:
             def states(keys: pa.BinaryArray) -> pa.BinaryArray:
                 found, now = reading.states(keys)
                 if now != token:
-                    raise Unavailable("task went on while rows were read", task=exchange.task_name(task))
+                    raise Unavailable(
+                        "store version changed during a read; the batch will be retried", task=exchange.task_name(task)
+                    )
                 return found
 
             found = order.rows(pa.Table.from_batches(taken), states, reading.stream_time_ms)
@@ -223,7 +225,9 @@ def writer(
                     order = _order(batch)
                     writing = exchange.write(client, task, attempt=attempt, token=token, order=order)
                 if pc.any(pc.not_equal(batch.column("__token"), token)).as_py():
-                    raise InvariantBroken("one task read two versions of its state", task=exchange.task_name(task))
+                    raise InvariantBroken(
+                        "a task read two different versions of its state", task=exchange.task_name(task)
+                    )
                 rows = staged_rows(batch, parts, codec)
                 exchange.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
                 writing.add(rows)
@@ -286,5 +290,5 @@ def task_context() -> TaskContext:
     """Which task of the job runs here."""
     context = TaskContext.get()
     if context is None:
-        raise InvariantBroken("exchange runs outside of a Spark task")
+        raise InvariantBroken("state I/O was called outside a Spark task")
     return context

@@ -98,7 +98,7 @@ class RemoteServer:
         answer = beside(f"ask-{self.address}", partial(copy_context().run, question))
         while not wait([answer], timeout=_LOOK_S).done:
             if self.lost:
-                raise Unavailable("store server does not answer", server=self.address)
+                raise Unavailable("store server is not responding", server=self.address)
         return answer.result()
 
     def give_up(self) -> None:

@@ -113,19 +113,21 @@ def without_refused(
         if again:
             partition, offset = min(again)
             raise InvalidInput(
-                "record fails though it is left out",
+                "batch still fails after the poison record was excluded",
                 partition=partition,
                 offset=offset,
                 error=found[0].reason,
-                hint="the query fails of something else than its records; nothing of the batch is committed",
+                hint="the failure is not caused by a record; check the error. Nothing in the batch was committed",
             )
         many = len(found) > most
         if period is not None and (many or known != read):
             raise InvalidInput(
-                "period fails of more records than can be left out" if many else "period fails of its records together",
+                "backfill has too many poison records"
+                if many
+                else "backfill fails on a combination of records, not on a single record",
                 request=period.request,
                 records=len(found),
-                hint="correct the query, or raise poisoned_records_max" if many else "correct the query",
+                hint="correct the query, or increase poisoned_records_max" if many else "correct the query",
             )
         if not found and known == read:
             return planned
@@ -183,7 +185,7 @@ def find_refused(
         elif reason is not None:
             (only,) = [r for r in part if r.offsets]
             found.append(Refused(only.partition, only.start, reason))
-            log.warning("record is refused", partition=only.partition, offset=only.start, reason=reason)
+            log.warning("found a poison record", partition=only.partition, offset=only.start, reason=reason)
         if len(found) == most:
             break
     return tuple(found), _up_to(ranges, ends)

@@ -79,7 +79,9 @@ class Journal:
         if found.epoch > self.epoch:
             self.require_newest()
         if found.epoch != self.epoch:
-            raise Unavailable("batches topic does not show what was written", topic=self._topic, epoch=self.epoch)
+            raise Unavailable(
+                "the driver's start record is missing from the batches topic", topic=self._topic, epoch=self.epoch
+            )
         return found
 
     def _require_copied(self, found: DriverLog) -> None:
@@ -87,10 +89,10 @@ class Journal:
         origin = found.origin.get("pipeline", self._origin)
         if origin and found.origin.get("state") != COPIED:
             raise InvalidConfig(
-                "clone is not complete: its stores are not there yet",
+                "clone is incomplete: its stores have not been copied",
                 query=self._query.name,
                 origin=origin,
-                hint="run `rollforward clone` again, or drop it",
+                hint="run `rollforward clone` again, or drop the clone",
             )
 
     def plan(self, planned: Planned) -> None:
@@ -132,7 +134,7 @@ class Journal:
             except TransactionAborted as error:
                 self._log.warning("driver transaction aborted", attempt=attempt, error=str(error))
             except (ProducerFatal, Unavailable) as error:
-                self._log.warning("driver producer lost", attempt=attempt, error=str(error))
+                self._log.warning("driver's Kafka producer failed", attempt=attempt, error=str(error))
                 self._producer.close()
                 require_newest_at_once(self._reader, self.epoch, self._query.name)
                 self._producer = TransactionalProducer(self._kafka, self._driver_id)

@@ -214,7 +214,7 @@ def _size(places: Places) -> int:
     """How many bytes end at the last of these places. Raises `InvariantBroken` if a column cannot hold them."""
     size = int(places[-1])
     if size > np.iinfo(np.int32).max:
-        raise InvariantBroken("results are larger than a column can hold", bytes=size)
+        raise InvariantBroken("results exceed the 2 GiB limit of an Arrow column", bytes=size)
     return size
 
 

@@ -223,7 +223,7 @@ class _Stage:
         """Stage rows, which must all be of one source partition."""
         if pc.any(pc.not_equal(rows.column("__partition"), self.task)).as_py():
             raise InvariantBroken(
-                "rows of two source partitions came at once", task=self._exchange.task_name(self.task)
+                "rows from two source partitions arrived in one block", task=self._exchange.task_name(self.task)
             )
         if self._writing is not None:
             staged = _staged_rows(rows)

@@ -182,7 +182,7 @@ class QueryDriver:
         if self._past.planned is not None:
             self._stand(self._past.planned)
             self._source.require_same(self._past.planned)
-        self._log.info("query owned", newest_batch=self._batch, done=self._past.done)
+        self._log.info("took ownership of the query", newest_batch=self._batch, done=self._past.done)
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver owns the query."""
@@ -204,7 +204,7 @@ class QueryDriver:
         starts, begins = {r.partition: r.start for r in planned.ranges}, self._source.begins()
         gone = any(start < begins.get(partition, 0) for partition, start in starts.items())
         if gone and planned.recompute is None and self._is_committed(planned):
-            self._log.info("input of a committed batch is gone, and is not needed", batch=planned.batch)
+            self._log.info("input of a committed batch was deleted; marking the batch as done", batch=planned.batch)
             self._journal.finish(planned)
             return
         deleted = self._source.deleted(starts, begins)
@@ -215,16 +215,20 @@ class QueryDriver:
         plan = self._past.plans.get(planned.plan)
         if plan is None:
             raise Unrecoverable("plan of an unfinished batch is missing", plan=planned.plan, batch=planned.batch)
-        self._log.info("finishing planned batch", batch=planned.batch)
+        self._log.info("resuming unfinished batch", batch=planned.batch)
         query = query_from_json(plan)
         if planned.recompute is not None:
             with self._traced(planned), self._recomputing():
                 self._finish_recompute(query, planned)
             return
-        if is_suspect(planned, self._rows) and not self._may_be_committed(query, planned, "is shortened"):
+        if is_suspect(planned, self._rows) and not self._may_be_committed(query, planned, "needs to be shrunk"):
             planned = shortened(planned, self._cut)
             self._pace.begin_with(count_offsets(planned.ranges))
-            self._log.warning("batch is shortened", batch=planned.batch, offsets=count_offsets(planned.ranges))
+            self._log.warning(
+                "shrinking a batch that repeatedly crashed the driver",
+                batch=planned.batch,
+                offsets=count_offsets(planned.ranges),
+            )
         with self._counted(planned) as again, self._traced(again):
             self._run(query, again, time.monotonic())
 
@@ -251,7 +255,7 @@ class QueryDriver:
         try:
             self._plan(replace(newest, restarts=newest.restarts - 1))
         except Unavailable as error:
-            self._log.warning("restart stays counted", batch=newest.batch, error=str(error))
+            self._log.warning("could not reset the batch's restart count", batch=newest.batch, error=str(error))
 
     def _is_committed(self, planned: Planned) -> bool:
         """Whether every task has committed the batch. One that had no row of it has not, so it counts as one that may have had."""
@@ -351,10 +355,12 @@ class QueryDriver:
         """Find the records that the batch fails of, and plan it anew without them, under its number."""
         tasks = self._servers.figures(query.name)
         if len(tasks) < query.tasks or any(task["state"] != "running" for task in tasks):
-            raise Unavailable("a batch that fails of its data may be committed in part: not every task is up")
+            raise Unavailable(
+                "cannot search for poison records while a task is down: the batch may be partly committed"
+            )
         if any(task["batch"] >= planned.batch for task in tasks):
             # What is committed has counted every record: leaving one out now would make it a dead letter as well.
-            raise InvariantBroken("a batch that is committed in part fails of its data", batch=planned.batch)
+            raise InvariantBroken("a partly committed batch failed on its data", batch=planned.batch)
         # Retention may have taken records since, and a search would blame those that are left.
         self._source.deleted({r.partition: r.start for r in planned.ranges}, self._source.begins())
         failure = partial(self._stager.failure, query)
@@ -366,13 +372,13 @@ class QueryDriver:
             cut=self._cut,
         )
         if left == planned:
-            self._log.warning("batch does not fail when it is tried", batch=planned.batch)
+            self._log.warning("batch did not fail again during the search for poison records", batch=planned.batch)
             # An earlier search's plan may be in the log though its answer was lost.
             self._plan(planned)
             return planned
         planned = left
         self._log.error(
-            "records are refused",
+            "sending poison records to the dead-letter topic",
             batch=planned.batch,
             records=len(planned.refused),
             offsets=count_offsets(planned.ranges),
@@ -388,7 +394,7 @@ class QueryDriver:
             ranges = None if self._stager.most else self._intake.next_whole(ends)
         except Unavailable as error:
             # The staged batch needs none of what was asked.
-            self._log.warning("next batch does not begin yet", batch=planned.batch, error=str(error))
+            self._log.warning("could not prefetch the next batch", batch=planned.batch, error=str(error))
             return
         if ranges is None or self.stopping.is_set():
             return
@@ -445,7 +451,7 @@ class QueryDriver:
             self._lag = sum(self.lags().values())
         except Unavailable as error:
             # The batch is done; that its lag cannot be had just now is no reason to fail.
-            self._log.warning("lag is not known", batch=planned.batch, error=str(error))
+            self._log.warning("could not determine the lag", batch=planned.batch, error=str(error))
         done = BatchDone(
             query=self.query.name,
             batch=planned.batch,
@@ -470,7 +476,7 @@ class QueryDriver:
             return self._servers.figures(self.query.name)
         except Unavailable as error:
             # A server that has died meanwhile is replaced by the next batch.
-            self._log.warning("figures are incomplete", error=str(error))
+            self._log.warning("could not collect metrics from every task", error=str(error))
             return []
 
     def _figures_of_open(self, cause: str) -> list[dict[str, Any]]:
@@ -616,7 +622,7 @@ class QueryDriver:
         except (RollforwardError, PySparkException, Py4JJavaError) as error:
             if self._aborted.is_set():
                 raise _BatchAborted from error
-            self._log.warning("period is not computed", request=asked.id, error=cause_of(error))
+            self._log.warning("backfill failed", request=asked.id, error=cause_of(error))
             self._requests.failed(asked.id, cause_of(error))
             return
         with self._traced(planned):
@@ -625,7 +631,7 @@ class QueryDriver:
 
     def _finish_recompute(self, query: Query, planned: Planned) -> None:
         """The same for one that a driver before has planned. The period may be what drivers end of, as of too little memory."""
-        if planned.restarts >= TAKINGS_MAX and not self._may_be_committed(query, planned, "is given up"):
+        if planned.restarts >= TAKINGS_MAX and not self._may_be_committed(query, planned, "needs to be cancelled"):
             self._give_up(query, planned, given_up_of(planned.restarts))
             return
         with self._counted(planned) as again:
@@ -658,7 +664,7 @@ class QueryDriver:
         """Run the batch without its period, which no task has committed."""
         assert planned.recompute is not None
         request = planned.recompute.request
-        self._log.error("period is given up", batch=planned.batch, request=request, error=reason)
+        self._log.error("backfill cancelled", batch=planned.batch, request=request, error=reason)
         nothing = replace(planned, recompute=None, refused=(), restarts=0)
         self._plan(nothing)
         self._run(query, nothing, time.monotonic())
@@ -690,9 +696,9 @@ class QueryDriver:
 def _hint(figures: list[dict[str, Any]], *, tasks: int, batch: int) -> str:
     """What to do about a batch that is given up, and what is known of it from the figures of so many of the query's tasks."""
     if any(task["batch"] >= batch for task in figures):
-        known = "some tasks have committed the batch, the others will"
+        known = "some tasks have committed the batch, and the rest will commit it after a restart"
     elif len(figures) == tasks and all(task["state"] == "running" for task in figures):
-        known = "nothing of the batch is committed"
+        known = "nothing in the batch was committed"
     else:
-        known = "some tasks may have committed the batch, then the others will"
+        known = "some tasks may have committed the batch; if so, the rest will commit it after a restart"
     return f"{known}; fix the cause and start the pipeline again"

@@ -144,14 +144,14 @@ class StoreServers:
                     return
                 except Unavailable as error:
                     # A server may die while it recovers, or Kafka may be away for a while.
-                    log.warning("tasks are not open yet", pipeline=self.pipeline, attempt=attempt, error=str(error))
+                    log.warning("could not open all tasks", pipeline=self.pipeline, attempt=attempt, error=str(error))
                     if attempt == _OPEN_ATTEMPTS or self._closing:
                         raise
                     time.sleep(min(5.0, 0.1 * 2**attempt))
 
     def _revive(self, number: int) -> None:
         if self._closing:
-            raise Unavailable("store servers are being ended", pipeline=self.pipeline)
+            raise Unavailable("store servers are shutting down", pipeline=self.pipeline)
         server = self._servers[number]
         if server is not None:
             code = server.ended()
@@ -161,14 +161,14 @@ class StoreServers:
             server.forget()
             self._servers[number] = None
             if code == EXIT_FENCED:
-                raise Fenced("a store server met a newer driver", server=server.name)
+                raise Fenced("a store server was fenced by a newer driver", server=server.name)
         self._servers[number] = self._reach(self._addresses[number]) if self._addresses else self._start()
 
     def _reach(self, address: str) -> RemoteServer | None:
         try:
             self._ping(address)
         except Unavailable as error:
-            log.warning("store server is away", pipeline=self.pipeline, server=address, error=str(error))
+            log.warning("store server is unreachable", pipeline=self.pipeline, server=address, error=str(error))
             return None
         self._silent.discard(address)
         return RemoteServer(address, StoreClient(address, pipeline=self.pipeline))
@@ -177,11 +177,11 @@ class StoreServers:
         """Give the tasks of servers that are away to those that are there."""
         there = [number for number, server in enumerate(self._servers) if server is not None]
         if not there:
-            raise Unavailable("no store server answers", addresses=", ".join(self._addresses))
+            raise Unavailable("no store server is responding", addresses=", ".join(self._addresses))
         for turn, (name, assigned) in enumerate(self._assigned.items()):
             if assigned.server not in there:
                 self._assigned[name] = replace(assigned, server=there[turn % len(there)])
-                log.warning("task moves to another server", pipeline=self.pipeline, task=name)
+                log.warning("moving task to another store server", pipeline=self.pipeline, task=name)
 
     def _start(self) -> LocalServer:
         number = next(self._numbers)
@@ -209,10 +209,10 @@ class StoreServers:
                     self._ping(socket)
                     return StoreClient(socket, pipeline=self.pipeline)
                 except Unavailable as error:
-                    log.debug("store server does not answer yet", error=str(error))
+                    log.debug("waiting for the store server to start", error=str(error))
             time.sleep(0.02)
         process.kill()
-        raise Unavailable("store server did not answer in time", log=self._log_file, seconds=_START_S)
+        raise Unavailable("timed out waiting for the store server to start", log=self._log_file, seconds=_START_S)
 
     def _ping(self, address: Path | str) -> None:
         require_answer(address, self._answer_timeout_s)
@@ -232,7 +232,7 @@ class StoreServers:
             error = answer.exception()
             if isinstance(error, Unavailable) and server.ended() is None:
                 log.error(
-                    "store server is silent and is given up",
+                    "store server stopped responding and will be replaced",
                     pipeline=self.pipeline,
                     server=server.name,
                     seconds=self._answer_timeout_s,
@@ -250,7 +250,7 @@ class StoreServers:
         Raises what the last time failed of.
         """
         if self._replacing is None and self._is_lacking():
-            self._replacing = beside("replacement of servers", partial(self.ensure, "a store server died"))
+            self._replacing = beside("store server replacement", partial(self.ensure, "a store server died"))
         if self._replacing is not None and self._replacing.done():
             done, self._replacing = self._replacing, None
             done.result()
@@ -305,7 +305,13 @@ class StoreServers:
         try:
             server.ask(lambda: server.client.close_task(assigned.spec, assigned.epoch))
         except RollforwardError as error:
-            log.warning("task was not let go", pipeline=self.pipeline, task=name, server=server.name, error=str(error))
+            log.warning(
+                "could not close the task on its store server",
+                pipeline=self.pipeline,
+                task=name,
+                server=server.name,
+                error=str(error),
+            )
 
     def _release_all(self, timeout_s: float) -> None:
         """Make servers of other machines let go of what this driver has opened there."""
@@ -330,7 +336,7 @@ class StoreServers:
     def _living(self, task: str) -> LocalServer | RemoteServer:
         server = self._server(task)
         if server.ended() is not None:
-            raise Unavailable("store server has ended", task=task, server=server.name)
+            raise Unavailable("store server has exited", task=task, server=server.name)
         return server
 
     def at(self, address: str, work: Callable[[], Answer]) -> Answer:
@@ -354,7 +360,7 @@ class StoreServers:
 
     def _raise_if_fenced(self, server: LocalServer | RemoteServer) -> None:
         if server.ended(wait_s=0.5) == EXIT_FENCED:
-            raise Fenced("a store server met a newer driver", server=server.name)
+            raise Fenced("a store server was fenced by a newer driver", server=server.name)
 
     def snapshot(self) -> list[dict[str, Any]]:
         """Take a snapshot of every task that has committed something; those that fail are told in the log."""
@@ -364,7 +370,7 @@ class StoreServers:
             try:
                 taken.append(future.result())
             except RollforwardError as error:
-                log.warning("no snapshot was taken", pipeline=self.pipeline, task=name, error=str(error))
+                log.warning("could not take a snapshot", pipeline=self.pipeline, task=name, error=str(error))
         return taken
 
     def _snapshot(self, task: str) -> dict[str, Any]:
@@ -418,7 +424,7 @@ class StoreServers:
             return server.client.restoring()
         except RollforwardError as error:
             # It is only told, and whoever opens the tasks learns of a dead server by itself.
-            log.info("server does not say how restores go", server=server.name, error=str(error))
+            log.info("could not get restore progress from the store server", server=server.name, error=str(error))
             return []
 
     def close(self, timeout_s: float = _CLOSE_S) -> None:

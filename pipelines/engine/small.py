@@ -58,7 +58,7 @@ class SmallBatches:
         def count(records: int, bad: int, values: int, read_bytes: int) -> None:
             counted.append((records, bad, values, read_bytes))
             if sum(found for *_, found in counted) > most_bytes:
-                raise TooLarge(f"small batch has more than {most_bytes} bytes")
+                raise TooLarge(f"batch exceeds the in-driver limit of {most_bytes} bytes")
 
         for part in parts:
             for task, rows in self.by_task(part, count):

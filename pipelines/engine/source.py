@@ -73,7 +73,8 @@ class SourceTopic:
             )
         if self._query.stateless and found.partitions > self._query.tasks:
             raise InvalidConfig(
-                "source topic got partitions since the deploy, and a stateless query has one task for each",
+                "source topic has gained partitions since the deploy, but a stateless query has a fixed task "
+                "for each partition",
                 topic=name,
                 partitions=found.partitions,
                 tasks=self._query.tasks,
@@ -91,11 +92,11 @@ class SourceTopic:
     def _require_same(self, found: Topic, recorded: str) -> None:
         if found.topic_id != recorded:
             raise Unrecoverable(
-                "source topic was deleted and created again: its offsets mean other records now",
+                "source topic was deleted and recreated, so the stored offsets are no longer valid",
                 topic=found.name,
                 recorded_topic_id=recorded,
                 topic_id=found.topic_id,
-                hint="deploy the pipeline under another name to start anew",
+                hint="deploy the pipeline under another name to start over",
             )
 
     def begins(self) -> dict[int, int]:
@@ -205,10 +206,10 @@ class SourceTopic:
                 "source records were deleted before they were read",
                 topic=self.topic,
                 lost=", ".join(f"partition {gone.partition} from {gone.start} to {gone.end - 1}" for gone in lost),
-                hint="restore them and raise the topic's retention; to go on without them start with --accept-loss",
+                hint="restore the records and increase the topic's retention, or start with --accept-loss to skip them",
             )
         for gone in lost:
-            log.error("source records are lost, as accepted", query=self._query.name, lost=asdict(gone))
+            log.error("skipping deleted source records (--accept-loss)", query=self._query.name, lost=asdict(gone))
         return lost
 
     def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
@@ -232,13 +233,17 @@ class SourceTopic:
         )
         if cut and not self._accept_loss:
             raise Unrecoverable(
-                "source topic has lost records that were read: it ends before the position of the query",
+                "source topic was truncated: it now ends before the query's position",
                 topic=self.topic.name,
-                lost=", ".join(f"partition {r.partition} at {r.end} ends at {r.start}" for r in cut),
-                hint="what is written next has the lost records' offsets; to read on from the end start with --accept-loss",
+                lost=", ".join(f"partition {r.partition} was read up to {r.end} but ends at {r.start}" for r in cut),
+                hint="new records will reuse the lost offsets; start with --accept-loss to resume at the log end",
             )
         for gone in cut:
-            log.error("source topic ends before the position, as accepted", query=self._query.name, lost=asdict(gone))
+            log.error(
+                "source topic was truncated; resuming at the log end (--accept-loss)",
+                query=self._query.name,
+                lost=asdict(gone),
+            )
         return cut
 
     def archived(self) -> Spans:

@@ -169,12 +169,12 @@ class Stager:
                 at=self._servers.at,
             )
         except TooLarge as error:
-            self._log.info("left to spark", batch=planned.batch, error=str(error))
+            self._log.info("batch is too large for the driver; using Spark", batch=planned.batch, error=str(error))
             return None
         except (Fenced, Unavailable):
             raise
         except Exception as error:
-            raise NotComputed("small batch failed", batch=planned.batch, error=error) from error
+            raise NotComputed("computing the batch in the driver failed", batch=planned.batch, error=error) from error
         self._log.info("staged without spark", batch=planned.batch, epoch=self.epoch, records=staged.records)
         reach("driver.job-done")
         return staged
@@ -184,14 +184,14 @@ class Stager:
         self.compared = Compared()
         if not count_offsets(recompute.ranges):
             return StagedBatch(0, 0, ())
-        self._log.info("computing a period again", batch=planned.batch, request=recompute.request)
+        self._log.info("computing backfill", batch=planned.batch, request=recompute.request)
         job = RecomputeJob(query, period_of(recompute, dry_run=dry_run))
         with self._own_session(long=True) as session:
             read = self._source.input(session, recompute.ranges)
             with self._waiting(planned) as exchange:
                 staged = job.run(read, exchange, by_place(planned.refused))
         self.compared = staged.compared
-        self._log.info("period is computed", batch=planned.batch, **staged.compared.to_json())
+        self._log.info("backfill computed", batch=planned.batch, **staged.compared.to_json())
         reach("driver.recomputed")
         return staged.batch
 

@@ -125,7 +125,7 @@ class StateCodec:
         for column, at in self._variable:
             stops = begins + _get(head, at, 4, ">u4").astype(np.int64)
             if (stops > starts + sizes).any():
-                raise DataCorrupted("state is shorter than it says")
+                raise DataCorrupted("stored state is shorter than its recorded length")
             kind = self.types[column]
             if pa.types.is_nested(kind):
                 columns[column] = from_bytes(between(data, begins, stops, _STATE), kind)
@@ -145,7 +145,7 @@ class StateCodec:
         """What has the same width in each state. Raises `FormatUnsupported`."""
         count, width = len(starts), self.fixed_size
         if (sizes < width).any():
-            raise DataCorrupted("state is too short", bytes=int(sizes.min()))
+            raise DataCorrupted("stored state is truncated", bytes=int(sizes.min()))
         if (sizes > width).any():
             heads = between(data, starts, starts + width, _STATE).buffers()[2]
         else:
@@ -153,7 +153,9 @@ class StateCodec:
             heads = data.slice(starts[0] if count else 0, count * width)
         head: _Bytes = np.frombuffer(heads, np.uint8).reshape(count, width)
         if (head[:, 8] != FORMAT).any():
-            raise FormatUnsupported("state has another format", found=int(head[:, 8].max()), supported=FORMAT)
+            raise FormatUnsupported(
+                "stored state has an unsupported format version", found=int(head[:, 8].max()), supported=FORMAT
+            )
         return head
 
 

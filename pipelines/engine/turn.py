@@ -40,7 +40,7 @@ class Turn:
         context = TaskContext.get()
         said = None if context is None else context.getLocalProperty(PROPERTY)
         if said is None:
-            raise InvariantBroken("a job's task has no turn")
+            raise InvariantBroken("Spark task has no batch context")
         found = json.loads(said)
         exchange = found["exchange"]
         exchange |= {name: tuple(exchange[name]) for name in ("sockets", "after")}

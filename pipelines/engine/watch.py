@@ -51,7 +51,9 @@ class Watch:
         """Raise `Unavailable` if the JVM has died: its connections would only say that they were refused."""
         code = None if self._jvm is None else self._jvm.poll()
         if code is not None:
-            raise Unavailable("the driver's jvm died", exit_code=code, hint="its last words are in the driver's log")
+            raise Unavailable(
+                "the driver's JVM died", exit_code=code, hint="see the driver's log for the JVM's last output"
+            )
 
     def close(self) -> None:
         """Look no more."""
@@ -63,7 +65,7 @@ class Watch:
                 self._look()
             except Exception as error:
                 # Nobody else would look from then on.
-                log.error("watch failed", error=str(error), kind=type(error).__name__)
+                log.error("watchdog check failed", error=str(error), kind=type(error).__name__)
 
     def _look(self) -> None:
         self._servers.end_silent()
@@ -79,12 +81,12 @@ class Watch:
             asked.result(timeout=self._answer_timeout_s)
         except TimeoutError:
             if not self._closed.is_set():
-                log.error("the jvm is silent and is killed", pid=jvm.pid, seconds=self._answer_timeout_s)
+                log.error("killing the JVM because it stopped responding", pid=jvm.pid, seconds=self._answer_timeout_s)
                 jvm.kill()
                 self._gateway = None
         except Exception as error:
             # A JVM that is gone is noticed by the queries.
-            log.debug("jvm cannot be asked", error=str(error))
+            log.debug("could not ping the JVM", error=str(error))
 
     def _end_stopped_workers(self, jvm: subprocess.Popen[bytes]) -> None:
         try:
@@ -98,7 +100,7 @@ class Watch:
                     continue
                 seen[process] = self._stopped.get(process, 0) + 1
                 if seen[process] > _LOOKS:
-                    log.error("a spark worker is stopped and is killed", pid=process.pid)
+                    log.error("killing a suspended Spark worker", pid=process.pid)
                     process.kill()
             except psutil.NoSuchProcess:
                 continue

@@ -52,7 +52,9 @@ FRESH_S = 10.0
 # Without the token, as is what lies in the folder.
 OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
 # For the documents: `_Gate` looks at the token.
-_bearer = HTTPBearer(auto_error=False, description="the token that `rollforward serve` names at its start")
+_bearer = HTTPBearer(
+    auto_error=False, description="The bearer token. `rollforward serve` says at startup where to find it."
+)
 
 
 class ScheduleIn(BaseModel):
@@ -73,8 +75,10 @@ class ScheduleIn(BaseModel):
 class StatementIn(BaseModel):
     """A statement."""
 
-    statement: str = Field(description="SQL of a pipeline, or RESUME name; PAUSE name; DROP PIPELINE name;")
-    pipeline: str = Field("", description="name of the pipeline that the SQL is to become")
+    statement: str = Field(
+        description="The SQL of a pipeline, or one of `RESUME name;`, `PAUSE name;` and `DROP PIPELINE name;`."
+    )
+    pipeline: str = Field("", description="The name under which to deploy the SQL.")
     backfill_schedule: ScheduleIn | None = Field(None, description="backfill schedule of the deployed pipeline")
 
     def parsed(self) -> Statement:
@@ -89,15 +93,21 @@ class StatementIn(BaseModel):
 
 
 class OutcomeOut(BaseModel):
-    """What became of a statement."""
+    """The outcome of a statement."""
 
-    key: str = Field(description="the idempotency key; ask for it, or send the statement again with it, without harm")
-    sequence: int | None = Field(description="number of its command in the log; null: there was nothing to change")
+    key: str = Field(
+        description="The idempotency key. Use it to look up the outcome or to resend the statement safely."
+    )
+    sequence: int | None = Field(
+        description="The command's sequence number in the log, or null if the statement changed nothing."
+    )
     changed: bool
-    offset: int | None = Field(description="where it was written just now; null for a repeated or empty one")
-    repeated: bool = Field(description="an earlier sending with the same key had put it there")
-    applied: bool = Field(description="this server shows it already")
-    names: list[str] = Field(description="queries that it defines")
+    offset: int | None = Field(
+        description="The Kafka offset at which this request wrote the command, or null if it wrote nothing."
+    )
+    repeated: bool = Field(description="True if an earlier request with the same key already wrote the command.")
+    applied: bool = Field(description="True if this server has already applied the command.")
+    names: list[str] = Field(description="The queries that the statement defines.")
 
 
 class Service:
@@ -139,13 +149,13 @@ class Service:
             # The database may be another one when it is back.
             self._prepare = isinstance(error, SQLAlchemyError)
             self.error = str(_for_people(error))
-            log.warning("log cannot be followed", service=self.metastore.service, error=self.error)
+            log.warning("could not read the command log", service=self.metastore.service, error=self.error)
         self._looked_at = time.monotonic()
 
     def readiness(self) -> dict[str, Any]:
         """Whether statements can be accepted now, and if not why."""
         age_s = time.monotonic() - self._looked_at
-        error = self.error or (f"log was last looked at {age_s:.0f} s ago" if age_s > FRESH_S else None)
+        error = self.error or (f"command log was last read {age_s:.0f} s ago" if age_s > FRESH_S else None)
         ready = self.restored and self.fault is None and error is None
         found = None if self.fault is None else self.fault.to_json()
         return {"ready": ready, "restored": self.restored, "degraded": found, "error": error}
@@ -165,7 +175,8 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
 
     app = FastAPI(
         title="Rollforward metastore",
-        description=f"Definitions of service `{settings.service}`: statements are written to a log in Kafka.",
+        description=f"Pipeline definitions of the service `{settings.service}`. Accepted statements are written to a "
+        "command log in Kafka.",
         lifespan=lifespan,
         docs_url=None,
         redoc_url=None,
@@ -207,9 +218,11 @@ class _Gate:
             return JSONResponse(answer, status.HTTP_401_UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
         if "Transfer-Encoding" in headers:
             hint = "send Content-Length"
-            return JSONResponse(_error("Refused", "body's length is not told", hint), status.HTTP_411_LENGTH_REQUIRED)
+            return JSONResponse(
+                _error("Refused", "request has no Content-Length header", hint), status.HTTP_411_LENGTH_REQUIRED
+            )
         if int(headers.get("Content-Length", 0)) > VALUE_BYTES_MAX:
-            answer = _error("Refused", "body is too large", f"send up to {VALUE_BYTES_MAX} bytes")
+            answer = _error("Refused", "request body is too large", f"send at most {VALUE_BYTES_MAX} bytes")
             return JSONResponse(answer, status.HTTP_413_CONTENT_TOO_LARGE)
         return None
 
@@ -217,11 +230,11 @@ class _Gate:
 def _open_routes(service: Service) -> APIRouter:
     routes = APIRouter(tags=["health"])
 
-    @routes.get("/live", summary="The process answers")
+    @routes.get("/live", summary="Liveness check")
     async def live() -> dict[str, bool]:
         return {"live": True}
 
-    @routes.get("/ready", summary="Statements are accepted: 200, or 503 with the reason")
+    @routes.get("/ready", summary="Readiness check: 200 if statements are accepted, otherwise 503 with the reason")
     async def ready() -> JSONResponse:
         found = service.readiness()
         return JSONResponse(found, 200 if found["ready"] else 503)
@@ -248,26 +261,26 @@ def _routes(service: Service) -> APIRouter:
     def execute(
         body: StatementIn, idempotency_key: Annotated[str | None, Header(max_length=255)] = None
     ) -> dict[str, Any]:
-        """Returns when the command is in the log. Send it again with the same key when no answer came."""
+        """Returns when the command is in the log. If no response arrives, resend it with the same key."""
         with _restored(service):
             return metastore.execute(body.parsed(), idempotency_key).to_json()
 
-    @routes.get("/statements/{key:path}", tags=["statements"], summary="Learn whether a statement is in the log")
+    @routes.get("/statements/{key:path}", tags=["statements"], summary="Look up a statement by its idempotency key")
     def outcome(key: str) -> dict[str, Any]:
-        """404: it is not, and no earlier sending will put it there."""
+        """A 404 is final: the statement is not in the log, and no earlier request can still write it."""
         with _restored(service):
             found = metastore.outcome(key)
         if found is None:
-            raise HTTPException(404, "no statement with this key is in the log")
+            raise HTTPException(404, "the command log has no statement with this key")
         return found._asdict()
 
-    @routes.get("/pipelines", tags=["definitions"], summary="Every pipeline with its statements and desired state")
+    @routes.get("/pipelines", tags=["definitions"], summary="List pipelines with their SQL and desired state")
     def pipelines() -> list[dict[str, Any]]:
         with metastore.projection.snapshot() as snapshot:
             desired = snapshot.all(DESIRED)
             return [_pipeline(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE).items()]
 
-    @routes.get("/pipelines/{name}", tags=["definitions"], summary="One pipeline")
+    @routes.get("/pipelines/{name}", tags=["definitions"], summary="Get a pipeline")
     def pipeline(name: str) -> dict[str, Any]:
         with metastore.projection.snapshot() as snapshot:
             body = snapshot.get(PIPELINE, name)
@@ -290,7 +303,7 @@ def _routes(service: Service) -> APIRouter:
         with _restored(service):
             return metastore.execute(schedule_backfill(name, backfill)).to_json()
 
-    @routes.get("/log", tags=["log"], summary="The newest commands, what was set aside, and where the log stands")
+    @routes.get("/log", tags=["log"], summary="Get the latest commands, the skipped commands and the log position")
     def about(newest: Annotated[int, Query(ge=1, le=1_000)] = 100) -> dict[str, Any]:
         return {
             "service": metastore.service,
@@ -301,7 +314,7 @@ def _routes(service: Service) -> APIRouter:
             **service.readiness(),
         }
 
-    @routes.post("/checkpoint", tags=["log"], summary="Replace the log's head by a checkpoint")
+    @routes.post("/checkpoint", tags=["log"], summary="Compact the command log into a checkpoint")
     def checkpoint() -> dict[str, Any]:
         with _restored(service):
             return metastore.checkpoint().to_json()
@@ -313,7 +326,9 @@ def _routes(service: Service) -> APIRouter:
 def _restored(service: Service) -> Iterator[None]:
     """Statements wait for nobody: before the log is restored they are refused."""
     if not service.restored:
-        raise Unavailable("log is being restored", error=service.error, hint="wait until /ready answers 200")
+        raise Unavailable(
+            "server is still replaying the command log", error=service.error, hint="wait until /ready returns 200"
+        )
     yield
 
 
@@ -334,7 +349,7 @@ async def _refused(_: Request, error: StarletteHTTPException) -> JSONResponse:
 async def _malformed(_: Request, error: RequestValidationError) -> JSONResponse:
     """A body or parameter that is not as documented."""
     wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-    return JSONResponse(_error("InvalidInput", f"request is wrong: {wrong}", "see /docs"), 400)
+    return JSONResponse(_error("InvalidInput", f"invalid request: {wrong}", "see /docs"), 400)
 
 
 def _error(kind: str, message: str, hint: str) -> dict[str, Any]:
@@ -362,5 +377,5 @@ def _for_people(error: Exception) -> Exception:
 
 async def _bug(_: Request, error: Exception) -> JSONResponse:
     """What nobody expected; the server's log has the traceback."""
-    hint = "ask for the statement's idempotency key before sending it again; the server's log says more"
-    return JSONResponse(_error(type(error).__name__, f"server has failed: {error}", hint), 500)
+    hint = "look up the statement's idempotency key before resending it; see the server's log for details"
+    return JSONResponse(_error(type(error).__name__, f"internal server error: {error}", hint), 500)

@@ -113,13 +113,17 @@ def load(path: Path) -> Backup:
     try:
         header, digest = orjson.loads(lines[0]), orjson.loads(lines[-1])["sha256"]
         if _digest(lines[:-1]) != digest:
-            raise ValueError("its checksum is another one")
+            raise ValueError("checksum mismatch")
         if header["format"] != FORMAT:
-            raise FormatUnsupported("backup has another format", file=path, found=header["format"], supported=FORMAT)
+            raise FormatUnsupported(
+                "backup has an unsupported format version", file=path, found=header["format"], supported=FORMAT
+            )
         records = tuple(_record(orjson.loads(line)) for line in lines[1:-1])
         return Backup(header["service"], header["topic_id"], header["at_ms"], records)
     except (IndexError, KeyError, TypeError, ValueError) as error:
-        raise DataCorrupted("file is no whole backup", file=path, error=error, hint="take another backup") from error
+        raise DataCorrupted(
+            "backup file is incomplete or corrupt", file=path, error=error, hint="use a different backup file"
+        ) from error
 
 
 def restore_file(log: CommandLog, follower: Follower, backup: Backup, service: str) -> None:
@@ -132,7 +136,10 @@ def require_restorable(log: CommandLog, backup: Backup, service: str) -> None:
     """Raises `InvalidInput` for another service's backup, `MetastoreDegraded` for one of a bad log."""
     if backup.service != service:
         raise InvalidInput(
-            "backup is of another service", found=backup.service, service=service, hint="set service, or take another"
+            "backup belongs to a different service",
+            found=backup.service,
+            service=service,
+            hint="change the `service` setting, or use a backup of this service",
         )
     if backup.fault is not None:
         raise backup.fault.error(log.topic_name)
@@ -142,7 +149,9 @@ def restore_projection(log: CommandLog, follower: Follower, projection: Projecti
     """Make the log a checkpoint of what is applied here. Raises `InvalidInput` if nothing ever was."""
     position = projection.position()
     if not position.topic_id:
-        raise InvalidInput("nothing is known here", hint="name a backup file")
+        raise InvalidInput(
+            "the local database has no commands to restore from", hint="restore from a backup file instead"
+        )
     values = checkpoint_values(projection.rows(), position.head, uuid.uuid4().hex)
     _replace(log, follower, [(b"checkpoint", value) for value in values])
 

@@ -128,17 +128,17 @@ def _require_readable(fields: dict[str, Any]) -> None:
     if not isinstance(reads, int):
         raise Unreadable("field 'reads' is missing")
     if reads > VERSION:
-        raise Newer(f"needs a program that reads version {reads}, this one reads {VERSION}")
+        raise Newer(f"command needs format version {reads}, but this Rollforward version reads {VERSION}")
 
 
 def _command(fields: dict[str, Any]) -> Command:
     known = {name: fields[name] for name in _FIELDS}
     for name, kind in (("sequence", int), ("at_ms", int), ("changes", list), ("names", list)):
         if not isinstance(known[name], kind):
-            raise ValueError(f"field '{name}' is no {kind.__name__}")  # noqa: TRY004
+            raise ValueError(f"field '{name}' must be of type {kind.__name__}")  # noqa: TRY004
     for name in ("id", "key", "previous", "kind", "pipeline", "statement"):
         if not isinstance(known[name], str) or "\0" in known[name]:
-            raise ValueError(f"field '{name}' is not text")
+            raise ValueError(f"field '{name}' must be a string without NUL characters")
         if name != "statement" and len(known[name]) > NAME_LENGTH_MAX:
             raise ValueError(f"field '{name}' is longer than {NAME_LENGTH_MAX} characters")
     other = {name: value for name, value in fields.items() if name not in (*_FIELDS, "version", "reads")}
@@ -153,7 +153,7 @@ def change_of(fields: Any) -> Change:
             return put(kind, name, body)
         case ["drop", str(kind), str(name)]:
             return drop(kind, name)
-    raise ValueError(f"no such change: {str(fields)[:80]}")
+    raise ValueError(f"invalid change: {str(fields)[:80]}")
 
 
 def _fits(name: str) -> bool:

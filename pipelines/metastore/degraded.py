@@ -25,20 +25,25 @@ class Reason(StrEnum):
 
 
 _RESTORE = (
-    "restore the newest backup with `rollforward metastore restore FILE`, "
-    "or write what this machine knows with `rollforward metastore restore --from-here`"
+    "restore the latest backup with `rollforward metastore restore FILE`, or rewrite the log from "
+    "this machine's database with `rollforward metastore restore --from-here`"
 )
 # Where the log may be as somebody wants it.
-_RESTORE_OR_TAKE = f"{_RESTORE}; where it was restored to that on purpose, `rollforward metastore rebuild --accept-loss` takes it as it is"
+_RESTORE_OR_TAKE = (
+    f"{_RESTORE}; if the log was restored on purpose, accept it with `rollforward metastore rebuild --accept-loss`"
+)
 _TEXTS = {
-    Reason.MISSING: ("the command topic is gone", _RESTORE),
-    Reason.REPLACED: ("the command topic was made again with other commands", _RESTORE_OR_TAKE),
-    Reason.TRUNCATED: ("the first commands are gone from the log, and no checkpoint replaces them", _RESTORE),
-    Reason.SHORTER: ("the log has lost commands at its end that are applied here", _RESTORE_OR_TAKE),
-    Reason.BROKEN: ("a command does not follow the one before it: something is gone or was edited", _RESTORE),
+    Reason.MISSING: ("the command topic does not exist", _RESTORE),
+    Reason.REPLACED: ("the command topic was recreated with different commands", _RESTORE_OR_TAKE),
+    Reason.TRUNCATED: ("the start of the command log was deleted, and no checkpoint replaces it", _RESTORE),
+    Reason.SHORTER: (
+        "the command log was truncated and lacks commands that this machine has applied",
+        _RESTORE_OR_TAKE,
+    ),
+    Reason.BROKEN: ("the command log's hash chain is broken: a command was deleted or edited", _RESTORE),
     Reason.NEWER: (
-        "the log has commands of a later program, which may change what statements mean",
-        "upgrade this program; what it could read is applied",
+        "the command log has commands from a newer Rollforward version",
+        "upgrade Rollforward; the commands that this version can read have been applied",
     ),
 }
 

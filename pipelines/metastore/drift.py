@@ -86,11 +86,13 @@ def repair(findings: list[Finding]) -> list[Finding]:
 def _log(metastore: Metastore) -> Iterator[Finding]:
     log = metastore.log
     if log.topic() is not None and (wrong := log.wrong_settings()):
-        text = f"command topic has other settings than it needs: {', '.join(sorted(wrong))}"
-        yield Finding("", "log", text, "set them", act=lambda: log.admin.configure(log.topic_name, wrong))
+        text = f"command topic has incorrect settings: {', '.join(sorted(wrong))}"
+        yield Finding("", "log", text, "restore the settings", act=lambda: log.admin.configure(log.topic_name, wrong))
     for aside in metastore.projection.set_aside():
-        text = f"command {aside.sequence} at offset {aside.offset} was set aside: {aside.error}"
-        yield Finding("", "command", text, hint="see `rollforward metastore log --set-aside`; the others are applied")
+        text = f"command {aside.sequence} at offset {aside.offset} was skipped: {aside.error}"
+        yield Finding(
+            "", "command", text, hint="see `rollforward metastore log --set-aside`; all other commands were applied"
+        )
 
 
 def _stores(settings: Settings, deployed: set[str]) -> Iterator[Finding]:
@@ -101,7 +103,9 @@ def _stores(settings: Settings, deployed: set[str]) -> Iterator[Finding]:
         # It may not be ours alone, whatever the documents say.
         if folder.name not in deployed and names.is_state_folder(folder):
             act = _remover(folder)
-            yield Finding(folder.name, "store", f"folder {folder} is of no deployed pipeline", "delete it", act=act)
+            yield Finding(
+                folder.name, "store", f"folder {folder} does not belong to a deployed pipeline", "delete it", act=act
+            )
 
 
 def _remover(folder: Any) -> Callable[[], object]:
@@ -137,22 +141,25 @@ class _Look:
         try:
             parsed = parse_pipeline(row.sql, pipeline=row.name, default_tasks=tasks)
         except SqlError as error:
-            text = f"its statements do not read any more: {str(error).splitlines()[0]}"
+            text = f"its SQL is no longer valid: {str(error).splitlines()[0]}"
             yield Finding(
-                row.name, "definition", text, hint="it goes on as deployed; deploy it anew under another name"
+                row.name,
+                "definition",
+                text,
+                hint="it keeps running with its deployed plan; to change it, deploy corrected SQL under another name",
             )
             return
         now = {query.name: query for query in parsed.queries}
         for deployed in queries:
             found, old = now.get(deployed.query.name), deployed.query
             if found is None or plan_hash(resolved_as(found, old)) != plan_hash(old):
-                text = f"query {deployed.query.name} would be planned otherwise by this program"
-                yield Finding(row.name, "definition", text, hint="it goes on as deployed")
+                text = f"this Rollforward version would plan query {deployed.query.name} differently"
+                yield Finding(row.name, "definition", text, hint="it keeps running with its deployed plan")
 
     def _sources(self, row: PipelineDefinition) -> Iterator[Finding]:
         topics = sorted({str(source["topic"]) for source in row.sources})
         for missing in sorted(set(topics) - set(self._admin.describe(topics))):
-            hint = f"make it again and fill it, or stop and drop {row.name}"
+            hint = f"recreate and refill the topic, or stop and drop {row.name}"
             yield Finding(row.name, "topic", f"source topic {missing} does not exist", hint=hint)
 
     def _query(self, pipeline: str, query: DeployedQuery) -> Iterator[Finding]:
@@ -171,11 +178,11 @@ class _Look:
     ) -> Iterator[Finding]:
         """A topic that holds a query's truth."""
         topic = self._admin.describe([name]).get(name)
-        hint = f"its state is gone: drop {pipeline} and deploy it again to compute everything anew"
+        hint = f"its state is lost: drop {pipeline} and deploy it again to recompute everything"
         if topic is None:
             yield Finding(pipeline, "topic", f"topic {name} does not exist", hint=hint)
         elif topic.topic_id != topic_id:
-            yield Finding(pipeline, "topic", f"topic {name} was deleted and made again", hint=hint)
+            yield Finding(pipeline, "topic", f"topic {name} was deleted and recreated", hint=hint)
         else:
             yield from self._shape(pipeline, topic, partitions, settings)
 
@@ -190,13 +197,15 @@ class _Look:
         def act() -> object:
             return self._admin.create(name, partitions=partitions, settings=settings, replication=replication)
 
-        text = f"topic {name} does not exist; what it held is lost"
-        yield Finding(pipeline, "topic", text, "make it again, empty", act=act)
+        text = f"topic {name} does not exist; its records are lost"
+        yield Finding(pipeline, "topic", text, "recreate it empty", act=act)
 
     def _shape(self, pipeline: str, topic: Topic, partitions: int, settings: dict[str, str]) -> Iterator[Finding]:
         if topic.partitions != partitions:
             text = f"topic {topic.name} has {topic.partitions} partitions instead of {partitions}"
-            yield Finding(pipeline, "topic", text, hint="partitions cannot be taken away: drop and deploy again")
+            yield Finding(
+                pipeline, "topic", text, hint="Kafka cannot remove partitions: drop the pipeline and deploy it again"
+            )
         found = self._admin.configs(topic.name)
         wrong = {key: settings[key] for key in _CHECKED if key in settings and found.get(key) != settings[key]}
         if wrong:
@@ -216,8 +225,8 @@ class _Look:
             return
         ends = self._admin.ends(topic.name, partitions=topic.partitions)
         if any(ends[number] for number in range(topic.partitions - 1)):
-            text = f"consumer group {group} is gone: lag tools see nothing of it"
-            yield Finding(pipeline, "group", text, hint="the next batch makes it again; nothing else needs it")
+            text = f"consumer group {group} does not exist, so lag monitoring tools cannot see the query"
+            yield Finding(pipeline, "group", text, hint="the next batch recreates it; processing does not depend on it")
 
     def dropped(self, metastore: Metastore, pipeline: str, left: dict[str, Any]) -> Iterator[Finding]:
         """What a dropped pipeline left: a drop that was killed, or could not reach Kafka, behind its commit."""
@@ -225,5 +234,5 @@ class _Look:
         ours = [name for name, topic in present.items() if topic.topic_id == left["topics"][name]]
         ours += sorted(set(left["groups"]) & self._groups)
         if ours:
-            text = f"it is dropped, but there still are {', '.join(ours)}"
+            text = f"it was dropped, but these still exist: {', '.join(ours)}"
             yield Finding(pipeline, "leftover", text, "delete them", act=lambda: metastore.clean(pipeline))

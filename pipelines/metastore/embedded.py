@@ -133,5 +133,5 @@ def refresh(settings: Settings) -> Fault | None:
         with metastore(for_a_look(settings)) as opened:
             return opened.refresh()
     except Unavailable as error:
-        log.warning("metastore is read as it was last seen", error=str(error))
+        log.warning("command log is unreachable; using the definitions in the local database", error=str(error))
         return None

@@ -59,7 +59,7 @@ class Follower:
             return Fault(Reason.MISSING) if self._met else None
         start, end = self._log.bounds()
         if position.topic_id == topic.topic_id and end < position.next_offset:
-            return Fault(Reason.SHORTER, f"it ends at {end}, applied up to {position.next_offset}")
+            return Fault(Reason.SHORTER, f"it ends at offset {end}, but was applied up to {position.next_offset}")
         if not writer:
             end = min(end, max(start, self._log.stable_end()))
         fault = self._apply(position, topic, start, end, writer)
@@ -147,4 +147,4 @@ def _newest_fault(position: Position, start: int, records: Sequence[Record]) -> 
     before = [record for record in records if record.offset < end]
     if not position.head.hash or start >= end or (before and hash_of(before[-1].value) == position.head.hash):
         return None
-    return Fault(Reason.REPLACED, f"the newest command before offset {end} was not applied here")
+    return Fault(Reason.REPLACED, f"the last command before offset {end} differs from the one applied on this machine")

@@ -93,7 +93,7 @@ class Projection:
                 "database belongs to another service",
                 service=self._service,
                 found=", ".join(found),
-                hint="give each service a metastore_url of its own",
+                hint="give each service its own metastore_url",
             )
         if not found:
             return Position()
@@ -232,8 +232,8 @@ def _behind(replay: Replay, known: Position) -> Fault | None:
     """Whether the log lacks what is applied here."""
     if replay.head.sequence < known.head.sequence:
         lost = known.head.sequence - replay.head.sequence
-        return Fault(Reason.SHORTER, f"it has {lost} commands less than are applied here")
+        return Fault(Reason.SHORTER, f"{lost} applied commands are missing")
     there = replay.hashes.get(known.head.sequence)
     if known.head.sequence and there is not None and there != known.head.hash:
-        return Fault(Reason.REPLACED, f"command {known.head.sequence - 1} is another one than was applied here")
+        return Fault(Reason.REPLACED, f"command {known.head.sequence - 1} differs from the one applied on this machine")
     return None

@@ -60,7 +60,7 @@ class Replay:
         """No more records are to come before `end`: half a checkpoint is a fault."""
         if self.fault is None and self._parts:
             at = self._first_part_at
-            self.fault, self.next_offset = Fault(Reason.BROKEN, f"half a checkpoint at offset {at}"), at
+            self.fault, self.next_offset = Fault(Reason.BROKEN, f"incomplete checkpoint at offset {at}"), at
         elif self.fault is None:
             self.next_offset = end
 
@@ -98,7 +98,7 @@ class Replay:
         if command.kind == CHECKPOINT:
             return self._part(command, record)
         if command.key in self._keys or (not self.wiped and self._has_key(command.key)):
-            self._aside(record, "a command with this idempotency key is applied already")
+            self._aside(record, "a command with this idempotency key was already applied")
         elif (error := self._change(command)) is not None:
             self._aside(record, error)
         else:

@@ -71,5 +71,5 @@ def untagged(values: list[Any]) -> Rows:
             tag, *fields = value
             lists[tag].append(_KINDS[tag](*fields))
         except (TypeError, ValueError, KeyError) as error:
-            raise DataCorrupted("checkpoint has a row that does not read", row=str(value)[:80]) from error
+            raise DataCorrupted("checkpoint contains an unreadable row", row=str(value)[:80]) from error
     return rows

@@ -135,7 +135,7 @@ class Metastore:
     def _turn(self) -> Iterator[None]:
         """One statement at a time; the others wait for about as long as Kafka may take. Raises `Unavailable`."""
         if not self._writing.acquire(timeout=self._patience_s):
-            raise Unavailable("statements before this one take too long", waited_s=self._patience_s)
+            raise Unavailable("timed out waiting for earlier statements", waited_s=self._patience_s)
         try:
             yield
         finally:
@@ -206,7 +206,12 @@ class Metastore:
             with self.projection.snapshot() as snapshot:
                 return snapshot.names(DROPPED)
         except SQLAlchemyError as error:
-            log.warning("what was dropped is not known", key=outcome.key, error=str(error), hint=_REPAIR)
+            log.warning(
+                "could not look up the resources of the dropped pipeline",
+                key=outcome.key,
+                error=str(error),
+                hint=_REPAIR,
+            )
             return []
 
     def clean(self, dropped: str) -> list[str]:
@@ -216,7 +221,12 @@ class Metastore:
                 left = snapshot.get(DROPPED, dropped)
             return [] if left is None else self._world.remove(left["topics"], left["groups"])
         except (Unavailable, SQLAlchemyError) as error:
-            log.warning("what a drop left could not be deleted", dropped=dropped, error=str(error), hint=_REPAIR)
+            log.warning(
+                "could not delete the resources of the dropped pipeline",
+                dropped=dropped,
+                error=str(error),
+                hint=_REPAIR,
+            )
             return []
 
     def _make_log(self) -> None:
@@ -233,7 +243,11 @@ class Metastore:
             if written is not None:
                 fault = self._follower.applied(written.records, written.position)
         except SQLAlchemyError as error:
-            log.warning("statement is in the log and not applied here yet", key=outcome.key, error=str(error))
+            log.warning(
+                "statement was written to the log but not yet applied to the local database",
+                key=outcome.key,
+                error=str(error),
+            )
             return replace(outcome, applied=False)
         if written is not None:
             self._await_readers(written.records[-1].offset)
@@ -247,7 +261,7 @@ class Metastore:
             while self.log.stable_end() <= offset and time.monotonic() < deadline:
                 time.sleep(0.01)
         except Unavailable as error:
-            log.warning("whether readers see the statement is not known", offset=offset, error=str(error))
+            log.warning("could not confirm that the statement is visible to readers", offset=offset, error=str(error))
 
     def _retried(self, attempt: Callable[[], Answer], key: str = "") -> Answer:
         """Run it again while other writers come in between, with growing random waits."""
@@ -469,7 +483,7 @@ def _require_applicable(value: bytes, head: Head, snapshot: Snapshot) -> None:
 def _repeated(known: Applied, statement: Statement) -> Outcome:
     if (known.kind, known.pipeline, known.statement) != (statement.kind, statement.pipeline, statement.logged):
         raise InvalidInput(
-            "idempotency key was used for another statement", key=known.key, hint="give each statement a key of its own"
+            "idempotency key was used for another statement", key=known.key, hint="use a new key for each statement"
         )
     return Outcome(known.key, known.sequence, changed=True, repeated=True)
 
@@ -478,8 +492,8 @@ def _told_fate(error: Unavailable, key: str, unknown: bool) -> Unavailable:
     """The same error, saying what is known of the statement with this key. `unknown`: a commit was not answered."""
     if not key:
         return error
-    fate = "it is not known whether the statement is in the log" if unknown else "nothing was written"
-    hint = "send it again with the same idempotency key when that is put right"
+    fate = "the statement may or may not have been written" if unknown else "nothing was written"
+    hint = "fix the cause, then resend it with the same idempotency key"
     fields = error.fields | {"key": key}
     return Unavailable(f"{fate}: {error.message}", **fields, hint="; ".join(filter(None, (error.hint, hint))))
 
@@ -487,9 +501,11 @@ def _told_fate(error: Unavailable, key: str, unknown: bool) -> Unavailable:
 def _gave_up(state: RetryCallState, key: str, unknown: bool) -> None:
     error = state.outcome.exception() if state.outcome is not None else None
     raise Unavailable(
-        "statement's fate is not known" if unknown else "statement could not be written: other writers were faster",
+        "outcome of the statement is unknown"
+        if unknown
+        else "statement could not be written because of concurrent writers",
         key=key,
         attempts=state.attempt_number,
         error=str(error),
-        hint="send it again with the same idempotency key",
+        hint="resend it with the same idempotency key",
     ) from error

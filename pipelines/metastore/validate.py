@@ -88,7 +88,7 @@ def check(statement: Statement, default_tasks: int) -> None:
         return
     names.require_name(statement.pipeline, "pipeline")
     if statement.kind not in KINDS:
-        raise InvalidInput("statement is of an unknown kind", kind=statement.kind, known=", ".join(KINDS))
+        raise InvalidInput("unknown kind of statement", kind=statement.kind, known=", ".join(KINDS))
     if statement.kind == DEPLOY:
         parsed = parse_pipeline(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
         if statement.backfill is not None:
@@ -128,7 +128,7 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
         if _same(parsed.queries, planned_queries(existing)):
             return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
         raise InvalidInput(
-            "pipeline is deployed with other statements", pipeline=pipeline, hint="deploy it under another name"
+            "pipeline is already deployed with different SQL", pipeline=pipeline, hint="deploy it under another name"
         )
     for query in parsed.queries:
         require_writable(query.output_topic, snapshot)
@@ -211,7 +211,7 @@ def require_writable(topic: str, snapshot: Definitions) -> None:
     """Refuse a topic that nobody but its owner may write. To read it is allowed."""
     if owner := topic_owner(topic, snapshot):
         raise InvalidInput(
-            "topic holds state, commands or dead letters, which only their owner writes",
+            "topic is reserved for state, commands or dead letters",
             topic=topic,
             owner=owner,
             hint="choose another topic",
@@ -247,7 +247,9 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     """The pipeline goes, what it leaves in Kafka is noted. Raises `InvalidInput` while it is to run."""
     if (snapshot.get(DESIRED, pipeline) or {}).get("state") == RUNNING:
         raise InvalidInput(
-            "pipeline is to run", pipeline=pipeline, hint=f"run `rollforward stop {pipeline}` before dropping it"
+            "pipeline has not been stopped",
+            pipeline=pipeline,
+            hint=f"run `rollforward stop {pipeline}` before dropping it",
         )
     body = snapshot.get(PIPELINE, pipeline)
     left: dict[str, Any] = {"topics": {}, "groups": []}

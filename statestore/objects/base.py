@@ -48,7 +48,7 @@ class UnfinishedUpload:
 def require_key(key: str) -> str:
     """The key, if it is one: no part begins with a dot, so none leaves its root or meets a temporary file."""
     if not _KEY.fullmatch(key):
-        raise InvalidInput("object key is not allowed", key=key)
+        raise InvalidInput("invalid object key", key=key)
     return key
 
 

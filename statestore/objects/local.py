@@ -60,14 +60,21 @@ class LocalObjects(ObjectStore):
             raise self._failed(what, key, error) from error
         except PermissionError as error:
             raise InvalidConfig(
-                f"object folder refuses us: {what}", root=self._root, error=error, hint="make the folder ours to write"
+                f"permission denied in the storage folder: {what}",
+                root=self._root,
+                error=error,
+                hint="give this user read and write access to the folder",
             ) from error
         except OSError as error:
             raise self._failed(what, key, error) from error
 
     def _failed(self, what: str, key: str, error: OSError) -> Unavailable:
         return Unavailable(
-            f"object folder failed: {what}", root=self._root, key=key, error=error, hint="look at its disk"
+            f"I/O error in the storage folder: {what}",
+            root=self._root,
+            key=key,
+            error=error,
+            hint="check the disk for free space and errors",
         )
 
     @contextmanager

@@ -30,6 +30,4 @@ def open_objects(config: ObjectsConfig) -> ObjectStore:
         from statestore.objects.s3 import S3Objects
 
         return S3Objects(url.netloc, url.path, config)
-    raise InvalidConfig(
-        "snapshot url is not one", url=config.url, hint="write file:///absolute/folder or s3://bucket/prefix"
-    )
+    raise InvalidConfig("invalid storage URL", url=config.url, hint="use file:///absolute/folder or s3://bucket/prefix")

@@ -87,7 +87,7 @@ class S3Objects(ObjectStore):
             raise InvalidConfig(
                 "no credentials for object storage",
                 error=error,
-                hint="give them as boto3 takes them: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, a profile, or a role",
+                hint="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or configure an AWS profile or role",
             ) from error
         except (BotoCoreError, S3UploadFailedError, RetriesExceededError, CancelledError, OSError) as error:
             raise self._unavailable(what, key, error) from error
@@ -98,32 +98,32 @@ class S3Objects(ObjectStore):
             return ObjectMissing("object is missing", key=key, url=self.url)
         if code in _REFUSED:
             return InvalidConfig(
-                f"object storage refuses us: {what}",
+                f"object storage rejected the request: {what}",
                 url=self.url,
                 endpoint=self._where,
                 code=code,
                 error=error,
-                hint="check bucket, credentials and region",
+                hint="check the bucket, credentials and region",
             )
         if code in _THROTTLED:
             return Unavailable(
-                f"object storage asks us to slow down: {what}",
+                f"object storage is throttling requests: {what}",
                 url=self.url,
                 key=key,
                 endpoint=self._where,
                 error=error,
-                hint="lower snapshot_parallel, or raise what the storage allows",
+                hint="lower snapshot_parallel, or raise the storage's rate limit",
             )
         return self._unavailable(what, key, error)
 
     def _unavailable(self, what: str, key: str, error: Exception) -> Unavailable:
         return Unavailable(
-            f"object storage does not answer: {what}",
+            f"object storage is not responding: {what}",
             url=self.url,
             key=key,
             endpoint=self._where,
             error=error,
-            hint="check that it runs and can be reached",
+            hint="check that it is running and reachable",
         )
 
     def put(self, key: str, body: bytes) -> None:

@@ -95,13 +95,16 @@ class Found:
 def unusable(error: RollforwardError) -> str:
     """One of `UNUSABLE` as the `problem` of a local store."""
     if isinstance(error, FormatUnsupported):
-        return f"local store has format {error.fields['found']}, this program reads {error.fields['supported']}"
+        return (
+            f"local store has format version {error.fields['found']}, but this Rollforward version reads "
+            f"{error.fields['supported']}"
+        )
     return f"local store is unusable: {error}"
 
 
 def why_not_opened(folder: Path) -> str:
     """The `problem` of a local store that is not to be opened; empty if it may be."""
-    return "local store was damaged, or never read after it had been restored" if doubted(folder).exists() else ""
+    return "local store is marked as corrupt, or was not verified after a restore" if doubted(folder).exists() else ""
 
 
 def gather(
@@ -185,7 +188,7 @@ def with_snapshots(found: Found, repository: Repository, *, patience_s: float = 
     committed = found.batch
     try:
         listed = partial(_listed, repository, committed)
-        batches, read = listed() if patience_s == math.inf else within(patience_s, "a list of snapshots", listed)
+        batches, read = listed() if patience_s == math.inf else within(patience_s, "listing snapshots", listed)
     except (RollforwardError, TimeoutError) as error:
         return replace(found, snapshots_problem=f"snapshots cannot be read: {error}")
     # They are of no use whatever is in them, and must not take the places of those that are.
@@ -205,7 +208,7 @@ def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Man
 
 
 def _ahead(key: str, scheme: str, batch: int, committed: int) -> SnapshotFound:
-    reason = f"snapshot is ahead: it stands at batch {batch}, batch {committed} is committed"
+    reason = f"snapshot is ahead: it is at batch {batch}, but the last committed batch is {committed}"
     return SnapshotFound(key, scheme, None, reason)
 
 

@@ -55,13 +55,13 @@ def why_not_from(what: str, at: ChangelogPosition, written_at_ms: int, tail: Tai
     if ahead or level:
         return ahead
     if at.offset < tail.first:
-        return f"changelog begins after the {what}'s offset"
+        return f"changelog starts after the {what}'s offset"
     if written_at_ms > tail.now_ms + CLOCKS_DIFFER_MS:
         # A clock that was ahead would make an old version young.
-        return f"{what}'s age is not known: it was written later than now"
+        return f"{what}'s age is unknown: its timestamp is in the future"
     if tail.now_ms - written_at_ms >= tail.delete_retention_ms:
         # Compaction drops a deletion's record after that time: a key deleted since would come back.
-        return f"{what} is older than the changelog keeps deletions"
+        return f"{what} is older than the changelog's tombstone retention"
     return ""
 
 
@@ -69,21 +69,21 @@ def require_changelog(spec: TaskSpec, found: Found, committed: ChangelogPosition
     """Raise `Unrecoverable` where no version helps, because Kafka's side of the truth is not what was committed."""
     if found.changelog_topic_id != committed.topic_id:
         raise Unrecoverable(
-            "changelog topic was deleted and created again",
+            "changelog topic was deleted and recreated",
             task=spec.name,
             topic=spec.store.changelog_topic,
             recorded_topic_id=committed.topic_id,
             topic_id=found.changelog_topic_id,
-            hint="restore the topic from a backup, or start the query anew under another name",
+            hint="restore the topic from a backup, or deploy the query under another name",
         )
     if found.changelog_end < committed.offset:
         raise Unrecoverable(
-            "changelog ends before the committed position: kafka has lost its tail",
+            "changelog was truncated: it ends before the committed offset",
             task=spec.name,
             topic=spec.store.changelog_topic,
             position=committed.offset,
             end=found.changelog_end,
-            hint="restore the topic from a backup, or start the query anew under another name",
+            hint="restore the topic from a backup, or deploy the query under another name",
         )
 
 
@@ -118,11 +118,11 @@ def require_positions(spec: TaskSpec, found: Found, standing: Standing) -> None:
     lost = [batch for batch in _ahead_of(spec, found) if batch <= standing.done + 1]
     if found.batch >= standing.done or (not lost and found.behind is None):
         return
-    hint = "restore the batches topic from a backup, or start the query anew under another name"
+    hint = "restore the batches topic from a backup, or deploy the query under another name"
     if found.behind is None:
-        hint += "; to go on without those batches, move away what `local` and `snapshots` name"
+        hint += "; to continue without those batches, move away the files listed in `local` and `snapshots`"
     raise Unrecoverable(
-        "kafka has lost committed batches of this task",
+        "Kafka has lost committed batches of this task",
         task=spec.name,
         topic=spec.batches_topic,
         partition=spec.number,
@@ -150,7 +150,9 @@ def why_not(version: Version, found: Found, committed: ChangelogPosition) -> str
     position = found.position
     ahead = ""
     if version.batch > position.batch or version.at.offset > committed.offset:
-        ahead = f"{version.what} is ahead: it stands at batch {version.batch}, batch {position.batch} is committed"
+        ahead = (
+            f"{version.what} is ahead: it is at batch {version.batch}, but the last committed batch is {position.batch}"
+        )
     tail = Tail(committed.topic_id, found.changelog_first, found.delete_retention_ms, found.now_ms)
     level = version.batch == position.batch
     return why_not_from(version.what, version.at, version.written_at_ms, tail, ahead=ahead, level=level)
@@ -162,11 +164,11 @@ def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) ->
     if checkpoint is None or spec.store.name not in checkpoint.stores:
         return found.problem or "no local store"
     if checkpoint.tasks not in (0, spec.tasks):
-        return f"local store was written with {checkpoint.tasks} state partitions, the query has {spec.tasks}"
+        return f"local store was written with {checkpoint.tasks} state partitions, but the query has {spec.tasks}"
     assert found.position is not None
     known = (*found.positions, found.position)
     if checkpoint.plan not in ("", found.position.plan):
-        return "local store was written under another plan: its states may have another schema"
+        return "local store was written under another plan, so its state schema may differ"
     local = checkpoint.stores[spec.store.name]
     version = Version("local store", checkpoint.batch, local, checkpoint.written_at_ms, checkpoint.digest)
     return why_not(version, found, committed) or _why_lost(version, spec, known)
@@ -176,15 +178,17 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed
     """Why a snapshot must not be used."""
     assert found.position is not None
     if manifest.store_format != FORMAT:
-        return f"snapshot's store has format {manifest.store_format}, this program reads {FORMAT}"
+        return (
+            f"snapshot's store has format version {manifest.store_format}, but this Rollforward version reads {FORMAT}"
+        )
     if (manifest.pipeline, manifest.query, manifest.task) != (spec.pipeline, spec.query, spec.number):
-        return f"snapshot is of task {manifest.query}-{manifest.task} of {manifest.pipeline}"
+        return f"snapshot belongs to task {manifest.query}-{manifest.task} of {manifest.pipeline}"
     if manifest.tasks != spec.tasks:
-        return f"snapshot was taken with {manifest.tasks} state partitions, the query has {spec.tasks}"
+        return f"snapshot was taken with {manifest.tasks} state partitions, but the query has {spec.tasks}"
     if manifest.batches_topic_id != found.batches_topic_id:
         return "snapshot belongs to another batches topic"
     if manifest.plan != found.position.plan:
-        return "snapshot was taken under another plan: its states may have another schema"
+        return "snapshot was taken under another plan, so its state schema may differ"
     if spec.store.name not in manifest.stores:
         return f"snapshot has no store {spec.store.name}"
     version = _version_of(spec, manifest)
@@ -214,10 +218,13 @@ def _why_lost(version: Version, spec: TaskSpec, known: Iterable[Position]) -> st
     comparable = [(one, at.offset) for one, at in beside if at.topic_id == stands.topic_id]
     same = [is_same(version.digest, one.digest) and at == stands.offset for one, at in comparable if one.batch == batch]
     if same and not any(same):
-        return f"{version.what} is of a lost timeline: another batch {batch} was committed"
+        return f"{version.what} has diverged from the committed history: a different batch {batch} was committed"
     for one, at in comparable:
         if (one.batch < batch and at > stands.offset) or (one.batch > batch and at < stands.offset):
-            return f"{version.what} is of a lost timeline: batch {one.batch} was committed up to offset {at}"
+            return (
+                f"{version.what} has diverged from the committed history: batch {one.batch} was committed up to "
+                f"offset {at}"
+            )
     return ""
 
 
@@ -237,7 +244,7 @@ def why_beheaded(first: int, cleanup_policy: str = "compact") -> str:
     """
     # Compaction never moves a log's beginning; only deleting records does.
     if first > 0 and "delete" not in cleanup_policy:
-        return f"changelog's records before offset {first} were deleted"
+        return f"changelog records before offset {first} were deleted"
     return ""
 
 

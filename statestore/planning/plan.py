@@ -93,7 +93,7 @@ def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
     """The cheapest correct way. Raises `Unrecoverable`, with every refusal, if there is none."""
     if found.position is None:
         discard = found.checkpoint is not None or bool(found.problem)
-        reason = "store belongs to no committed batch" if discard else "no batch was committed yet"
+        reason = "local store matches no committed batch" if discard else "no batch has been committed yet"
         return RecoveryPlan(spec.name, Way.NOTHING, reason, -1, 0, 0, discard)
     committed = found.position.stores[spec.store.name]
     hazards.require_changelog(spec, found, committed)
@@ -102,11 +102,11 @@ def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
     if not possible:
         refusals = "; ".join(f"{option.way.value}: {option.refused}" for option in options)
         raise Unrecoverable(
-            "no way leads to the committed version",
+            "no recovery strategy can restore the committed state",
             task=spec.name,
             batch=found.position.batch,
             ways=refusals,
-            hint="restore the changelog topic or a snapshot from a backup, or start the query anew under another name",
+            hint="restore the changelog topic or a snapshot from a backup, or deploy the query under another name",
         )
     order = list(Way)
     best = min(possible, key=lambda option: (option.seconds, order.index(option.way)))
@@ -162,7 +162,7 @@ def _plan(
     keeps_local = best.way in (Way.NOTHING, Way.ROLL_BACK, Way.ROLL_FORWARD)
     reason = best.detail
     if not keeps_local:
-        reason = f"{local_refused or 'local store is further away'}: {best.detail}"
+        reason = f"{local_refused or 'catching up the local store would be slower'}: {best.detail}"
     return RecoveryPlan(
         spec.name,
         best.way,
@@ -184,7 +184,7 @@ def _shown(option: Option, best: Option) -> Option:
         return Option(**{**vars(option), "chosen": True})
     if option.refused:
         return option
-    return Option(**{**vars(option), "refused": f"takes longer than {best.way.value}"})
+    return Option(**{**vars(option), "refused": f"slower than {best.way.value}"})
 
 
 def _local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
@@ -197,23 +197,27 @@ def _local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[O
     local, batch = found.checkpoint.stores[spec.store.name], found.checkpoint.batch
     end = committed.offset
     if batch < found.position.batch:
-        behind = f"store stands at batch {batch}, batch {found.position.batch} is committed"
+        behind = f"store is at batch {batch}, and the last committed batch is {found.position.batch}"
         records = end - local.offset
         forward = Option(
             Way.ROLL_FORWARD, "", behind, found.rates.replay_s(records), records=records, start=local.offset
         )
         return [Option(Way.NOTHING, behind), Option(Way.ROLL_BACK, behind), forward]
-    stands = "store stands at the committed batch"
+    stands = "store is at the committed batch"
     back = Option(Way.ROLL_BACK, "" if found.leftovers else "there is nothing to roll back", start=end)
-    back = Option(**{**vars(back), "detail": f"{stands}, with unfinished work beside it: {', '.join(found.leftovers)}"})
-    nothing = Option(Way.NOTHING, "unfinished work lies beside the store" if found.leftovers else "", stands, start=end)
+    back = Option(
+        **{**vars(back), "detail": f"{stands}, with files left by an interrupted restore: {', '.join(found.leftovers)}"}
+    )
+    nothing = Option(
+        Way.NOTHING, "an interrupted restore left files to remove" if found.leftovers else "", stands, start=end
+    )
     return [nothing, back, Option(Way.ROLL_FORWARD, f"{stands}: there is nothing to apply")]
 
 
 def _snapshots(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
     """From the newest snapshot on, up to the first that could be used; older ones only have longer tails."""
     if not found.snapshots:
-        return [Option(Way.SNAPSHOT, found.snapshots_problem or "snapshots were not looked for")]
+        return [Option(Way.SNAPSHOT, found.snapshots_problem or "snapshots were not checked")]
     options: list[Option] = []
     for offered in found.snapshots:
         options.append(_snapshot(spec, offered, found, committed))

@@ -121,7 +121,11 @@ def _marked(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLea
         try:
             put_lease(objects, marks, "collection", (), min(_DOUBT_S, config.pin_life_s))
         except RollforwardError as error:
-            log.warning("collection's mark stays until it ends", lease=mark.key, error=str(error))
+            log.warning(
+                "could not shorten the garbage collection lease; it will expire on its own",
+                lease=mark.key,
+                error=str(error),
+            )
             raise
         drop_lease(objects, mark)
         raise
@@ -136,10 +140,10 @@ def _manifests(repository: Repository) -> list[Manifest]:
     for manifest in repository.newest_first():
         if isinstance(manifest, Unreadable):
             raise DataCorrupted(
-                "nothing is collected while a manifest cannot be read",
+                "garbage collection cannot run while a manifest is unreadable",
                 key=manifest.key,
                 error=manifest.reason,
-                hint="look at the object; delete it if it is of no use",
+                hint="inspect the manifest, and delete it if it cannot be repaired",
             )
         found.append(manifest)
     return found
@@ -203,5 +207,5 @@ def _abort_uploads(repository: Repository, config: SnapshotConfig, mark: DatedLe
                 objects.abort(upload)
             aborted += 1
     except RollforwardError as error:
-        log.warning("unfinished uploads stay", prefix=repository.layout.prefix, error=str(error))
+        log.warning("could not abort unfinished uploads", prefix=repository.layout.prefix, error=str(error))
     return aborted

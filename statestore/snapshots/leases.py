@@ -43,9 +43,9 @@ class Lease:
         """Raise `Unavailable` when the lease may not protect its holder any more."""
         if self.began.age_s() >= _HOLDERS_PART * self.life_s:
             raise Unavailable(
-                f"{self.kind} took longer than it may",
+                f"{self.kind} outlasted its lease",
                 lease=self.key,
-                hint="raise snapshot_pin_life_s, or look why the transfer is so slow",
+                hint="increase snapshot_pin_life_s, or find out why the transfer is slow",
             )
 
 
@@ -70,7 +70,9 @@ def put_dated_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterabl
         _put(objects, lease, files)
         about = objects.head(lease.key)
         if about is None:
-            raise Unavailable("object storage does not show what was just written", key=lease.key, url=objects.url)
+            raise Unavailable(
+                "object storage did not return an object that was just written", key=lease.key, url=objects.url
+            )
     except BaseException:
         drop_lease(objects, lease)
         raise
@@ -91,7 +93,7 @@ def drop_lease(objects: ObjectStore, lease: Lease) -> None:
     try:
         objects.delete([lease.key])
     except RollforwardError as error:
-        log.warning("lease stays until it ends", lease=lease.key, error=str(error))
+        log.warning("could not delete the lease; it will expire on its own", lease=lease.key, error=str(error))
 
 
 @dataclass(frozen=True)

@@ -103,7 +103,7 @@ def parse(body: bytes, key: str) -> Manifest:
         fields: dict[str, Any] = json.loads(body)
         if fields["format"] not in _READABLE:
             raise FormatUnsupported(
-                "snapshot has another format", key=key, found=fields["format"], supported=list(_READABLE)
+                "snapshot has an unsupported format version", key=key, found=fields["format"], supported=list(_READABLE)
             )
         fields["stores"] = {name: ChangelogPosition(**at) for name, at in fields["stores"].items()}
         fields["files"] = tuple(SnapshotFile(**file) for file in fields["files"])
@@ -112,7 +112,7 @@ def parse(body: bytes, key: str) -> Manifest:
         _require_safe(manifest.files)
         return manifest
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise DataCorrupted("snapshot's manifest is unreadable", key=key, error=error) from error
+        raise DataCorrupted("snapshot manifest is unreadable", key=key, error=error) from error
 
 
 def _json(found: Step | Manifest) -> bytes:
@@ -128,4 +128,4 @@ def _require_safe(files: Iterable[SnapshotFile]) -> None:
     """A name is one of a folder's own: a manifest must not write elsewhere."""
     names = [file.name for file in files]
     if len(set(names)) != len(names) or any("/" in name or name in ("", ".", "..") for name in names):
-        raise ValueError("file names")
+        raise ValueError("invalid or duplicate file names")

@@ -41,7 +41,7 @@ class Repository:
         key = self.layout.manifest(batch)
         manifest = parse(self.objects.get(key), key)
         if manifest.batch != batch:
-            raise DataCorrupted("snapshot's manifest is of another batch", key=key, found=manifest.batch)
+            raise DataCorrupted("snapshot manifest belongs to a different batch", key=key, found=manifest.batch)
         return manifest
 
     def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | Unreadable]:

@@ -87,7 +87,7 @@ def _download(repository: Repository, manifest: Manifest, new: Path, on_progress
     def arrived(path: Path, key: str) -> None:
         file = by_path[path]
         if path.stat().st_size != file.bytes or sha256_of(path) != file.sha256:
-            raise DataCorrupted("file of a snapshot has another content", key=key, name=file.name)
+            raise DataCorrupted("snapshot file does not match its checksum", key=key, name=file.name)
         # RocksDB syncs what it writes itself and takes what it finds for synced.
         sync(path)
         with lock:

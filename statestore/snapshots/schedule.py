@@ -124,11 +124,11 @@ class Snapshotter:
             try:
                 self._take_if_due(task)
             except RollforwardError as error:
-                log.warning("snapshot failed, trying again later", task=task.spec.name, error=str(error))
+                log.warning("snapshot failed and will be retried", task=task.spec.name, error=str(error))
                 self._later(task)
             except Exception as error:
                 # The thread must outlive whatever one snapshot meets: without it the tail only grows.
-                log.exception("snapshot failed, trying again later", task=task.spec.name, error=str(error))
+                log.exception("snapshot failed and will be retried", task=task.spec.name, error=str(error))
                 self._later(task)
         for known in (self._known, self._seen_s, self._not_before_s):
             for gone in set(known) - set(tasks):

@@ -82,7 +82,12 @@ def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: H
     # An error leaves the pin: a manifest that is still on its way may arrive when nobody waits for it any more.
     written = objects.put_if_absent(layout.manifest(manifest.batch), manifest.encode())
     if not written and (other := _of_another_timeline(repository, manifest)):
-        log.warning("replacing a snapshot of a lost timeline", batch=manifest.batch, prefix=layout.prefix, found=other)
+        log.warning(
+            "replacing a snapshot that has diverged from the committed history",
+            batch=manifest.batch,
+            prefix=layout.prefix,
+            found=other,
+        )
         pin.require_alive()
         objects.put(layout.manifest(manifest.batch), manifest.encode())
         written = True
@@ -117,7 +122,9 @@ def _of_another_timeline(repository: Repository, ours: Manifest) -> str:
 def _require_no_collection(repository: Repository, pin: DatedLease) -> None:
     if read_leases(repository.objects, repository.layout.marks, pin.now_s).living:
         raise Unavailable(
-            "files are being collected", prefix=repository.layout.prefix, hint="the snapshot is taken afterwards"
+            "snapshot garbage collection is running",
+            prefix=repository.layout.prefix,
+            hint="take the snapshot again when it has finished",
         )
 
 

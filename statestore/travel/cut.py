@@ -52,7 +52,7 @@ class Cut:
         if len(later) == len(steps) and any(BEGIN not in task.known.steps for task in self.tasks):
             oldest = min(steps, key=lambda step: step.at_ms)
             raise OutOfReach(
-                "time lies before the batches that are known", at_ms=at_ms, oldest_ms=oldest.at_ms, oldest=oldest.batch
+                "time is before the oldest known batch", at_ms=at_ms, oldest_ms=oldest.at_ms, oldest=oldest.batch
             )
         return min(later) - 1
 
@@ -68,7 +68,7 @@ class Cut:
         steps = [step for task in self.tasks if (step := task.known.at(self.batch)) is not None]
         newest = max(steps, key=lambda step: step.batch, default=None)
         if newest is None or not newest.ends:
-            raise OutOfReach("where the input stood at the batch is not known", batch=self.batch)
+            raise OutOfReach("source offsets of this batch are no longer known", batch=self.batch)
         return newest
 
     def require_known(self) -> None:
@@ -76,7 +76,11 @@ class Cut:
         unknown = [task.spec.number for task in self.tasks if task.known.at(self.batch) is None]
         if unknown:
             raise self.out_of_reach(
-                OutOfReach("which of the tasks' batches came before is not known", batch=self.batch, tasks=unknown)
+                OutOfReach(
+                    "cannot determine which batch each task had committed at that point",
+                    batch=self.batch,
+                    tasks=unknown,
+                )
             )
 
     def order(self, task: int) -> Order | None:
@@ -89,9 +93,7 @@ class Cut:
         found = {past.spec.number: self.order(past.spec.number) for past in self.tasks}
         orders = {number: order for number, order in found.items() if order is not None}
         if unknown := found.keys() - orders.keys():
-            raise OutOfReach(
-                "how far the records' time had come at the batch is not known", batch=self.batch, tasks=sorted(unknown)
-            )
+            raise OutOfReach("stream time at this batch is no longer known", batch=self.batch, tasks=sorted(unknown))
         return orders
 
     def out_of_reach(self, error: OutOfReach) -> OutOfReach:
@@ -102,7 +104,7 @@ class Cut:
         before = max((b for b in common if b <= self.batch), default=None)
         after = min((b for b in common if b > self.batch), default=None)
         names = [str(b) for b in (before, after) if b is not None]
-        hint = f"batches that can be had: {' and '.join(names)}" if names else "no batch of the past can be had"
+        hint = f"nearest available batches: {' and '.join(names)}" if names else "no earlier batch is available"
         fields = {**error.fields, "nearest_before": before, "nearest_after": after}
         return OutOfReach(error.message, hint=hint, **fields)
 
@@ -160,7 +162,7 @@ def _is_lost(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
     """Whether the snapshot is of a timeline that Kafka has lost, and so what it says of batches."""
     reason = why_of_another_timeline(spec, manifest, found)
     if reason:
-        log.error("snapshot is not of this timeline", task=spec.name, batch=manifest.batch, error=reason)
+        log.error("snapshot does not match the committed history", task=spec.name, batch=manifest.batch, error=reason)
     return bool(reason)
 
 

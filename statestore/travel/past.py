@@ -72,7 +72,7 @@ class PastTask:
         """Where the version at `batch` can be built from, the nearest first, and why not from the others."""
         step = self.known.at(batch)
         if step is None:
-            return [], "which of the task's batches came before is not known any more"
+            return [], "the task's commit history for that point is no longer available"
         if unreadable := self._why_unreadable(step):
             return [], unreadable
         found, refusals = [], []
@@ -83,7 +83,7 @@ class PastTask:
             chain = self.known.chain(manifest.batch, step.batch)
             refused = self._why_not(manifest, step)
             if chain is None:
-                refused = refused or "the batches since the snapshot are not all known any more"
+                refused = refused or "the commit history since the snapshot is incomplete"
             elif manifest.batch < step.batch:
                 refused = refused or self._why_no_tail()
             if refused or chain is None:
@@ -93,9 +93,9 @@ class PastTask:
         begin = self.known.chain(BEGIN, step.batch)
         refused = self._why_no_tail()
         if begin is None or self._found.changelog_first > 0:
-            refused = refused or "it or the first batches are not known any more"
+            refused = refused or "the first changelog records or commit records are no longer available"
         if refused or begin is None:
-            refusals.append(f"beginning of the changelog: {refused}")
+            refusals.append(f"replay from the start of the changelog: {refused}")
         else:
             found.append(Base(None, tuple(begin)))
         return found, "; ".join(refusals)
@@ -115,14 +115,14 @@ class PastTask:
         """Why nobody could tell which of the stored windows could be read then."""
         if self.spec.store.retention_ms is None or step.order is not None:
             return ""
-        return "how far the records' time had come was not recorded, so which windows could be read is not known"
+        return "stream time was not recorded, so the windows in retention cannot be determined"
 
     def _why_no_tail(self) -> str:
         """Why no record of the changelog may be taken for one of then."""
         position = self._found.position
         if position is None or position.stores[self.spec.store.name].topic_id == self._found.changelog_topic_id:
             return ""
-        return "changelog topic was deleted and created again"
+        return "changelog topic was deleted and recreated"
 
     # Building.
 
@@ -159,11 +159,13 @@ class PastTask:
                 return use(base)
             except TailIncomplete as gap:
                 # An older base needs this tail as well.
-                refused = f"the changelog is compacted past it: what can be had is batch {gap.reached}"
+                refused = (
+                    f"the changelog has been compacted past this batch; the nearest available batch is {gap.reached}"
+                )
                 break
             except (ObjectMissing, DataCorrupted, Unavailable, OffsetsGone) as error:
                 refused = f"{refused}; {error}"
-        raise OutOfReach("version cannot be had any more", task=self.spec.name, batch=batch, reason=refused)
+        raise OutOfReach("store version is no longer available", task=self.spec.name, batch=batch, reason=refused)
 
     def _build_on(
         self, base: Base, folder: Path, rocks: RocksConfig, pin_life_s: float, on_progress: Progress
@@ -188,7 +190,7 @@ class PastTask:
         stands = database.checkpoint()
         expected = None if base.manifest is None else (base.manifest.batch, base.manifest.stores)
         if expected != (None if stands is None else (stands.batch, stands.stores)):
-            raise DataCorrupted("restored store is not what its manifest says", task=self.spec.name)
+            raise DataCorrupted("restored store does not match its manifest", task=self.spec.name)
 
     def _write_tail(self, base: Base, database: TaskDatabase, on_progress: Progress) -> None:
         store, last = self.spec.store.name, base.chain[-1]

@@ -155,7 +155,9 @@ class Rewrite:
             reach("rewrite.before-commit")
             self._producer.commit()
         except TransactionAborted as error:
-            raise Unavailable("transaction was aborted, nothing was changed", error=error, hint="try again") from error
+            raise Unavailable(
+                "transaction was aborted and nothing was changed", error=error, hint="try again"
+            ) from error
         except (ProducerFatal, Unavailable) as error:
             self._require_done(planned.batch, error)
         reach("rewrite.committed")

@@ -166,7 +166,7 @@ def test_an_archive_does_not_go_on_behind_what_its_topic_has_lost(
     kept = open_archive(archiving.archive_config(), admin.describe([topic])[topic])
     assert kept.put(0, 11, 16, [])
     monkeypatch.setattr(archive_module, "_LOOK_AGAIN_S", 0.0)
-    with pytest.raises(Unrecoverable, match=r"lost records that were archived.*archived_to=.16.*end=.11"):
+    with pytest.raises(Unrecoverable, match=r"ends before the last archived offset.*archived_to=.16.*end=.11"):
         archive(archiving, topic)
 
     # An old answer, or one before what a transaction hides, is none of a loss.
@@ -197,7 +197,7 @@ def test_an_archive_does_not_go_on_behind_what_others_have_the_offsets_of_now(
     assert (0, 8, 0) == archive(archiving, topic)[0]
     transaction(kafka, topic, 3, commit=True)
     with pytest.raises(
-        Unrecoverable, match=r"others have their offsets now.*partition=.0. offset=.[23]. archived_to=.8"
+        Unrecoverable, match=r"archived offsets now hold different records.*partition=.0. offset=.[23]. archived_to=.8"
     ):
         archive(archiving, topic)
 

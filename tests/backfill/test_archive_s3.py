@@ -52,7 +52,7 @@ def test_every_record_is_archived_once_whatever_kills_archiver_and_server(
     os.kill(archiver.pid, signal.SIGCONT)
     out, told = archiver.communicate(timeout=240)
     assert archiver.returncode > 0
-    assert "object storage does not answer" in out + told
+    assert "object storage is not responding" in out + told
     s3.start()
 
     # It dies while puts are at work and comes back, again and again: the archiver goes on, or the next one does.
@@ -84,5 +84,5 @@ def test_what_is_half_written_is_no_file_of_the_archive(in_s3: Settings, visits:
     assert pieces == kept.pieces(0)
     assert [(0, 150, 0), (0, 150, 0)] == archive(in_s3, visits.topic)
     objects.put(f"{pieces[-1].key.rpartition('/')[0]}/other.parquet", b"PAR1")
-    with pytest.raises(DataCorrupted, match="not ours"):
+    with pytest.raises(DataCorrupted, match="did not write"):
         kept.pieces(0)

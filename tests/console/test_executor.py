@@ -248,7 +248,7 @@ def test_a_topic_whose_deletion_was_killed_is_deleted_by_a_repair(bare: Bare, un
         bare.sql("DROP STREAM @in DELETE TOPIC;")
     with metastore(bare.settings) as opened:
         [finding] = find_drift(opened, bare.settings)
-        assert ("leftover", f"it is dropped, but there still are {unique}in") == (finding.what, finding.text)
+        assert ("leftover", f"it was dropped, but these still exist: {unique}in") == (finding.what, finding.text)
         repair([finding])
         assert ([], {}) == (find_drift(opened, bare.settings), opened.log.admin.describe([f"{unique}in"]))
 
@@ -259,7 +259,7 @@ def test_no_record_is_inserted_among_state(bare: Bare, unique: str) -> None:
     bare.sql(
         f"CREATE STREAM @kept (shop VARCHAR KEY, n INT) WITH (kafka_topic='{unique}-totals-changelog', value_format='json');"
     )
-    with pytest.raises(InvalidInput, match="only their owner writes"):
+    with pytest.raises(InvalidInput, match="is reserved for state"):
         bare.sql("INSERT INTO @kept VALUES ('a', 1);")
 
 

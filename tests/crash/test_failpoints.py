@@ -110,7 +110,7 @@ def test_killed_in_the_driver_s_part_of_a_batch_changes_nothing(deploy: Start, f
     told = pipeline.log.read_text()
     assert "staged without spark" in told
     # The JVM was launched, workers were started and the job was tried before any of them was needed.
-    assert "step was not taken ahead" not in told
+    assert "warm-up step failed; it will run again when needed" not in told
 
 
 def batches_of(pipeline: PipelineUnderTest, event: str) -> list[int]:
@@ -131,7 +131,7 @@ def test_a_small_batch_that_has_ended_two_drivers_is_left_to_spark(deploy: Start
     arm(points, point)
     pipeline.await_(f"{point} fires again", lambda: not is_armed(points, point))
     pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
-    (taken_up,) = set(batches_of(pipeline, "finishing planned batch"))
+    (taken_up,) = set(batches_of(pipeline, "resuming unfinished batch"))
     assert [*before, taken_up] == batches_of(pipeline, "staging")
     assert all_differences(pipeline, feed) == []
 

@@ -288,7 +288,7 @@ def test_the_older_of_two_drivers_is_fenced(deploy: Start, feed: Feed, settings:
         feed.send(1_000)
         assert older.process is not None
         assert older.process.wait(90) == EXIT_FENCED
-        assert "a newer driver owns the query" in older.tail() or "met a newer driver" in older.tail()
+        assert "a newer driver owns the query" in older.tail() or "was fenced by a newer driver" in older.tail()
         rival.await_("input is processed", rival.caught_up(feed.sent))
         assert all_differences(rival, feed) == []
     finally:
@@ -347,7 +347,7 @@ def test_another_definition_under_a_name_in_use_is_refused(settings: Settings, f
     sql = SQL.format(topic=feed.topic)
     assert deploy_sql(sql, feed.topic, settings, registry)[1] is True
     assert deploy_sql(sql + " -- the same", feed.topic, settings, registry)[1] is False
-    with pytest.raises(InvalidInput, match="other statements"):
+    with pytest.raises(InvalidInput, match="different SQL"):
         deploy_sql(sql.replace("MAX", "MIN"), feed.topic, settings, registry)
 
 

@@ -132,7 +132,7 @@ def test_small_batches_and_every_record_give_a_poisoned_record_to_the_dead_lette
     # One of each query.
     assert [(13, True)] * 2 == bids.letters()
     # The driver had tried the table's batch itself.
-    assert "small batch failed" in pipeline.log.read_text()
+    assert "computing the batch in the driver failed" in pipeline.log.read_text()
 
 
 @pytest.mark.timeout(600)

@@ -46,7 +46,7 @@ def test_whoever_waits_is_freed_when_the_server_is_given_up() -> None:
     away.give_up()
     await_("the end of the waiting", lambda: not waiting.is_alive(), 10)
     never.set()
-    assert "store server does not answer" in str(failed[0])
+    assert "store server is not responding" in str(failed[0])
 
 
 def test_answers_and_errors_come_through_and_the_context_goes_along() -> None:

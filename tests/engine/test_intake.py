@@ -60,7 +60,7 @@ def topic(kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def test_a_log_that_ends_before_the_position_is_not_read_on(kafka: str, topic: str) -> None:
     source, intake = intake_at(kafka, topic, 12)
-    with pytest.raises(Unrecoverable, match=r"partition 0 at 12 ends at 10.*--accept-loss"):
+    with pytest.raises(Unrecoverable, match=r"partition 0 was read up to 12 but ends at 10.*--accept-loss"):
         intake.require_whole(source.stable_ends())
     assert {0: 12, 1: 0} == intake.ends
 
@@ -87,7 +87,7 @@ def test_a_topic_that_was_made_again_has_not_lost_its_end(kafka: str, topic: str
     send(kafka, topic, 3)
     ends = {0: 3, 1: 0}
     await_("the new topic's end", lambda: source.stable_ends() == ends)
-    with pytest.raises(Unrecoverable, match="deleted and created again"):
+    with pytest.raises(Unrecoverable, match="deleted and recreated"):
         intake.require_whole(ends)
     assert ({0: 10, 1: 0}, (), False) == (intake.ends, intake.lost, intake.is_cut)
 
@@ -203,7 +203,11 @@ def test_a_source_that_has_lost_its_end_stops_the_pipeline_until_that_is_accepte
         lose_end(own, segment, size)
         assert pipeline.run_until_end() == 4
         row = pipeline.registry.driver(unique)
-        assert row is not None and "partition 0 at 10 ends at 5" in row.error and "--accept-loss" in row.error
+        assert (
+            row is not None
+            and "partition 0 was read up to 10 but ends at 5" in row.error
+            and "--accept-loss" in row.error
+        )
         pipeline.settings = settings.model_copy(update={"accept_loss": True})
         assert pipeline.run_until_end() == 0, pipeline.tail()
         planned = BatchesLog(Reader(settings.kafka_config()), f"{unique}-totals-batches", tasks=1).driver_log().planned

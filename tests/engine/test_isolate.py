@@ -172,7 +172,7 @@ def test_a_period_is_not_cut() -> None:
     period = Recompute("request", 0, 1, ranges(50))
     planned = Planned(1, "plan", ranges(0), recompute=period)
     poisoned = Job({(0, 5 + n) for n in range(20)})
-    with pytest.raises(InvalidInput, match="period fails of more records"):
+    with pytest.raises(InvalidInput, match="backfill has too many poison records"):
         without_refused(planned, lambda _planned, part: poisoned(part), most=10)
 
 
@@ -184,20 +184,20 @@ def test_a_period_may_fail_of_as_many_records_as_can_be_left_out() -> None:
 
 def test_a_period_that_fails_only_together_says_so() -> None:
     planned = Planned(1, "plan", ranges(0), recompute=Recompute("request", 0, 1, ranges(50)))
-    with pytest.raises(InvalidInput, match="period fails of its records together"):
+    with pytest.raises(InvalidInput, match="backfill fails on a combination of records, not on a single record"):
         without_refused(planned, lambda _planned, part: "sum" if offsets(part) > 20 else None, most=10)
 
 
 @pytest.mark.parametrize("most", [1, 10])
 def test_a_record_that_fails_though_it_is_left_out_ends_the_search(most: int) -> None:
     poisoned = Job({(0, 9)})
-    with pytest.raises(InvalidInput, match="record fails though it is left out"):
+    with pytest.raises(InvalidInput, match="batch still fails after the poison record was excluded"):
         without_refused(Planned(1, "plan", ranges(50)), lambda _planned, part: poisoned(part), most=most)
 
 
 def test_another_error_ends_the_search() -> None:
     def gone(_part: tuple[Range, ...], _without: tuple[Refused, ...]) -> str | None:
-        raise Unavailable("store server does not answer")
+        raise Unavailable("store server is not responding")
 
     with pytest.raises(Unavailable):
         find_refused(ranges(8), gone, most=9)

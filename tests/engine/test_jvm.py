@@ -79,7 +79,7 @@ def test_a_driver_gives_memory_back_as_its_servers_do(monkeypatch: pytest.Monkey
 def test_a_name_that_is_none_ends_the_process_before_it_makes_anything(tmp_path: Path) -> None:
     found = run("-m", "pipelines.driver", "../p", ROLLFORWARD_HOME=str(tmp_path / "home"))
     assert EXIT_FAILED == found.returncode
-    assert "pipeline name is not allowed" in found.stderr
+    assert "invalid pipeline name" in found.stderr
     assert "Traceback" not in found.stderr
     assert not (tmp_path / "home").exists()
 

@@ -114,6 +114,6 @@ def test_a_source_that_got_partitions_is_refused(settings: Settings, kafka: str,
         admin = AdminClient({"bootstrap.servers": kafka})
         admin.create_partitions([NewPartitions(unique, 2)])[unique].result()
         assert pipeline.run_until_end() == 4
-        assert "source topic got partitions since the deploy" in pipeline.tail()
+        assert "source topic has gained partitions since the deploy" in pipeline.tail()
     finally:
         pipeline.close()

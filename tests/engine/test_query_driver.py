@@ -26,7 +26,7 @@ def driver_of(figures: list[dict[str, Any]]) -> QueryDriver:
     """One whose every attempt fails at the commit; the tasks then have these figures."""
 
     def commit(_planned: Planned, _staged: StagedBatch) -> None:
-        raise Unavailable("store server has ended", task="q-1")
+        raise Unavailable("store server has exited", task="q-1")
 
     def nothing(*_: Any, **__: Any) -> None:
         return None
@@ -60,12 +60,15 @@ def task(batch: int, state: str = "running") -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("figures", "known"),
     [
-        ([task(6), task(6)], "nothing of the batch is committed"),
-        ([task(7), task(6)], "some tasks have committed the batch, the others will"),
-        ([task(7)], "some tasks have committed the batch, the others will"),
+        ([task(6), task(6)], "nothing in the batch was committed"),
+        ([task(7), task(6)], "some tasks have committed the batch, and the rest will commit it after a restart"),
+        ([task(7)], "some tasks have committed the batch, and the rest will commit it after a restart"),
         # A task that does not answer, or whose last commit is not known, may have committed.
-        ([task(6)], "some tasks may have committed the batch, then the others will"),
-        ([task(6), task(6, "recovering")], "some tasks may have committed the batch, then the others will"),
+        ([task(6)], "some tasks may have committed the batch; if so, the rest will commit it after a restart"),
+        (
+            [task(6), task(6, "recovering")],
+            "some tasks may have committed the batch; if so, the rest will commit it after a restart",
+        ),
     ],
 )
 def test_nothing_is_said_to_be_committed_only_where_that_is_known(figures: list[dict[str, Any]], known: str) -> None:
@@ -143,10 +146,10 @@ def period_driver(figures: list[dict[str, Any]], error: Exception | None) -> tup
 PERIOD = replace(PLANNED, ranges=(Range("s", "id", 0, 10, 10),), recompute=Recompute("r", 0, 1, PLANNED.ranges))
 NOTHING = replace(PERIOD, recompute=None)
 NONE_COMMITTED = [task(6), {**task(6), "task": "q-1"}]
-HELD = Unrecoverable("archive does not hold the records", partition=0)
+HELD = Unrecoverable("archive does not contain the requested records", partition=0)
 
 
-@pytest.mark.parametrize("error", [HELD, DataCorrupted("archive has a file that does not fit")])
+@pytest.mark.parametrize("error", [HELD, DataCorrupted("archive file has an unexpected schema or end offset")])
 def test_a_period_that_the_archive_does_not_hold_any_more_is_given_up_and_the_stream_goes_on(error: Exception) -> None:
     driver, seen = period_driver(NONE_COMMITTED, error)
     driver._recompute(QUERY, PERIOD)

@@ -127,7 +127,9 @@ def test_a_registry_that_does_not_answer_any_more_does_not_keep_a_driver(
     beats.beat_now()
     with capture_logs() as logged:
         beats.end("stopped", "")
-    assert "registry does not answer: the driver ends all the same" in [line["event"] for line in logged]
+    assert "database is not responding; the driver exits without recording its final state" in [
+        line["event"] for line in logged
+    ]
     # Should it answer yet, the last word is the last.
     answers.set()
     await_("the last word", lambda: (row := registry.driver("p")) is not None and row.state == "stopped", 10)

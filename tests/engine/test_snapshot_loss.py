@@ -13,7 +13,7 @@ def test_batches_beside_snapshots_are_compared_with_those_between() -> None:
         # One a second. Those that begin at 2, 3, 4 s are beside the snapshot and twice as slow.
         records = 50 if number in (2, 3, 4) else 100
         loss.batch(records, began_ms=number * 1_000, ended_ms=(number + 1) * 1_000)
-    assert loss.ratio() is None, "no snapshot was taken"
+    assert loss.ratio() is None, "could not take a snapshot"
     for _ in range(2):
         loss.snapshot(began_ms=2_500, ended_ms=4_100)
     assert pytest.approx(0.5) == loss.ratio()

@@ -28,7 +28,7 @@ def test_a_jvm_that_hangs_while_it_starts_ends_the_driver(settings: Settings, ka
         (jvm,) = pipeline.jvms()
         jvm.suspend()
         await_("the driver's end", lambda: process.poll() is not None, 60)
-        assert "the jvm is silent and is killed" in pipeline.log.read_text()
+        assert "killing the JVM because it stopped responding" in pipeline.log.read_text()
         assert "spark is up" not in pipeline.log.read_text()
         assert process.returncode == 4, pipeline.tail()
         pipeline.await_no_orphans()

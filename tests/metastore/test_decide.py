@@ -72,10 +72,10 @@ def test_a_topic_that_another_pipeline_writes_is_not_deleted(log: Log) -> None:
 )
 def test_what_a_pipeline_or_the_metastore_keeps_is_read_and_neither_written_nor_deleted(log: Log, topic: str) -> None:
     log(deploy_script(FILE, "flights"))
-    with pytest.raises((InvalidInput, SqlError), match=r"only their owner writes|is reserved"):
+    with pytest.raises((InvalidInput, SqlError), match=r"is reserved"):
         log(COUNTED.replace(" AS", f" WITH (kafka_topic='{topic}') AS", 1))
     log.stream("kept", topic)
-    with pytest.raises(InvalidInput, match="only their owner writes"):
+    with pytest.raises(InvalidInput, match="is reserved for state"):
         log("INSERT INTO kept SELECT * FROM orders EMIT CHANGES")
     log("CREATE STREAM copy AS SELECT * FROM kept EMIT CHANGES")
     log(stop_pipeline("csas_copy"))

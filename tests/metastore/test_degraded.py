@@ -115,7 +115,7 @@ def test_a_cut_log_is_no_empty_metastore_for_a_new_server(opened: Open, tmp_path
     new = opened(f"sqlite:///{tmp_path / 'new.db'}")
     fault = new.restore()
     assert fault is not None and Reason.TRUNCATED == fault.reason
-    with pytest.raises(MetastoreDegraded, match="no checkpoint replaces them"):
+    with pytest.raises(MetastoreDegraded, match="no checkpoint replaces it"):
         new.execute(script(unique))
 
 
@@ -134,7 +134,7 @@ def test_commands_of_a_later_program_allow_reading_only(opened: Open, unique: st
     write_of_a_later_program(metastore)
     fault = await_("a fault", metastore.refresh)
     assert Reason.NEWER == fault.reason
-    with pytest.raises(MetastoreDegraded, match="upgrade this program"):
+    with pytest.raises(MetastoreDegraded, match="upgrade Rollforward"):
         metastore.execute(start_pipeline(unique))
 
 
@@ -198,7 +198,7 @@ def test_what_destroys_something_does_not_begin_on_a_damaged_log(opened: Open, s
         lambda: require_stopped(service, registry, unique),
         lambda: want(unique, STOPPED, service, registry),
     ):
-        with pytest.raises(MetastoreDegraded, match="the command topic is gone"):
+        with pytest.raises(MetastoreDegraded, match="the command topic does not exist"):
             refused()
     registry.close()
 
@@ -209,7 +209,7 @@ def test_what_runs_goes_on_and_is_started_again_on_a_damaged_log(opened: Open, s
     registry = Registry(service.metastore)
     delete_topic(opened())
     assert not want(unique, RUNNING, service, registry)
-    with pytest.raises(MetastoreDegraded, match="the command topic is gone"):
+    with pytest.raises(MetastoreDegraded, match="the command topic does not exist"):
         want(unique, STOPPED, service, registry)
     registry.close()
 
@@ -265,7 +265,7 @@ def test_a_damaged_backup_is_refused_and_the_log_left(
     saved = tmp_path / "saved"
     metastore.backup(saved)
     saved.write_bytes(spoil(saved.read_bytes()))
-    with pytest.raises(DataCorrupted, match="no whole backup"):
+    with pytest.raises(DataCorrupted, match="incomplete or corrupt"):
         metastore.restore_backup(saved)
     assert metastore.refresh() is None
 
@@ -274,7 +274,7 @@ def test_a_backup_of_another_service_is_refused(opened: Open, tmp_path: Path, un
     saved = tmp_path / "saved"
     known(opened, unique).backup(saved)
     other = opened(f"sqlite:///{tmp_path / 'other.db'}", service=f"{unique}_other")
-    with pytest.raises(InvalidInput, match="backup is of another service"):
+    with pytest.raises(InvalidInput, match="backup belongs to a different service"):
         other.restore_backup(saved)
     assert other.log.topic() is None
 

@@ -54,12 +54,12 @@ def drop_without_cleaning(metastore: Metastore, unique: str) -> None:
     [
         (delete("{}"), "topic", "source topic", False),
         (delete("{}-totals-changelog"), "topic", "does not exist", False),
-        (delete("{}-totals"), "topic", "does not exist; what it held is lost", True),
-        (delete("{}-dead-letters"), "topic", "does not exist; what it held is lost", True),
-        (make_again, "topic", "deleted and made again", False),
+        (delete("{}-totals"), "topic", "does not exist; its records are lost", True),
+        (delete("{}-dead-letters"), "topic", "does not exist; its records are lost", True),
+        (make_again, "topic", "deleted and recreated", False),
         (uncompact, "topic", "cleanup.policy=delete", True),
         (refuse_times, "topic", "message.timestamp.after.max.ms=3600000", True),
-        (drop_without_cleaning, "leftover", "it is dropped, but there still are", True),
+        (drop_without_cleaning, "leftover", "it was dropped, but these still exist:", True),
     ],
     ids=["source", "changelog", "result", "dead letters", "again", "policy", "times", "leftover"],
 )

@@ -127,7 +127,7 @@ def test_a_writer_stopped_past_its_transactions_time_out_writes_nothing(
     time.sleep(3)
     stopped.send_signal(signal.SIGCONT)
     answer = json.loads(stopped.communicate(timeout=60)[0])
-    assert ("InvalidInput", True) == (answer["error"], "deployed with other statements" in answer["text"])
+    assert ("InvalidInput", True) == (answer["error"], "already deployed with different SQL" in answer["text"])
     assert metastore.outcome("slow") is None
     assert equals_a_replay(opened, metastore, tmp_path)
 

@@ -33,7 +33,7 @@ def test_a_statement_is_validated_against_what_other_servers_wrote(opened: Open,
     here, there = opened(), opened(url)
     here.execute(script(unique))
     there.execute(start_pipeline(unique))
-    with pytest.raises(InvalidInput, match="pipeline is to run"):
+    with pytest.raises(InvalidInput, match="pipeline has not been stopped"):
         here.execute(drop_pipeline(unique))
     there.execute(stop_pipeline(unique))
     here.execute(drop_pipeline(unique))
@@ -60,7 +60,7 @@ def test_of_two_conflicting_definitions_at_once_one_is_refused(opened: Open, tmp
     accepted = [aggregate for aggregate, answer in answers.items() if isinstance(answer, Outcome)]
     refused = [answer for answer in answers.values() if isinstance(answer, InvalidInput)]
     assert (1, 1) == (len(accepted), len(refused)), answers
-    assert "pipeline is deployed with other statements" in str(refused[0])
+    assert "pipeline is already deployed with different SQL" in str(refused[0])
     for server in servers:
         server.refresh()
         with server.projection.snapshot() as snapshot:
@@ -122,7 +122,7 @@ def test_a_statement_without_effect_is_not_written(opened: Open, unique: str) ->
 def test_a_refused_statement_leaves_no_open_transaction(opened: Open, unique: str) -> None:
     metastore = opened()
     metastore.execute(script(unique))
-    with pytest.raises(InvalidInput, match="other statements"):
+    with pytest.raises(InvalidInput, match="different SQL"):
         metastore.execute(script(unique, "SUM(price)"))
     start, end = metastore.log.bounds()
     assert 1 == len(metastore.log.read(start, end))

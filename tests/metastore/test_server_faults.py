@@ -179,7 +179,7 @@ def test_a_log_that_was_cut_by_hand_degrades_servers_old_and_new_until_it_is_res
 
 
 # The broker.
-NO_BROKER = ("kafka does not answer", "log was last looked at")
+NO_BROKER = ("kafka does not answer", "command log was last read")
 
 
 @pytest.fixture(scope="module")
@@ -300,7 +300,7 @@ def test_a_log_that_has_lost_its_end_is_not_written_to_however_long_it_is_again(
     await_settled(other)
     refused = server.post(create("s2", unique))
     assert (503, "MetastoreDegraded") == (refused.status_code, refused.json()["error"]["kind"])
-    assert "the newest command before offset" in refused.json()["error"]["message"]
+    assert "the last command before offset" in refused.json()["error"]["message"]
     assert 2 == sequence(server)
     assert 2 == len(other.log.read(*other.log.bounds()))
     other.close()

@@ -73,14 +73,14 @@ def test_a_throttled_copy_is_whole(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["", "/tmp/x", "file://host/x", "file:x", "http://x/y", "s3:///x"])
 def test_another_url_is_refused(url: str) -> None:
-    with pytest.raises(InvalidConfig, match="snapshot url"):
+    with pytest.raises(InvalidConfig, match="invalid storage URL"):
         open_objects(ObjectsConfig(url))
 
 
 def test_a_file_in_the_way_is_told(tmp_path: Path) -> None:
     store = LocalObjects(tmp_path)
     store.put("a", b"")
-    with pytest.raises(Unavailable, match="object folder failed"):
+    with pytest.raises(Unavailable, match="I/O error in the storage folder"):
         store.put("a/b", b"")
 
 

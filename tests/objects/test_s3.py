@@ -38,7 +38,7 @@ def test_a_wrong_secret_is_refused_with_a_hint(s3proxy: S3ProxyServer, tmp_path:
     wrong = tmp_path / "credentials"
     right = Path(s3proxy.config.credentials_file).read_text()
     wrong.write_text(right[:-6] + "wrong\n")
-    with pytest.raises(InvalidConfig, match=r"object storage refuses us: put.*SignatureDoesNotMatch"):
+    with pytest.raises(InvalidConfig, match=r"object storage rejected the request: put.*SignatureDoesNotMatch"):
         store_of(s3proxy, credentials_file=str(wrong)).put("a", b"")
 
 
@@ -215,7 +215,7 @@ def test_a_server_that_is_away_is_unavailable(s3proxy: S3ProxyServer) -> None:
     store = store_of(s3proxy, endpoint_url="http://127.0.0.1:9", attempts=2)
     started = time.monotonic()
     for call in (lambda: store.get("a"), lambda: store.head("a"), lambda: list(store.list("a"))):
-        with pytest.raises(Unavailable, match="does not answer"):
+        with pytest.raises(Unavailable, match="is not responding"):
             call()
     assert time.monotonic() - started < 60
 
@@ -361,7 +361,7 @@ def test_a_bucket_that_stays_throttled_is_unavailable_in_bounded_time(s3proxy: S
         messages = list(workers.map(refused, calls.values()))
     # Two pauses of at most one and two seconds; a conditional put reads back.
     assert time.monotonic() - started < 30
-    assert all("slow down" in message and "snapshot_parallel" in message for message in messages), messages
+    assert all("is throttling" in message and "snapshot_parallel" in message for message in messages), messages
     # Put and the conditional one; get and its reading back; head, and the download's question.
     twice = dict.fromkeys(("PutObject", "GetObject", "HeadObject"), 6)
     assert dict.fromkeys(OPERATIONS, 3) | twice == slow.refused

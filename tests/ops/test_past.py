@@ -59,14 +59,14 @@ def test_a_pipeline_goes_back_and_a_clone_goes_on(cli: Cli, source: str, kafka: 
     assert not any((tmp_path / "past").iterdir())
 
     # Nobody's name is taken, which would fence whoever runs under it.
-    assert "name of its own" in cli("clone", source, "--as", source).stderr
+    assert "different name" in cli("clone", source, "--as", source).stderr
 
     # A clone of the first batch: killed twice, refused until it is whole, then run to the same results.
     for point in [*CLONE_POINTS, "rewrite.before-commit"]:
         killed(cli, tmp_path / "points", point, "clone", source, "--as", name, "--at-batch", "0", "--stopped")
     refused = cli("run", name, "--until-end")
     assert 0 != refused.returncode
-    assert "clone is not complete" in refused.stderr
+    assert "clone is incomplete" in refused.stderr
     made = cli.json("clone", source, "--as", name, "--at-batch", "0", "--stopped", "--json")
     assert ("stopped", None) == (made["state"], made["pid"])
     assert [("t", 0, 2, True)] == [tuple(query.values()) for query in made["queries"]]

@@ -37,7 +37,7 @@ def test_records_behind_the_position_of_a_task_are_told(tmp_path: Path) -> None:
     logs = logs_of(3, with_position=1)
     plan = planned(tmp_path, logs)
     assert (UNRECOVERABLE, 0) == (plan["way"], plan["batch"])
-    assert plan["reason"].startswith("kafka has lost committed batches of this task")
+    assert plan["reason"].startswith("Kafka has lost committed batches of this task")
     assert "record_behind=`2`" in plan["reason"]
 
 

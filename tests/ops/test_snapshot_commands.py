@@ -282,7 +282,7 @@ def test_a_store_of_another_format_is_planned_around(ran: Ran) -> None:
     task = _tasks(ran)[0]
     assert (spec.name, None) == (task["task"], task["local_batch"])
     assert task["way"] in ("snapshot", "full replay")
-    assert "local store has format 2, this program reads 1" == task["ways"][0]["refused"]
+    assert "local store has format version 2, but this Rollforward version reads 1" == task["ways"][0]["refused"]
     database = TaskDatabase(spec.folder, [spec.store.name], RocksConfig())
     database.database.write({"checkpoint": [(b"checkpoint", said)]})
     database.close()

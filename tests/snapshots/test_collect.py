@@ -135,7 +135,7 @@ def test_one_unreadable_manifest_stops_the_collection(world: World) -> None:
     objects, layout = world.repository.objects, world.repository.layout
     body = objects.get(layout.manifest(2))
     objects.put(layout.manifest(2), body[:20])
-    with pytest.raises(DataCorrupted, match="nothing is collected"):
+    with pytest.raises(DataCorrupted, match="garbage collection cannot run"):
         world.collect()
     assert {"a": b"shared", "b": b"old"} == world.restored(1)
     assert [] == list(objects.list(layout.marks))
@@ -155,7 +155,7 @@ def test_a_folder_of_manifests_that_cannot_be_read_stops_the_collection(
 
 
 def test_a_collection_that_takes_too_long_stops_deleting(world: World) -> None:
-    with pytest.raises(Unavailable, match="took longer"):
+    with pytest.raises(Unavailable, match="outlasted its lease"):
         world.collect(pin_life_s=0.0)
     assert [1, 2] == world.repository.batches()
 
@@ -204,7 +204,7 @@ def test_a_snapshot_that_begins_during_a_collection_waits_for_the_next(world: Wo
     for step in range(4):
 
         def take(step: int = step) -> None:
-            with pytest.raises(Unavailable, match="being collected"):
+            with pytest.raises(Unavailable, match="garbage collection is running"):
                 world.take(10 + step, {"b": b"old"})
             refused.append(str(step))
 
@@ -247,7 +247,7 @@ def test_a_deletion_that_arrives_late_takes_nothing_that_was_reused_meanwhile(tm
     with pytest.raises(Unavailable):
         world.collect()
     assert deletions[1]
-    with pytest.raises(Unavailable, match="being collected"):
+    with pytest.raises(Unavailable, match="garbage collection is running"):
         world.take(3, {"b": b"old"})
     objects.land()
     # What nobody waits for any more has arrived or is lost when the mark ends.
@@ -263,7 +263,10 @@ def test_nothing_is_deleted_at_the_end_of_a_marks_life(tmp_path: Path) -> None:
     world.take(1, {"b": b"old"})
     world.take(2, {"c": b"newer"})
     objects.advance(2 * AGE_S)
-    with patch("statestore.snapshots.leases.Moment", objects.moment), pytest.raises(Unavailable, match="took longer"):
+    with (
+        patch("statestore.snapshots.leases.Moment", objects.moment),
+        pytest.raises(Unavailable, match="outlasted its lease"),
+    ):
         _collect_with(world, 3, lambda: objects.advance(LIFE_S - 2 * DELAY_MAX_S / 3))
     assert {sha256(b"old").hexdigest(), sha256(b"newer").hexdigest()} == set(world.repository.files())
 
@@ -279,7 +282,7 @@ def test_a_collection_that_wakes_up_behind_its_marks_life_deletes_no_file(
         monkeypatch.setattr(statestore.clock, clock, lambda: was() + int(LIFE_S * 1000))
 
     files = set(world.repository.files())
-    with pytest.raises(Unavailable, match="took longer"):
+    with pytest.raises(Unavailable, match="outlasted its lease"):
         _collect_with(world, 3, sleep)
     assert files == set(world.repository.files())
 
@@ -311,6 +314,6 @@ def test_a_collection_that_fails_at_its_mark_leaves_none(tmp_path: Path, call: s
 
 def test_a_collection_whose_mark_does_not_show_leaves_none(world: World) -> None:
     objects = world.repository.objects
-    with patch.object(objects, "head", lambda _: None), pytest.raises(Unavailable, match="does not show"):
+    with patch.object(objects, "head", lambda _: None), pytest.raises(Unavailable, match="did not return an object"):
         world.collect()
     assert [] == list(objects.list(world.repository.layout.marks))

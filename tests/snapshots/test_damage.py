@@ -55,7 +55,7 @@ def test_a_damaged_store_stays_where_nothing_can_take_its_place(
     meets_damage(lambda: read(world), world)
     with monkeypatch.context() as patch:
         patch.setattr("statestore.planning.hazards.why_beheaded", lambda *_: "changelog's records were deleted")
-        with pytest.raises(Unrecoverable, match="local store was damaged"):
+        with pytest.raises(Unrecoverable, match="local store is marked as corrupt"):
             world.open()
     assert any(world.spec.folder.iterdir())
     assert doubted(world.spec.folder).exists()
@@ -67,7 +67,7 @@ def test_damage_that_a_read_meets_is_answered_with_another_way(world: TaskWorld)
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     plan = world.open().plan
-    assert (Way.FULL_REPLAY, True) == (plan.way, "local store was damaged" in plan.reason)
+    assert (Way.FULL_REPLAY, True) == (plan.way, "local store is marked as corrupt" in plan.reason)
     assert MANY == world.entries()
     assert not doubted(world.spec.folder).exists()
     assert Way.NOTHING is world.open().plan.way

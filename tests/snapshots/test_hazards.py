@@ -63,11 +63,11 @@ def written(world: TaskWorld, *, snapshot: bool = False) -> None:
 # A local store.
 
 ANOTHER: dict[str, dict[str, Any]] = {
-    "local store has format 2, this program reads 1": {"format": 2},
-    "local store was written under another plan: its states may have another schema": {"plan": "another"},
-    "local store was written with 8 state partitions, the query has 1": {"tasks": 8},
+    "local store has format version 2, but this Rollforward version reads 1": {"format": 2},
+    "local store was written under another plan, so its state schema may differ": {"plan": "another"},
+    "local store was written with 8 state partitions, but the query has 1": {"tasks": 8},
     "local store is unusable: checkpoint is unreadable": {"stores": 1},
-    "local store is of a lost timeline: another batch 1 was committed": {"digest": "0" * 16},
+    "local store has diverged from the committed history: a different batch 1 was committed": {"digest": "0" * 16},
 }
 
 
@@ -112,7 +112,9 @@ def test_a_local_store_of_a_lost_timeline_is_replaced_where_kafka_has_passed_it(
     world.commit_elsewhere({b"c": b"3"})
     plan = world.open().plan
     assert Way.FULL_REPLAY is plan.way
-    assert plan.reason.startswith("local store is of a lost timeline: another batch 1 was committed")
+    assert plan.reason.startswith(
+        "local store has diverged from the committed history: a different batch 1 was committed"
+    )
     assert {**KEPT, b"c": b"3"} == world.entries()
 
 
@@ -132,7 +134,7 @@ def test_a_changelog_with_records_and_no_committed_batch_is_unrecoverable(world:
     world.admin.delete([world.batches.name])
     world.admin.await_gone(world.batches.name)
     world.admin.create(world.batches.name, partitions=2, settings=COMPACT)
-    with pytest.raises(Unrecoverable, match="changelog has records, but the batches topic knows of no committed batch"):
+    with pytest.raises(Unrecoverable, match="changelog has records, but the batches topic has no committed batch"):
         world.open()
     assert 1 == checkpoint(world).batch
 
@@ -159,7 +161,7 @@ def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_pol
     assert Way.NOTHING is world.open().plan.way
     world.close()
     shutil.rmtree(world.spec.folder)
-    with pytest.raises(Unrecoverable, match="full replay: changelog's records before offset 1 were deleted"):
+    with pytest.raises(Unrecoverable, match="full replay: changelog records before offset 1 were deleted"):
         world.open()
 
 
@@ -174,7 +176,7 @@ def test_a_replay_longer_than_deletions_are_kept_is_given_up(
         world.commit_elsewhere({b"b": b"2"})
     else:
         rewrite(world, lambda said: said.update(format=2))
-    with pytest.raises(Unavailable, match="replay took longer than the changelog keeps deletions"):
+    with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     # What was read must not be taken for a store by the next opening.
     assert not (unfinished(world.spec.folder) if way == "load" else world.spec.folder).exists()
@@ -197,7 +199,7 @@ def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
         return replace(found, now_ms=found.checkpoint.written_at_ms + found.delete_retention_ms - 1)
 
     monkeypatch.setattr("statestore.task.gather", nearly_too_old)
-    with pytest.raises(Unavailable, match="replay took longer than the changelog keeps deletions"):
+    with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     assert not world.spec.folder.exists()
     monkeypatch.undo()
@@ -241,7 +243,7 @@ def test_the_log_has_every_way_before_one_is_gone(world: TaskWorld) -> None:
     assert ("q-0", "nothing") == (planned["task"], planned["way"])
     assert "nothing: 0.0 s, 0 bytes, 0 offsets: chosen" == planned["ways"][0]
     assert planned["ways"][-1].startswith("full replay: ")
-    assert planned["ways"][-1].endswith(": takes longer than nothing")
+    assert planned["ways"][-1].endswith(": slower than nothing")
     assert logged.index(planned) < [line["event"] for line in logged].index("task opened")
 
 
@@ -251,11 +253,11 @@ def test_the_log_has_every_refusal_where_there_is_no_way(world: TaskWorld) -> No
     world.admin.delete([topic])
     world.admin.await_gone(topic)
     world.admin.create(topic, partitions=1, settings=COMPACT)
-    with capture_logs() as logged, pytest.raises(Unrecoverable, match="deleted and created again"):
+    with capture_logs() as logged, pytest.raises(Unrecoverable, match="deleted and recreated"):
         world.open()
     [told] = [line for line in logged if line["event"] == "task cannot be recovered"]
     assert "error" == told["log_level"]
-    reason = "changelog topic was deleted and created again"
+    reason = "changelog topic was deleted and recreated"
     assert [f"{way.value}: {reason}" for way in Way] == told["ways"]
     assert 1 == checkpoint(world).batch
 
@@ -271,7 +273,7 @@ def test_a_manifest_of_another_format_is_refused(world: TaskWorld) -> None:
     opened = world.open()
     assert Way.FULL_REPLAY is opened.plan.way
     refused = next(option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT)
-    assert f"snapshot has another format key=`{key}` found=`3` supported=`[1, 2]`" == refused
+    assert f"snapshot has an unsupported format version key=`{key}` found=`3` supported=`[1, 2]`" == refused
     assert KEPT == world.entries()
 
 
@@ -317,7 +319,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
     asleep(monkeypatch, 2 * 86_400)
     plan = world.open().plan
     assert Way.FULL_REPLAY is plan.way
-    assert plan.reason.startswith("local store is older than the changelog keeps deletions")
+    assert plan.reason.startswith("local store is older than the changelog's tombstone retention")
 
 
 @pytest.mark.parametrize("way", ["tail", "replay", "load"])

@@ -140,7 +140,7 @@ def test_a_compacted_tail_is_refused_with_the_batches_that_can_be_had(kafka: str
     world.snapshot()
     world.finish(newest)
     assert {b"a": b"0", b"b": b"0"} == world.past(tmp_path / "past", batch=0)
-    with pytest.raises(OutOfReach, match="compacted past it") as refused:
+    with pytest.raises(OutOfReach, match="compacted past this batch") as refused:
         world.past(tmp_path / "past", batch=1)
     assert (0, newest) == (refused.value.fields["nearest_before"], refused.value.fields["nearest_after"])
     assert {**model, b"a": b"2"}.items() <= world.past(tmp_path / "past", batch=newest).items()
@@ -175,7 +175,7 @@ def test_a_changelog_made_again_gives_no_tail(world: TaskWorld, tmp_path: Path) 
     world.admin.await_gone(topic)
     world.admin.create(topic, partitions=1, settings=COMPACT)
     assert models[1] == world.past(tmp_path / "past", batch=1), "the batch of a snapshot needs none"
-    with pytest.raises(OutOfReach, match="deleted and created again"):
+    with pytest.raises(OutOfReach, match="deleted and recreated"):
         world.past(tmp_path / "past", batch=2)
 
 

@@ -167,7 +167,7 @@ def test_a_damaged_file_is_refused_and_the_next_older_snapshot_taken(world: Task
     opened = world.open()
     assert (Way.SNAPSHOT, layout.manifest(0)) == (opened.plan.way, opened.plan.snapshot)
     refusals = [option.refused for option in opened.plan.ways if option.snapshot == layout.manifest(1)]
-    assert "another content" in refusals[0]
+    assert "does not match its checksum" in refusals[0]
     assert model == world.entries()
 
 
@@ -255,7 +255,7 @@ def test_no_snapshot_begins_while_files_are_collected(world: TaskWorld) -> None:
     world.commit(some(10))
     repository = world.repository
     mark = put_lease(repository.objects, repository.layout.marks, "collection", (), 3600)
-    with pytest.raises(Unavailable, match="being collected"):
+    with pytest.raises(Unavailable, match="garbage collection is running"):
         world.snapshot()
     assert [] == repository.batches()
     repository.objects.delete([mark.key])
@@ -268,7 +268,7 @@ def test_a_snapshot_that_takes_longer_than_its_pin_is_given_up(kafka: str, uniqu
     )
     world.open()
     world.commit(some(10))
-    with pytest.raises(Unavailable, match="took longer than it may"):
+    with pytest.raises(Unavailable, match="outlasted its lease"):
         world.snapshot()
     assert [] == world.repository.batches()
     world.close()

@@ -458,7 +458,7 @@ def test_committed_batches_that_kafka_has_lost_of_one_task_alone_are_not_given_u
     if holds == "snapshot and older store":
         # The machine has lost its power as well, and what had not been synced.
         shutil.copytree(older, folder)
-    with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task") as raised:
+    with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         machine._recover(prefers_snapshots=True)
     # Only what has them is to be moved away.
     is_local_ahead = holds == "store" or (holds == "snapshot and older store" and kept == 0)
@@ -477,7 +477,7 @@ def test_records_of_a_changelog_behind_the_position_tell_that_positions_were_los
     machine.logs.lose(*BATCHES, end=A_BATCH)
     machine.database.close()
     shutil.rmtree(machine.spec.folder)
-    with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task") as raised:
+    with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         machine._recover(prefers_snapshots=False)
     assert A_BATCH == raised.value.fields["record_behind"]
     assert "move away" not in raised.value.hint

@@ -27,7 +27,7 @@ from statestore.version import ChangelogPosition, TaskDatabase
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch
 from tests.support.waiting import require_within
 
-LOST = "snapshot is not of this timeline"
+LOST = "snapshot does not match the committed history"
 
 
 def lose_disk(world: TaskWorld) -> None:
@@ -87,7 +87,7 @@ def test_an_owner_that_was_paused_deletes_no_snapshot_of_the_newer_one(
         newer.close()
 
     before_listing(monkeypatch, newer_owner_works)
-    with pytest.raises(Fenced, match="a newer owner has the task"):
+    with pytest.raises(Fenced, match="a newer driver owns the task"):
         world.open()
     assert [1] == world.repository.batches()
 
@@ -104,7 +104,7 @@ def test_an_owner_deletes_nothing_once_a_newer_driver_has_started(
     before_listing(monkeypatch, world.start_driver)
     monkeypatch.setattr("statestore.task.BringUp", partial(BringUp, epoch=epoch))
     world.task = Task(world.spec, epoch, world.kafka, ROCKS, transactions=True, snapshots=world.snapshots)
-    with pytest.raises(Fenced, match="a newer owner has the task"):
+    with pytest.raises(Fenced, match="a newer driver owns the task"):
         world.task.open()
     assert [0, 7] == world.repository.batches()
 
@@ -125,7 +125,7 @@ def test_a_silent_storage_holds_up_nobody_who_only_asks_it_for_what_kafka_may_ha
     assert asked.is_set()
     silent.set()
     refused = [option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT]
-    assert ["snapshots cannot be read: a list of snapshots takes longer than 0.5 s"] == refused
+    assert ["snapshots cannot be read: listing snapshots timed out after 0.5 s"] == refused
     assert Way.NOTHING is opened.plan.way
 
 
@@ -165,7 +165,9 @@ def test_a_snapshot_of_another_digest_than_its_batch_is_refused(world: TaskWorld
     with_lost_snapshot(world, digest="0" * 16)
     lose_disk(world)
     with capture_logs() as logged:
-        assert ["snapshot is of a lost timeline: another batch 1 was committed"] == refusals(world, 1)
+        assert ["snapshot has diverged from the committed history: a different batch 1 was committed"] == refusals(
+            world, 1
+        )
     assert ["error"] == [line["log_level"] for line in logged if line["event"] == LOST]
     assert {b"a": b"1", b"b": b"2"} == world.entries()
 
@@ -200,7 +202,7 @@ def test_a_snapshot_that_does_not_lead_to_the_committed_digest_is_refused(
     with_lost_snapshot_alone(world, monkeypatch)
     with capture_logs() as logged:
         [refused] = refusals(world, 1)
-    assert "it does not lead to the committed version" in refused
+    assert "checksum after replay differs from the committed checksum" in refused
     assert ["error"] == [line["log_level"] for line in logged if line["event"] == LOST]
     # From the snapshot before it.
     assert {b"a": b"1", b"b": b"2", b"c": b"3"} == world.entries()

@@ -76,7 +76,7 @@ def test_a_deletion_that_was_compacted_away_does_not_bring_its_key_back(world: T
     opened = world.open()
     assert Way.FULL_REPLAY is opened.plan.way
     refused = next(option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT)
-    assert "snapshot is older than the changelog keeps deletions" == refused
+    assert "snapshot is older than the changelog's tombstone retention" == refused
     assert {b"kept", b"other"} == set(world.entries())
     assert b"2" == world.entries()[b"kept"]
 

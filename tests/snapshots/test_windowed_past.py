@@ -177,11 +177,11 @@ def test_a_batch_whose_stream_time_nobody_recorded_is_refused(windowed: TaskWorl
     commit(world, {(b"a", AT[1]): b"1"}, AT[1])
     commit(world, {(b"a", AT[2]): b"2"}, AT[2])
     world.finish(2)
-    with pytest.raises(OutOfReach, match="version cannot be had any more") as refused:
+    with pytest.raises(OutOfReach, match="store version is no longer available") as refused:
         world.past(tmp_path / "past", batch=0)
-    assert "how far the records' time had come was not recorded" in str(refused.value.fields["reason"])
+    assert "stream time was not recorded" in str(refused.value.fields["reason"])
     assert (None, 1) == (refused.value.fields["nearest_before"], refused.value.fields["nearest_after"])
-    with pytest.raises(OutOfReach, match="time had come at the batch is not known"):
+    with pytest.raises(OutOfReach, match="stream time at this batch is no longer known"):
         world.look_back(batch=0).orders()
     assert {pack(b"a", AT[0]): b"0", pack(b"a", AT[1]): b"1"} == world.past(tmp_path / "past", batch=1)
 

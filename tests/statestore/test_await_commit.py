@@ -48,10 +48,10 @@ def test_a_task_without_rows_in_the_batch_before_is_read_at_once(world: TaskWorl
 
 
 def test_it_fails_where_nothing_is_staged_or_something_else(world: TaskWorld) -> None:
-    with pytest.raises(Unavailable, match="batch before is not committed"):
+    with pytest.raises(Unavailable, match="previous batch is not committed"):
         world.running.await_commit(1)
     stage(world.running, 1)
-    with pytest.raises(Unavailable, match="batch before is not committed"):
+    with pytest.raises(Unavailable, match="previous batch is not committed"):
         world.running.await_commit(2)
 
 
@@ -68,7 +68,7 @@ def test_it_fails_when_the_commit_does(
     monkeypatch.setattr(task, "_transaction", aborted)
     with pytest.raises(Unavailable, match="transaction was aborted"):
         task.commit(batch=1, attempt=1, plan="p")
-    with pytest.raises(Unavailable, match="batch before is not committed"):
+    with pytest.raises(Unavailable, match="previous batch is not committed"):
         waiting.result(10)
 
 
@@ -76,7 +76,7 @@ def test_it_fails_when_the_task_is_let_go(world: TaskWorld, reader: ThreadPoolEx
     stage(world.running, 1)
     waiting = waits(reader, world.running, 1)
     world.running.close()
-    with pytest.raises(Unavailable, match="batch before is not committed"):
+    with pytest.raises(Unavailable, match="previous batch is not committed"):
         waiting.result(10)
 
 
@@ -84,6 +84,6 @@ def test_it_does_not_wait_for_ever(world: TaskWorld, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(module, "_COMMIT_WAIT_S", 0.2)
     stage(world.running, 1)
     began = time.monotonic()
-    with pytest.raises(Unavailable, match="batch before is not committed"):
+    with pytest.raises(Unavailable, match="previous batch is not committed"):
         world.running.await_commit(1)
     assert time.monotonic() - began < 10

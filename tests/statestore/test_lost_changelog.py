@@ -61,11 +61,11 @@ def test_a_pipeline_s_task_stops_and_fills_no_hole(own: Stack, world: TaskWorld)
     world.commit({TWO: b"2"})
     log.lose(size)
     # As long as what is lost: behind it nobody could tell.
-    with pytest.raises(Unrecoverable, match="kafka has lost its tail"):
+    with pytest.raises(Unrecoverable, match="changelog was truncated"):
         world.commit({ONE: b"3"})
     assert world.running.state is not TaskState.RUNNING
     assert end == log.end()
-    with pytest.raises(Unrecoverable, match="kafka has lost its tail"):
+    with pytest.raises(Unrecoverable, match="changelog was truncated"):
         world.open()
 
 
@@ -131,7 +131,7 @@ def test_batches_that_are_done_and_lost_of_a_task_are_not_given_up(
         shutil.rmtree(world.spec.folder)
     positions.lose(size)
     for _ in range(2):
-        with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task"):
+        with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task"):
             world.open()
     assert [2] == world.repository.batches()
     if loses != "the disk":
@@ -142,7 +142,7 @@ def test_batches_that_are_done_and_lost_of_a_task_are_not_given_up(
     # Nor when nothing has them any more but the changelog: whoever replays what comes behind them would apply them.
     shutil.rmtree(world.spec.folder, ignore_errors=True)
     world.repository.objects.delete([world.repository.layout.manifest(2)])
-    with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task") as raised:
+    with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         world.open()
     assert "move away" not in raised.value.hint
 
@@ -161,7 +161,7 @@ def test_where_the_changelog_has_lost_them_as_well_a_task_can_go_on_from_its_pos
     if has_older_store:
         # The machine has lost its power, and with it what had not been synced.
         shutil.copytree(older_of(world), world.spec.folder)
-    with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task") as raised:
+    with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         world.open()
     assert "move away" in raised.value.hint and "local" not in raised.value.fields
     world.repository.objects.delete(raised.value.fields["snapshots"])  # type: ignore[arg-type]
@@ -179,7 +179,7 @@ def test_a_running_task_does_not_go_on_without_batches_that_are_done(own: Stack,
     (positions, size), _ = written(own, snapshotted)
     snapshotted.finish(2)
     positions.lose(size)
-    with pytest.raises(Unrecoverable, match="kafka has lost committed batches of this task"):
+    with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task"):
         snapshotted.commit({ONE: b"4"})
     assert snapshotted.running.state is not TaskState.RUNNING
     assert [2] == snapshotted.repository.batches()
@@ -206,7 +206,7 @@ def test_a_program_s_task_stops_and_fills_no_hole(own: Stack, kafka: str, unique
     log.lose(size)
     feed.send(1)
     for _ in range(2):
-        with pytest.raises(Unrecoverable, match="kafka has lost its tail"):
+        with pytest.raises(Unrecoverable, match="changelog was truncated"):
             program.run()
     assert not program.task.is_open
     assert end == log.end()

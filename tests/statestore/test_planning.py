@@ -80,31 +80,34 @@ def test_a_store_behind_rolls_forward_over_the_tail() -> None:
         ("no local store", {"checkpoint": None}),
         ("unusable", {"checkpoint": None, "problem": "local store is unusable"}),
         ("local store belongs to another changelog topic", {"checkpoint": at(5, 50, "other")}),
-        ("local store is ahead: it stands at batch 6, batch 5 is committed", {"checkpoint": at(6, 50)}),
+        ("local store is ahead: it is at batch 6, but the last committed batch is 5", {"checkpoint": at(6, 50)}),
         ("local store is ahead", {"checkpoint": at(4, 60)}),
-        ("older than the changelog keeps deletions", {"checkpoint": replace(at(4, 40), written_at_ms=NOW - DAY)}),
+        ("older than the changelog's tombstone retention", {"checkpoint": replace(at(4, 40), written_at_ms=NOW - DAY)}),
         (
-            "local store's age is not known",
+            "local store's age is unknown",
             {"checkpoint": replace(at(4, 40), written_at_ms=NOW + CLOCKS_DIFFER_MS + 1)},
         ),
         (
-            "local store was written with 8 state partitions, the query has 4",
+            "local store was written with 8 state partitions, but the query has 4",
             {"checkpoint": replace(at(4, 40), tasks=8)},
         ),
         ("local store was written under another plan", {"checkpoint": replace(at(4, 40), plan="old")}),
         # Nothing is to be replayed, and its content is of no use all the same.
         ("local store was written under another plan", {"checkpoint": replace(at(5, 50), plan="old")}),
-        ("local store is of a lost timeline: another batch 5 was committed", {"checkpoint": at(5, 40)}),
         (
-            "local store is of a lost timeline: another batch 5 was committed",
+            "local store has diverged from the committed history: a different batch 5 was committed",
+            {"checkpoint": at(5, 40)},
+        ),
+        (
+            "local store has diverged from the committed history: a different batch 5 was committed",
             {"checkpoint": replace(at(5, 50), digest="a"), "position": replace(position(5, 50), digest="b")},
         ),
         (
-            "local store is of a lost timeline: another batch 4 was committed",
+            "local store has diverged from the committed history: a different batch 4 was committed",
             {"checkpoint": at(4, 40), "positions": (position(3, 30), position(4, 39), position(5, 50))},
         ),
         (
-            "local store is of a lost timeline: batch 3 was committed up to offset 41",
+            "local store has diverged from the committed history: batch 3 was committed up to offset 41",
             {"checkpoint": at(4, 40), "positions": (position(3, 41), position(5, 50))},
         ),
     ],
@@ -119,7 +122,7 @@ def test_a_local_store_is_discarded_when(reason: str, changed: dict[str, object]
 def test_a_local_store_whose_tail_was_cut_is_discarded() -> None:
     found = made(checkpoint=at(4, 40), changelog_first=41, snapshots=(snapshot(5, 50),))
     assert (Way.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
-    assert "changelog begins after the local store's offset" == option(found, Way.ROLL_FORWARD).refused
+    assert "changelog starts after the local store's offset" == option(found, Way.ROLL_FORWARD).refused
 
 
 def test_a_local_store_of_this_plan_and_count_or_of_before_they_were_written_down_is_used() -> None:
@@ -140,12 +143,12 @@ def test_a_store_without_committed_batch_is_discarded() -> None:
 
 
 def test_a_changelog_created_again_is_unrecoverable() -> None:
-    with pytest.raises(Unrecoverable, match="deleted and created again"):
+    with pytest.raises(Unrecoverable, match="deleted and recreated"):
         plan(changelog_topic_id="new")
 
 
 def test_a_changelog_that_lost_its_tail_is_unrecoverable() -> None:
-    with pytest.raises(Unrecoverable, match="lost its tail"):
+    with pytest.raises(Unrecoverable, match="changelog was truncated"):
         plan(changelog_end=49)
 
 
@@ -175,7 +178,7 @@ def test_a_far_tail_gives_way_to_a_snapshot_and_a_near_one_does_not() -> None:
 def test_a_huge_snapshot_gives_way_to_a_short_changelog() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=10_000_000),))
     assert Way.FULL_REPLAY is found.way
-    assert "takes longer than full replay" == option(found, Way.SNAPSHOT).refused
+    assert "slower than full replay" == option(found, Way.SNAPSHOT).refused
 
 
 def test_costs_are_bytes_and_records_by_measured_rates() -> None:
@@ -193,18 +196,18 @@ def of(manifest_change: dict[str, Any]) -> SnapshotFound:
 @pytest.mark.parametrize(
     ("reason", "offered", "changed"),
     [
-        ("snapshot's store has format 2", of({"store_format": 2}), {}),
-        ("snapshot is of task q-2 of p", of({"task": 2}), {}),
-        ("snapshot is of task q-1 of other", of({"pipeline": "other"}), {}),
-        ("taken with 8 state partitions, the query has 4", of({"tasks": 8}), {}),
+        ("snapshot's store has format version 2", of({"store_format": 2}), {}),
+        ("snapshot belongs to task q-2 of p", of({"task": 2}), {}),
+        ("snapshot belongs to task q-1 of other", of({"pipeline": "other"}), {}),
+        ("taken with 8 state partitions, but the query has 4", of({"tasks": 8}), {}),
         ("belongs to another batches topic", of({"batches_topic_id": "old"}), {}),
-        ("states may have another schema", of({"plan": "old"}), {}),
+        ("state schema may differ", of({"plan": "old"}), {}),
         ("snapshot has no store s", of({"stores": {}}), {}),
         ("snapshot belongs to another changelog topic", of({"stores": {"s": ChangelogPosition("old", 40)}}), {}),
-        ("snapshot is ahead: it stands at batch 6, batch 5 is committed", snapshot(6, 60), {}),
+        ("snapshot is ahead: it is at batch 6, but the last committed batch is 5", snapshot(6, 60), {}),
         ("snapshot is ahead", snapshot(4, 51), {}),
-        ("snapshot is older than the changelog keeps deletions", of({"version_at_ms": NOW - DAY}), {}),
-        ("snapshot's age is not known", of({"version_at_ms": NOW + 2 * DAY}), {}),
+        ("snapshot is older than the changelog's tombstone retention", of({"version_at_ms": NOW - DAY}), {}),
+        ("snapshot's age is unknown", of({"version_at_ms": NOW + 2 * DAY}), {}),
         ("manifest is unreadable", SnapshotFound("key", "file", None, "manifest is unreadable"), {}),
     ],
 )  # fmt: skip
@@ -217,14 +220,14 @@ def test_a_snapshot_is_refused_when(reason: str, offered: SnapshotFound, changed
 def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
     found = made(**EMPTY_DISK, changelog_first=41, snapshots=(snapshot(4, 40), snapshot(3, 41)))
     assert "key 3" == found.snapshot
-    assert "changelog begins after the snapshot's offset" == option(found, Way.SNAPSHOT).refused
+    assert "changelog starts after the snapshot's offset" == option(found, Way.SNAPSHOT).refused
 
 
 @pytest.mark.parametrize(
     ("reason", "positions"),
     [
-        ("another batch 4 was committed", [replace(position(4, 40), digest="b")]),
-        ("another batch 4 was committed", [position(4, 41)]),
+        ("a different batch 4 was committed", [replace(position(4, 40), digest="b")]),
+        ("a different batch 4 was committed", [position(4, 41)]),
         ("batch 3 was committed up to offset 41", [position(3, 41)]),
         ("batch 5 was committed up to offset 39", [position(5, 39)]),
         ("", []),
@@ -240,7 +243,9 @@ def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
 def test_a_snapshot_is_of_a_lost_timeline_where_the_positions_say_so(reason: str, positions: list[Position]) -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, digest="a"),), positions=tuple(positions))
     assert (Way.FULL_REPLAY if reason else Way.SNAPSHOT) is found.way
-    assert (f"snapshot is of a lost timeline: {reason}" if reason else "") == option(found, Way.SNAPSHOT).refused
+    assert (f"snapshot has diverged from the committed history: {reason}" if reason else "") == option(
+        found, Way.SNAPSHOT
+    ).refused
 
 
 def test_a_snapshot_of_a_batch_gone_back_to_is_not_compared_with_the_newest_one_s_digest() -> None:
@@ -267,7 +272,7 @@ def test_an_old_snapshot_of_the_committed_batch_is_used() -> None:
 def test_a_changelog_whose_beginning_was_deleted_is_not_replayed() -> None:
     found = made(**EMPTY_DISK, changelog_first=5, snapshots=(snapshot(4, 40, size=10_000_000),))
     assert Way.SNAPSHOT is found.way
-    assert "changelog's records before offset 5 were deleted" == option(found, Way.FULL_REPLAY).refused
+    assert "changelog records before offset 5 were deleted" == option(found, Way.FULL_REPLAY).refused
 
 
 def test_a_changelog_whose_beginning_was_deleted_is_not_replayed_whatever_its_policy(
@@ -278,21 +283,21 @@ def test_a_changelog_whose_beginning_was_deleted_is_not_replayed_whatever_its_po
     monkeypatch.setattr(logs, "begin_and_end", lambda *_: (5, 61))
     monkeypatch.setattr(logs, "configs", lambda _: {"cleanup.policy": "compact,delete"})
     found = gather(SPEC, logs, logs, position(5, 50), None, "", Moment())  # type: ignore[arg-type]
-    with pytest.raises(Unrecoverable, match="changelog's records before offset 5 were deleted"):
+    with pytest.raises(Unrecoverable, match="changelog records before offset 5 were deleted"):
         plan_recovery(SPEC, found)
 
 
 def test_a_changelog_that_begins_after_the_committed_position_is_not_replayed() -> None:
     lost = {**EMPTY_DISK, "changelog_first": 51, "changelog_end": 60}
-    with pytest.raises(Unrecoverable, match="full replay: changelog's records before offset 51 were deleted"):
+    with pytest.raises(Unrecoverable, match="full replay: changelog records before offset 51 were deleted"):
         made(**lost)
     found = made(**lost, snapshots=(snapshot(5, 50),))
     assert Way.SNAPSHOT is found.way
-    assert "changelog's records before offset 51 were deleted" == option(found, Way.FULL_REPLAY).refused
+    assert "changelog records before offset 51 were deleted" == option(found, Way.FULL_REPLAY).refused
 
 
 def test_without_any_way_all_refusals_are_told() -> None:
-    with pytest.raises(Unrecoverable, match="no way leads to the committed version") as raised:
+    with pytest.raises(Unrecoverable, match="no recovery strategy can restore the committed state") as raised:
         made(**EMPTY_DISK, changelog_first=5)
     for part in ("no local store", "there is no snapshot", "records before offset 5 were deleted"):
         assert part in str(raised.value)
@@ -305,11 +310,11 @@ def test_where_there_is_no_way_each_one_still_says_why() -> None:
         "roll back: no local store",
         "roll forward: no local store",
         "snapshot: there is no snapshot",
-        "full replay: 6.5 s, 0 bytes, 45 offsets: changelog's records before offset 5 were deleted",
+        "full replay: 6.5 s, 0 bytes, 45 offsets: changelog records before offset 5 were deleted",
     ] == [way.text() for way in every_way(SPEC, found)]
     again = every_way(SPEC, replace(FOUND, changelog_topic_id="new"))
     assert list(Way) == [way.way for way in again]
-    assert {"changelog topic was deleted and created again"} == {way.refused for way in again}
+    assert {"changelog topic was deleted and recreated"} == {way.refused for way in again}
     assert () == every_way(SPEC, replace(FOUND, position=None))
 
 
@@ -317,7 +322,7 @@ def test_a_plan_s_ways_are_told_with_their_costs() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=100),))
     assert [
         "snapshot: 2.3 s, 100 bytes, 10 offsets: chosen",
-        "full replay: 7.0 s, 0 bytes, 50 offsets: takes longer than snapshot",
+        "full replay: 7.0 s, 0 bytes, 50 offsets: slower than snapshot",
     ] == [way.text() for way in found.ways[3:]]
 
 

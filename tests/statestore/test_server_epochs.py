@@ -83,7 +83,7 @@ def test_an_older_driver_cannot_commit_an_attempt_of_the_newer(world: TaskWorld,
 def test_a_task_waits_for_the_driver_that_opens_it(world: TaskWorld, client: StoreClient) -> None:
     older = world.start_driver()
     client.open_task(world.spec, older)
-    with pytest.raises(Unavailable, match="still an older driver's"):
+    with pytest.raises(Unavailable, match="still open under an older driver's epoch"):
         stage(client, older + 1, b"newer")
 
 
@@ -111,7 +111,7 @@ def test_a_task_of_another_pipeline_is_not_taken_for_one_s_own(
     client.open_task(world.spec, epoch)
     other = TaskWorld(kafka, f"{world.spec.pipeline}-other", tmp_path / "other", None)
     assert (epoch, world.spec.name) == (other.start_driver(), other.spec.name)
-    with pytest.raises(InvalidConfig, match="of another pipeline"):
+    with pytest.raises(InvalidConfig, match="for another pipeline"):
         client.open_task(other.spec, epoch)
     assert not client.close_task(other.spec, epoch)
     with StoreClient(tmp_path / "s.sock", pipeline=other.spec.pipeline, timeout_s=30) as others:
@@ -163,9 +163,9 @@ def test_where_kafka_was_put_back_the_newest_driver_may_have_the_smaller_epoch(
     with pytest.raises(Unavailable):
         commit(client, lost)
     # It opens the task then, and must not take it from its owner, here or on a server where nobody has it.
-    with pytest.raises(Fenced, match="kafka has lost this driver's start"):
+    with pytest.raises(Fenced, match="Kafka has lost this driver's start record"):
         client.open_task(world.spec, lost)
-    with pytest.raises(Fenced, match="kafka has lost this driver's start"):
+    with pytest.raises(Fenced, match="Kafka has lost this driver's start record"):
         Task(world.spec, lost, world.kafka, RocksConfig(), transactions=True).open()
     assert commit(client, newest)
     assert stored(client, newest) == bytes(8) + b"newest"

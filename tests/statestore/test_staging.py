@@ -88,5 +88,7 @@ def test_rows_are_taken_apart_in_their_order(batches: list[list[Row]], expires: 
 
 
 def test_a_dead_letter_without_an_origin_is_refused() -> None:
-    with pytest.raises(InvalidInput, match="dead letter has no origin reason=`bad`"):
+    with pytest.raises(
+        InvalidInput, match="dead letter has no source topic, partition, offset or timestamp reason=`bad`"
+    ):
         staged_of([[Row(None, None, 5, EMIT_NOTHING, None, json.dumps({"reason": "bad"}))]])

@@ -214,7 +214,7 @@ def test_a_table_s_aggregation_is_copied_with_what_its_rows_count_for(kafka: str
         tasks = [dict(version.entries(spec)) for spec in copy.task_specs(written.settings.states)]
     found = [{key: value[8:] for key, value in entries.items()} for entries in tasks]
     assert [{row_of: b"elsewhere"}, {group: b"1", row_of: group}] == found
-    with pytest.raises(InvalidInput, match="cannot be brought back"):
+    with pytest.raises(InvalidInput, match="cannot be rewound"):
         rewind(written.deployed, written.settings, written.registry, batch=0, at_ms=None)
     written.registry.close()
 
@@ -255,7 +255,7 @@ def test_a_clone_that_is_not_whole_does_not_start_whatever_it_lacks(
                     journal.own()
                     found.append(True)
                 except InvalidConfig as error:
-                    assert "clone is not complete" in str(error)
+                    assert "clone is incomplete" in str(error)
                     assert unique == error.fields["origin"]
                     found.append(False)
         return found
@@ -275,11 +275,11 @@ def test_a_clone_that_is_not_whole_does_not_start_whatever_it_lacks(
 
 def test_what_could_not_be_right_is_refused(written: Written, unique: str) -> None:
     original = written.deployed
-    with pytest.raises(InvalidInput, match="name of its own"):
+    with pytest.raises(InvalidInput, match="different name"):
         written.clone(unique)
     other, _ = deploy(SQL.format(topic=written.source.name), f"{unique}_other", written.settings, written.registry)
     written.drive(deployed_queries(other)[0], {DRIVER: encode_fields(started_at=0)})
-    with pytest.raises(InvalidInput, match="another pipeline of this name"):
+    with pytest.raises(InvalidInput, match="another pipeline already has this name"):
         written.clone(f"{unique}_other", batch=1)
     # Records behind the batch are gone: the query could not run forward.
     send(written.kafka, written.source.name, 4)
@@ -289,7 +289,7 @@ def test_what_could_not_be_right_is_refused(written: Written, unique: str) -> No
     # Another query reads the results.
     reader = SQL.replace("CREATE TABLE q", "CREATE TABLE r").format(topic=original.query.output_topic)
     deploy(reader, f"{unique}_reader", written.settings, written.registry)
-    with pytest.raises(InvalidInput, match="a second time"):
+    with pytest.raises(InvalidInput, match="read the results twice"):
         rewind(original, written.settings, written.registry, batch=3, at_ms=None)
     assert written.models[3] == written.content(original, 3)
 
@@ -332,7 +332,7 @@ def test_what_refuses_one_query_changes_nothing_of_the_others(kafka: str, unique
     written.admin.delete([second_source.name])
     written.admin.await_gone(second_source.name)
     written.admin.create(second_source.name, partitions=1, settings={})
-    require_refused(begin_anew, Unrecoverable, "created again")
+    require_refused(begin_anew, Unrecoverable, "recreated")
     written.registry.close()
 
 
@@ -346,7 +346,7 @@ def test_a_reset_cannot_be_undone_by_going_back(written: Written) -> None:
     done = reset(original, written.settings, written.registry, Target(edge=EARLIEST), dry_run=False)
     assert (4, {}) == (done.as_batch, written.content(original))
     for dry_run in (True, False):
-        with pytest.raises(InvalidInput, match=r"batch 4, a reset .* wrote results of records before it"):
+        with pytest.raises(InvalidInput, match=r"batch 4 was a reset or a backfill"):
             rewind(original, written.settings, written.registry, batch=3, at_ms=None, dry_run=dry_run)
     # What came behind it can be gone back to, and takes along where the end of going back is.
     written.models.append({})
@@ -364,9 +364,9 @@ def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: 
     send(written.kafka, written.source.name, 8)
 
     def require_refused(batch: int) -> None:
-        with pytest.raises(InvalidInput, match=r"lost records that were read.*first=.4."):
+        with pytest.raises(InvalidInput, match=r"source topic was truncated.*first=.4."):
             rewind(original, written.settings, written.registry, batch=batch, at_ms=None, dry_run=True)
-        with pytest.raises(InvalidInput, match=r"lost records that were read.*first=.4."):
+        with pytest.raises(InvalidInput, match=r"source topic was truncated.*first=.4."):
             written.clone(f"{unique}_copy", batch=batch)
 
     # The batch that tells it has no rows: the newest position is still one before it.
@@ -379,18 +379,18 @@ def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: 
     assert (5, 6) == (cloned.batch, written.group_offset(copy))
     assert 7 == rewind(original, written.settings, written.registry, batch=5, at_ms=None).as_batch
     # Neither going back nor a reset makes the offsets before mean again what they did.
-    with pytest.raises(InvalidInput, match="lost records that were read"):
+    with pytest.raises(InvalidInput, match="source topic was truncated"):
         rewind(original, written.settings, written.registry, batch=3, at_ms=None)
     assert 8 == reset(original, written.settings, written.registry, Target(edge=EARLIEST), dry_run=False).as_batch
     assert (8, 4) == (present(written.log(original).planned).floor, present(written.log(original).planned).cut)
-    with pytest.raises(InvalidInput, match="lost records that were read"):
+    with pytest.raises(InvalidInput, match="source topic was truncated"):
         written.clone(f"{unique}_other", batch=3)
 
 
 def test_going_back_cannot_be_undone_before_its_records_are_read_again(written: Written) -> None:
     original = written.deployed
     assert 4 == rewind(original, written.settings, written.registry, batch=1, at_ms=None).as_batch
-    with pytest.raises(InvalidInput, match="has not read again all that the batch has"):
+    with pytest.raises(InvalidInput, match="has not caught up with that batch"):
         rewind(original, written.settings, written.registry, batch=3, at_ms=None)
     # Further back it can go at any time.
     assert 5 == rewind(original, written.settings, written.registry, batch=0, at_ms=None).as_batch

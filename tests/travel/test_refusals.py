@@ -58,7 +58,7 @@ def aggregate(made: str = "", window: str = "", having: str = "", source: str = 
 
 
 def why_no_travel(query: Query, settings: Settings) -> str:
-    with pytest.raises(InvalidInput, match="query has no versions of the past") as refused:
+    with pytest.raises(InvalidInput, match="query does not support point-in-time reads") as refused:
         require_travel(DeployedQuery("p", query, "", ""), settings)
     return str(refused.value.fields["reason"])
 
@@ -68,7 +68,7 @@ def test_a_past_needs_a_store_and_transactions_and_may_have_windows() -> None:
     stateless = planned("CREATE STREAM q AS SELECT a, n FROM s EMIT CHANGES")
     assert "a stateless query has no store" == why_no_travel(stateless, settings)
     without = settings.model_copy(update={"transactions": False})
-    assert "without transactions no batch has an exact version" == why_no_travel(aggregate(), without)
+    assert "point-in-time reads need transactions, which are turned off" == why_no_travel(aggregate(), without)
     for query in (aggregate(), aggregate(window=WINDOW), aggregate(EVERY), aggregate(source=TABLE)):
         require_travel(DeployedQuery("p", query, "", ""), settings)
 
@@ -76,18 +76,18 @@ def test_a_past_needs_a_store_and_transactions_and_may_have_windows() -> None:
 @pytest.mark.parametrize(
     ("query", "partitions", "why"),
     [
-        (aggregate(source=TABLE), 1, "rows that its table's topic has compacted away are not read again"),
-        (aggregate(having=HAVING), 1, "a result that HAVING showed only between two batches"),
-        (aggregate(window=WINDOW, having=HAVING), 1, "a result that HAVING showed only between two batches"),
-        (aggregate(window=WINDOW), 2, "in another order again, and then others are too late"),
-        (aggregate(EVERY, WINDOW), 2, "in another order again, and then others are too late"),
-        (aggregate(EVERY, having=HAVING), 2, "in another order again, and then HAVING shows other results"),
+        (aggregate(source=TABLE), 1, "rows removed by compaction cannot be replayed"),
+        (aggregate(having=HAVING), 1, "a result that passed HAVING only between them"),
+        (aggregate(window=WINDOW, having=HAVING), 1, "a result that passed HAVING only between them"),
+        (aggregate(window=WINDOW), 2, "changes which records are late"),
+        (aggregate(EVERY, WINDOW), 2, "changes which records are late"),
+        (aggregate(EVERY, having=HAVING), 2, "changes the results that pass HAVING"),
     ],
 )
 def test_a_query_whose_results_might_not_come_again_is_not_brought_back(
     query: Query, partitions: int, why: str
 ) -> None:
-    with pytest.raises(InvalidInput, match="cannot be brought back") as refused:
+    with pytest.raises(InvalidInput, match="cannot be rewound") as refused:
         require_rewritable(query, source_partitions=partitions)
     assert why in str(refused.value.fields["reason"])
     assert "clone the pipeline" in refused.value.hint
@@ -122,7 +122,7 @@ def test_queries_are_chosen_by_name_and_a_batch_is_one_query_s(two: Written) -> 
     with pytest.raises(InvalidInput, match="pipeline has no such query") as refused:
         chosen(two.row, "other", None)
     assert "q, large, r" == refused.value.fields["queries"]
-    with pytest.raises(InvalidInput, match="every query numbers its own batches"):
+    with pytest.raises(InvalidInput, match="batch numbers are per query, and this pipeline has several queries"):
         chosen(two.row, None, 7)
 
 
@@ -157,7 +157,7 @@ def test_a_clone_whose_plan_came_out_otherwise_is_refused(
     written.row.queries[0]["plan"] = query_to_json(other)
     # Nothing is committed that could be copied, and that is looked at first.
     monkeypatch.setattr(clone_module, "_look", lambda *_: None)
-    with pytest.raises(InvalidInput, match="the clone's plan is another one") as refused:
+    with pytest.raises(InvalidInput, match="the clone's plan differs from the original's") as refused:
         clone(written.row, f"{unique}_copy", written.settings, written.registry, batch=None, at_ms=None)
     assert field == refused.value.fields["differs"]
     written.registry.close()
@@ -184,5 +184,5 @@ def test_an_error_of_a_later_query_names_those_that_are_done(two: Written) -> No
 def test_the_refusals_come_before_anything_is_done(two: Written) -> None:
     """A stateless query is refused while it is only looked at, and a dry run refuses what the run would."""
     stateless = chosen(two.row, "large", None)[0]
-    with pytest.raises(InvalidInput, match="query has no versions of the past"):
+    with pytest.raises(InvalidInput, match="query does not support point-in-time reads"):
         rewind(stateless, two.settings, two.registry, batch=0, at_ms=None, dry_run=True)

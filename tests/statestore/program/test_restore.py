@@ -612,7 +612,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
     again = start(of=("indexed",))
     plan = again.task.plans["indexed"]
     assert Way.FULL_REPLAY is plan.way
-    assert plan.reason.startswith("local store is older than the changelog keeps deletions")
+    assert plan.reason.startswith("local store is older than the changelog's tombstone retention")
     assert feed.expected(again) == again.content()
 
 
