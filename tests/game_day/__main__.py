@@ -13,7 +13,7 @@ from tests.game_day.day import live
 
 
 def main() -> int:
-    """0 if every result is exact and the goal for the median is met."""
+    """0 if every result is exact, no Dagster run failed unexpectedly, and the goal for the median is met."""
     parser = argparse.ArgumentParser(prog="game-day", description=__doc__)
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--seed", type=int, default=int(time.time()))
@@ -26,7 +26,10 @@ def main() -> int:
     asked.report.write_text(json.dumps(report, indent=1) + "\n")
     print(f"{len(report['incidents'])} faults, {report['records']} records, {len(report['differences'])} differences")
     print(f"from fault to new committed output: median {report['median_s']} s (goal {report['goal_median_s']} s)")
-    return 0 if report["goal_met"] and not report["differences"] else 1
+    print(f"Dagster runs: {report['runs']}")
+    for run in report["unexpected_red_runs"]:
+        print(f"no fault explains run {run['runId']} of {run['jobName']}: {run['status']}")
+    return 0 if report["goal_met"] and not report["differences"] and not report["unexpected_red_runs"] else 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """A day of faults with nobody touching it: input flows, things die, Dagster looks after them, the results are compared.
 
 For each fault it is measured for how long nothing new was committed, from the fault until the pipeline has settled. A
-fault waits until then, so that the figures are each fault's own.
+fault waits until then, so that the figures are each fault's own. The report also lists every failed Dagster run that
+no fault explains: see `verdict.py`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import statistics
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
@@ -27,6 +29,7 @@ from pipelines.metastore.embedded import want
 from pipelines.registry import RUNNING, BatchRow
 from pipelines.settings import Settings
 from tests.game_day.faults import FAULTS, Fault
+from tests.game_day.verdict import FINISHED, RUNS, Outage, unexpected
 from tests.support.feed import Feed, create_topic
 from tests.support.small_disk import SmallDisk
 from tests.support.stores import all_differences
@@ -39,6 +42,8 @@ QUERY = "totals"
 # A driver that lives for a minute is steady: the next fault is a new incident, not one more of the same.
 SETTLE_S = STEADY_S + 3.0
 OUTPUT_S_MAX = 240.0
+# Dagster fails a run that never started after five minutes.
+RUN_S_MAX = 360.0
 GOAL_MEDIAN_S = 30.0
 
 
@@ -50,6 +55,7 @@ class Told:
     done: str
     seconds: float
     runs: list[str]
+    outage: Outage
 
 
 class Input(threading.Thread):
@@ -163,7 +169,8 @@ def _suffer(fault: Fault, world: Watched, stack: Stack, dice: random.Random) -> 
     await_("one driver", lambda: world.state() == "running" and len(world.drivers()) == 1, OUTPUT_S_MAX)
     runs = [f"{run['jobName']} {run['status'].lower()}" for run in world.runs() if run["runId"] not in known]
     silence_s = longest_silence_s(began, world.registry.last_batches(world.name, QUERY, limit=1000))
-    return Told(fault.__name__, done, round(silence_s, 1), [run for run in runs if not run.startswith("check_")])
+    shown = [run for run in runs if not run.startswith("check_")]
+    return Told(fault.__name__, done, round(silence_s, 1), shown, Outage(fault.__name__, began, over, time.time()))
 
 
 def longest_silence_s(began: float, batches: Iterable[BatchRow]) -> float:
@@ -172,16 +179,29 @@ def longest_silence_s(began: float, batches: Iterable[BatchRow]) -> float:
     return max(after - before for before, after in pairwise([began, *ends]))
 
 
+def _all_runs(world: Watched) -> list[dict[str, Any]]:
+    """Every run of the day, once none is in progress."""
+
+    def finished() -> list[dict[str, Any]]:
+        runs = world.ask(RUNS)["runsOrError"]["results"]
+        return runs if all(run["status"] in FINISHED for run in runs) else []
+
+    return await_("the end of every run", finished, RUN_S_MAX)
+
+
 def _evening(world: Watched, told: list[Told], seed: int) -> dict[str, Any]:
     await_("everything read", world.caught_up, OUTPUT_S_MAX)
     assert "running" == world.state()
     wrong = all_differences(world, world.feed)  # type: ignore[arg-type]
     median = statistics.median(one.seconds for one in told)
+    runs = _all_runs(world)
     return {
         "seed": seed,
         "records": world.feed.sent,
         "differences": wrong,
         "incidents": [asdict(one) for one in told],
+        "runs": dict(Counter(f"{run['jobName']} {run['status'].lower()}" for run in runs)),
+        "unexpected_red_runs": unexpected(runs, [one.outage for one in told]),
         "median_s": median,
         "goal_median_s": GOAL_MEDIAN_S,
         "goal_met": median <= GOAL_MEDIAN_S,

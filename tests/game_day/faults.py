@@ -105,7 +105,7 @@ def alert(world: Watched, stack: Stack, dice: random.Random) -> str:
     text = hang_driver(world, stack, dice)
     now = datetime.now(UTC)
     told: dict[str, Any] = {
-        "labels": {"alertname": "RollforwardCommitStalled", "pipeline": world.name},
+        "labels": {"alertname": "RollforwardCommitStalled", "pipeline": world.name, "service": world.settings.service},
         "startsAt": now.isoformat(),
         "endsAt": (now + timedelta(seconds=ALERT_S)).isoformat(),
     }
