@@ -103,7 +103,7 @@ class KafkaWorld:
         if topic in self._admin.describe([topic]):
             return
         if partitions is None:
-            hint = "create it, or give PARTITIONS and it is created"
+            hint = "create the topic, or set PARTITIONS in the WITH clause to have it created"
             raise InvalidConfig("topic does not exist", topic=topic, hint=hint)
         self._admin.create(topic, partitions=partitions, settings=EVENT_TIMES, replication=self._replication)
 
@@ -165,7 +165,7 @@ def _require_compacted(admin: Admin, topic: str) -> None:
     policy = admin.configs(topic).get("cleanup.policy", "")
     if policy != "compact":
         raise InvalidConfig(
-            "topic must be compacted, or its newest values are lost",
+            "topic must be compacted, or retention will delete state",
             topic=topic,
             cleanup_policy=policy,
             hint="set cleanup.policy=compact",

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from ops.control import PipelineStatus
+from ops.runbooks import pointer
 from pipelines.registry import RUNNING, DriverRow
 
 BACKOFF_FIRST_S = 5.0
@@ -91,14 +92,14 @@ def find_incident(
     process = f"{name}-{deployed_at}" if driver is None else f"{name}-{driver.pid}-{driver.started_at}"
     if status.desired != RUNNING:
         if status.alive and stopping_s >= STOP_GRACE_S:
-            return Incident(Action.STOP, f"stop-{process}", f"should be stopped, but runs since {stopping_s:.0f} s")
+            return Incident(Action.STOP, f"stop-{process}", f"should have stopped {stopping_s:.0f} s ago")
         return None
     if status.needs_recovery:
         return Incident(Action.RECOVER, f"recover-{process}", status.needs_recovery)
     if driver is None:
         return Incident(Action.LAUNCH, f"launch-{process}", "was never started")
     if driver.state == "stopped" and not status.alive:
-        return Incident(Action.LAUNCH, f"launch-{process}", f"driver {driver.pid} was stopped, but should run")
+        return Incident(Action.LAUNCH, f"launch-{process}", f"driver {driver.pid} has stopped but should be running")
     return None
 
 
@@ -160,14 +161,14 @@ def _failed(memory: Memory, driver: DriverRow | None, *, again: bool) -> Memory:
 
 def _poisoned(memory: Memory) -> str:
     query, _, batch = memory.failed_batch.partition("/")
-    return f"batch {batch} of query {query} is poisoned: {memory.batch_failures} drivers in a row failed of it"
+    return f"batch {batch} of query {query} is poisoned: {memory.batch_failures} drivers in a row failed on it"
 
 
 def _gave_up(incident: Incident, memory: Memory) -> str:
     poison = f"; {_poisoned(memory)}" if memory.batch_failures >= POISONED else ""
     return (
-        f"is given up after {memory.runs} runs without a minute's rest: {incident.reason}{poison}. "
-        "Mend the cause (docs/runbooks/GivenUp.md), then run recover_pipeline"
+        f"is given up after {memory.runs} recoveries that did not last a minute: {incident.reason}{poison}. "
+        f"Fix the cause (see `{pointer('GivenUp')}`), then run recover_pipeline"
     )
 
 
@@ -184,9 +185,9 @@ def _observed(status: PipelineStatus, driver: DriverRow | None, memory: Memory, 
 
 def _nothing_due(status: PipelineStatus, stopping_s: float) -> str:
     if status.desired != RUNNING:
-        return f"is stopping since {stopping_s:.0f} s" if status.alive else "is stopped, as desired"
+        return f"has been stopping for {stopping_s:.0f} s" if status.alive else "is stopped, as desired"
     if status.state == "fenced":
-        return "was fenced: another driver owns it. End that one, then run launch_pipeline"
+        return "was fenced: another driver owns it. Stop that driver, then run launch_pipeline"
     if status.state != "running":
         return f"is {status.state}"
-    return f"runs, {status.lag} offsets behind"
+    return f"is running, {status.lag} offsets behind"

@@ -73,7 +73,7 @@ def test_a_healthy_pipeline_is_said_to_run(
     world.deploy("sales")
     world.add_batches("sales", 2)
     world.driver_row("sales", living_driver)
-    assert tick(instance).skip_reason == dg.SkipReason("sales runs, 7 offsets behind")
+    assert tick(instance).skip_reason == dg.SkipReason("sales is running, 7 offsets behind")
 
 
 def test_a_pipeline_that_was_never_started_is_launched(world: World, instance: dg.DagsterInstance) -> None:
@@ -241,7 +241,7 @@ def test_after_many_runs_without_rest_a_pipeline_is_given_up_and_says_so() -> No
     assert last.incident is not None
     over = recovered_again("disk is broken", RUNS_MAX + 5)
     assert over.incident is None
-    assert "is given up after 10 runs without a minute's rest: failed: disk is broken" in over.text
+    assert "is given up after 10 recoveries that did not last a minute: failed: disk is broken" in over.text
     rested = decide(status(state="running", alive=True, recover=""), driver(), 0.0, over.memory, now=NOW)
     assert 0 == rested.memory.runs
 
@@ -255,7 +255,7 @@ def test_a_batch_that_every_driver_fails_of_is_called_poisoned() -> None:
     second, third = recovered_again(error, POISONED - 1), recovered_again(error, POISONED)
     assert second.incident is not None and "poisoned" not in second.incident.reason
     assert third.incident is not None
-    assert third.incident.reason.endswith("batch 7 of query cities is poisoned: 3 drivers in a row failed of it")
+    assert third.incident.reason.endswith("batch 7 of query cities is poisoned: 3 drivers in a row failed on it")
     assert "batch 7 of query cities is poisoned" in recovered_again(error, RUNS_MAX + 1).text
 
 
