@@ -94,6 +94,15 @@ class Version:
         return "\n".join(line[:600] for line in self.log.read_text(errors="replace").splitlines()[-30:])
 
 
+def crash_library_program(release, topics, name, folder):
+    """Run `library_program.py` until it kills itself. Its stores are then in `folder/name/0`."""
+    topics.create([name], 1)
+    topics.produce([{"topic": name, "value": b"input"}] * 3)
+    (folder / "failpoints").mkdir()
+    arguments = (HERE / "library_program.py", topics.bootstrap_servers, name, folder)
+    release.python(*arguments, exit_code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(folder / "failpoints"))
+
+
 class Installation:
     """`produced` lists every source record so far with its offset."""
 

@@ -6,7 +6,6 @@ longer reads what users have stored, and new files would not change that.
 
 import json
 import shutil
-import signal
 import sqlite3
 import struct
 import tarfile
@@ -18,7 +17,7 @@ from ops.environment import with_spark
 from pipelines.settings import Settings
 from tests.support.own_broker import own_broker
 from tests.upgrade import scenario
-from tests.upgrade.installation import HERE, Installation
+from tests.upgrade.installation import HERE, Installation, Version, crash_library_program
 from tests.upgrade.scenario import PIPELINE, topic_of
 from tests.upgrade.topics import Topics
 
@@ -78,17 +77,8 @@ def write_topics(installation):
 
 
 def write_library_stores(installation):
-    folder, topics = installation.folder, installation.topics
-    (folder / "failpoints").mkdir()
-    installation.release.python(
-        HERE / "in_release" / "write_library_stores.py",
-        topics.bootstrap_servers,
-        topic_of("notes"),
-        folder,
-        exit_code=-signal.SIGKILL,
-        ROLLFORWARD_FAILPOINTS=str(folder / "failpoints"),
-    )
-    [offset] = topics.committed("library", topic_of("notes"), 1)
+    crash_library_program(installation.release, installation.topics, "library", installation.folder)
+    [offset] = installation.topics.committed("library", "library", 1)
     (GOLDEN / "offset_metadata.json").write_text(offset.metadata + "\n")
 
 
@@ -109,6 +99,18 @@ def write_folders(installation):
     shutil.copyfile(installation.backup, GOLDEN / "metastore.backup")
 
 
+def unpack_folders(target):
+    with tarfile.open(GOLDEN / "folders.tar.xz") as archive:
+        archive.extractall(target, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    return target
+
+
+def list_public_names(code, folder, *flags):
+    """What `list_public_names.py` prints for this code. The golden metastore gives Dagster a pipeline to show."""
+    settings = {"home": unpack_folders(folder) / "home", "service": PIPELINE, "archive_url": folder.as_uri()}
+    return Version("names", code, folder, settings).python(HERE / "list_public_names.py", *flags)
+
+
 def main(queries=scenario.QUERIES):
     machine = with_spark(Settings(bootstrap_servers="unused:1"))
     GOLDEN.mkdir(exist_ok=True)
@@ -123,6 +125,8 @@ def main(queries=scenario.QUERIES):
         write_topics(installation)
         write_library_stores(installation)
         write_folders(installation)
+        names = list_public_names(installation.release.code, Path(work, "names"), "--own")
+        (GOLDEN / "public_names.txt").write_text(names)
         assert {installation.release.code} == set().union(*installation.release.origins().values())
 
 

@@ -5,8 +5,6 @@ When a reader moves or changes its signature, adapt the test. The files and the 
 
 import json
 import struct
-import tarfile
-from pathlib import Path
 
 import pyarrow as pa
 import pytest
@@ -21,7 +19,6 @@ from pipelines.metastore import backup, command
 from pipelines.plan import plan_hash, query_from_json
 from pipelines.query import entries_of
 from pipelines.registry import Registry
-from statestore import stores
 from statestore.batches import BatchesLog
 from statestore.commitfile import CommitFile
 from statestore.commitnote import CommitNote
@@ -33,16 +30,13 @@ from statestore.partitioner import task_of
 from statestore.snapshots.layout import TaskLayout
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
-from statestore.store import Isolation, TransactionalMechanism
+from statestore.store import Isolation
 from statestore.taskstores import TaskStores
-from statestore.typed.serdes import LONG, STRING
 from statestore.version import TaskDatabase
 from tests.support.given_reader import GivenReader
-from tests.upgrade import scenario
+from tests.upgrade import library_program, scenario
+from tests.upgrade.make_golden import GOLDEN, unpack_folders
 from tests.upgrade.scenario import PIPELINE, TASKS, UNFINISHED_WAVE, comparable
-
-GOLDEN = Path(__file__).parent / "golden"
-HOUR_MS = 3_600_000
 
 
 def golden(name):
@@ -55,9 +49,7 @@ STORES = [name for name in ("totals", "hopping") if name in CHANGELOGS]
 
 @pytest.fixture
 def folders(tmp_path):
-    with tarfile.open(GOLDEN / "folders.tar.xz") as archive:
-        archive.extractall(tmp_path, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
-    return tmp_path
+    return unpack_folders(tmp_path)
 
 
 def plan_of(name):
@@ -174,32 +166,14 @@ def test_snapshot_manifest_2_restores(folders, name):
 def test_library_stores_open_and_commit_file_1_is_rolled_forward(folders):
     folder = folders / "library" / "0"
     assert CommitFile(folder / "counts.commit").read().entries
-    secondary = TransactionalMechanism.SECONDARY_STORE
-    builders = [
-        (
-            stores.key_value_store_builder,
-            stores.persistent_transactional_key_value_store("counts", mechanism=secondary),
-        ),
-        (stores.window_store_builder, stores.persistent_transactional_window_store("windows", HOUR_MS, 1000)),
-        (stores.session_store_builder, stores.persistent_transactional_session_store("sessions", HOUR_MS)),
-        (
-            stores.versioned_key_value_store_builder,
-            stores.persistent_transactional_versioned_key_value_store("versions", HOUR_MS),
-        ),
-    ]
-    counts, windows, sessions, versions = built = [
-        build(supplier, STRING, LONG).build() for build, supplier in builders
-    ]
+    built = library_program.build_stores()
     task = TaskStores(folder)
     try:
         for store in built:
             store.init(task)
             store.recover(None)
-        assert {"kept": 1, "changed": 20, "added": 30} == dict(counts.all())
+        assert library_program.COMMITTED == library_program.contents(*built)
         assert not (folder / "counts.commit").exists()
-        assert 4 == windows.fetch_one("w", 5000)
-        assert 5 == sessions.fetch_session("s", 4000, 5000)
-        assert (6, 7) == (versions.get("v", 4999).value, versions.get("v").value)
     finally:
         task.close()
 
