@@ -271,17 +271,24 @@ class Task:
         self.token = secrets.randbits(62)
         self.state = TaskState.RUNNING
 
-    def _count_keys(self) -> int:
-        """RocksDB's estimate counts each overwritten version of a key too, so a small store is scanned."""
+    def _count_keys(self) -> int | None:
+        """RocksDB's estimate counts each overwritten version of a key too, so a small store is scanned.
+
+        None for a corrupt store: a metric must not fail the open, and the first read that meets the damage handles it.
+        """
         assert self._database is not None
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
         count = 0
-        for space in spaces:
-            for keys, _ in database.columns(space, 1 << 20):
-                count += len(keys)
-                if count > COUNTED_KEYS_MAX:
-                    return max(count, sum(map(database.estimate, spaces)))
+        try:
+            for space in spaces:
+                for keys, _ in database.columns(space, 1 << 20):
+                    count += len(keys)
+                    if count > COUNTED_KEYS_MAX:
+                        return max(count, sum(map(database.estimate, spaces)))
+        except TaskCorrupted as error:
+            self._log.warning("could not count the store's keys", error=str(error))
+            return None
         return count
 
     def _release(self) -> None:
