@@ -57,7 +57,7 @@ def deploy(
         row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill)
         if before is None:
             check_start(row, settings, registry)
-        scheduled, warnings = schedule.current_schedule(registry, pipeline)
+        scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
     queries = [
         {
             "query": deployed.query.name,

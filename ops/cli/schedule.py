@@ -51,7 +51,7 @@ def schedule(
     settings = settings_of_here()
     changed = (remove or wanted is not None) and execute(schedule_backfill(pipeline, wanted), settings).changed
     with registry_of(settings) as registry:
-        found, warnings = current_schedule(registry, pipeline)
+        found, warnings = current_schedule(settings, registry, pipeline)
     dagster = reload_dagster(settings) if changed else ""
     if json:
         shown = None if found is None else found.to_json()
@@ -77,14 +77,17 @@ def from_options(
     return parse_schedule(cron, lookback, "UTC" if timezone is None else timezone, queries or ())
 
 
-def current_schedule(registry: Registry, pipeline: str) -> tuple[BackfillSchedule | None, list[str]]:
+def current_schedule(
+    settings: Settings, registry: Registry, pipeline: str
+) -> tuple[BackfillSchedule | None, list[str]]:
     """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
+    from ops.schedule_warnings import schedule_warnings
     from pipelines.deploy import deployed_queries
     from pipelines.metastore.embedded import stored_schedule
 
     queries = [deployed.query for deployed in deployed_queries(registry.pipeline(pipeline))]
     found = stored_schedule(registry, pipeline)
-    return found, [] if found is None else found.warnings(queries)
+    return found, [] if found is None else schedule_warnings(found, queries, settings)
 
 
 def show_schedule(found: BackfillSchedule | None, warnings: list[str]) -> None:

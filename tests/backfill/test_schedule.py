@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 
 from ops.cli.main import app
 from ops.environment import driver_environment
+from ops.schedule_warnings import source_warning
 from pipelines.cron import normalized_cron
 from pipelines.data_starts import DataStarts
 from pipelines.metastore.embedded import execute, metastore, refresh, stored_schedule
@@ -24,7 +25,8 @@ from pipelines.schedules import BackfillSchedule, parse_schedule
 from pipelines.settings import Settings
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
-from tests.backfill.visits import FIRST_MS, SQL, Visits
+from statestore.kafka.admin import Admin
+from tests.backfill.visits import DAY_MS, FIRST_MS, SQL, Visits
 from tests.support.pipeline import settings_for
 from tests.support.present import present
 from tests.support.served import Server
@@ -113,6 +115,30 @@ def test_a_tick_covers_its_lookback_in_whole_partitions(lookback: str, table: st
     assert (ms(start), ms(end)) == parse_schedule("30 2 * * *", lookback).period(query, ms("2026-03-10T02:30+01:00"))
 
 
+@pytest.mark.parametrize(
+    ("configs", "column", "archived", "expected"),
+    [
+        ({"retention.ms": "-1"}, True, False, ""),
+        ({"retention.ms": str(7 * DAY_MS)}, False, False, ""),
+        ({"retention.ms": str(7 * DAY_MS)}, True, False, "may fail"),
+        ({"retention.ms": str(3 * DAY_MS)}, False, False, "may fail"),
+        ({"retention.ms": str(3 * DAY_MS)}, False, True, ""),
+        ({"retention.bytes": "1000"}, False, False, "may fail"),
+        ({"cleanup.policy": "compact,delete"}, False, True, "will fail"),
+    ],
+)
+def test_a_source_that_cannot_serve_the_lookback_is_warned_about(
+    configs: dict[str, str], column: bool, archived: bool, expected: str
+) -> None:
+    timestamp = ", timestamp='t'" if column else ""
+    [query] = parse_pipeline(
+        f"CREATE STREAM s (k INT, t BIGINT) WITH (kafka_topic='x', value_format='json'{timestamp});"
+        "CREATE TABLE q AS SELECT k, COUNT(*) AS n FROM s WINDOW TUMBLING (SIZE 1 HOUR) GROUP BY k;",
+        pipeline="p",
+    ).queries
+    assert expected == " ".join(source_warning(NIGHTLY, query, configs, archived=archived).split()[3:5]).rstrip(",")
+
+
 @pytest.fixture
 def service(tmp_path: Path, kafka: str, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """A service of its own, which the command line uses."""
@@ -157,8 +183,10 @@ def test_a_schedule_is_declared_at_deploy_and_changed_without_touching_the_plan(
     assert (False, NIGHTLY.to_json()) == (again["changed"], again["backfill_schedule"])
 
     assert "no such table" in cli("schedule", unique, "--cron", "@daily", "--lookback", "1d", "--query", "x", code=1)
+    Admin(Settings(bootstrap_servers=visits.bootstrap).kafka_config()).configure(unique, {"retention.bytes": "999999"})
     longer = cli("schedule", unique, "--cron", "@weekly", "--lookback", "6w", "--query", "HOURLY")
     assert "hourly keeps its windows for 720 h, which is less than the look-back of 42d" in longer
+    assert "Warning: Backfills of hourly may fail" in longer
     assert BackfillSchedule("0 0 * * 0", "UTC", 1008, ("hourly",)) == stored_schedule(registry, unique)
     assert "its backfill schedule changed" in cli(*deploy, *nightly)
     assert NIGHTLY == stored_schedule(registry, unique)
