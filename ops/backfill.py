@@ -104,7 +104,7 @@ def backfill(
     if row.state == FAILED:
         changed = row.next_ms > from_ms and not dry_run
         raise InvalidInput(
-            "backfill failed; " + (f"it is complete up to {moment(row.next_ms)}" if changed else "nothing was changed"),
+            f"backfill failed; it is complete up to {moment(row.next_ms)}" if changed else "backfill failed",
             pipeline=pipeline,
             query=query.name,
             start=moment(from_ms),

@@ -153,9 +153,10 @@ def test_a_long_backfill_lets_live_batches_through_and_survives_kills(
     assert 3 == len(slices)
     assert all(later - earlier > 1 for earlier, later in pairwise(slices))
 
-    killed_at = ("driver.backfill-indexed", "driver.slice-done", "driver.slice-recorded")
-    for point in killed_at:
-        arm(points, point)
+    # Two crashes within one slice would abort the backfill, so the last kill comes in the second slice.
+    killed_at = {"driver.backfill-indexed": 0, "driver.slice-recorded": 0, "driver.slice-done": 1}
+    for point, passes in killed_at.items():
+        arm(points, point, passes=passes)
     done = compute(pipeline, "hourly")
     assert [] == [point for point in killed_at if is_armed(points, point)]
     assert len(wanted) == done.figures["keys"]
