@@ -21,6 +21,7 @@ from pipelines.sql.tree import TABLE, InsertValues
 from pipelines.sql.types import PRECISION_MAX, SqlType, parse_type
 
 _BITS = {"int": 31, "bigint": 63}
+_DIGITS_MAX = 1_000
 Plain = str | int | float | bool | Decimal | None
 
 
@@ -54,6 +55,8 @@ def _number(node: Node) -> int | float | Decimal:
         if math.isinf(number):
             raise reject(Code.NUMBER_OUT_OF_RANGE, node.at, f"{node.text[:50]} is too large for DOUBLE")
         return number
+    if len(node.text) > _DIGITS_MAX:
+        raise reject(Code.NUMBER_OUT_OF_RANGE, node.at, f"the number has more than {_DIGITS_MAX:,} digits")
     return Decimal(node.text) if "." in node.text else int(node.text)
 
 

@@ -34,6 +34,9 @@ _COMPARED = {
 _COMPUTED = {"+": "add", "-": "subtract", "*": "multiply"}
 _INT, _BIGINT, _BOOLEAN, _STRING = pa.int32(), pa.int64(), pa.bool_(), pa.string()
 _INT_MAX, _BIGINT_MAX = 2**31 - 1, 2**63 - 1
+# Parsing takes seven Python frames per level of parentheses and computing two per operation. Spark computes whatever
+# is deeper, so that neither comes near the interpreter's recursion limit of 1,000.
+_NESTING_MAX, _HEIGHT_MAX = 80, 320
 Compute = Callable[[pa.RecordBatch], Any]
 
 
@@ -45,6 +48,11 @@ class Columnar:
     compute: Compute
     names: frozenset[str] = frozenset()
     literal: int | None = None
+    height: int = 1
+
+    def __post_init__(self) -> None:
+        if self.height > _HEIGHT_MAX:
+            raise _Unknown
 
     def column(self, rows: pa.RecordBatch) -> pa.Array:
         """The value of every row."""
@@ -80,6 +88,7 @@ class _Parser:
 
     def __init__(self, text: str, types: Mapping[str, pa.DataType]) -> None:
         self._types = types
+        self._nesting = 0
         self._tokens: list[tuple[str, str]] = []
         at = 0
         text = text.rstrip()
@@ -109,9 +118,13 @@ class _Parser:
             raise _Unknown
 
     def disjunction(self) -> Columnar:
+        self._nesting += 1
+        if self._nesting > _NESTING_MAX:
+            raise _Unknown
         found = self._conjunction()
         while self.accept("or"):
             found = _call("or_kleene", _BOOLEAN, _boolean(found), _boolean(self._conjunction()))
+        self._nesting -= 1
         return found
 
     def _conjunction(self) -> Columnar:
@@ -155,10 +168,7 @@ class _Parser:
                 found = _call("divide", _BIGINT, _cast(found, _BIGINT), _cast(right, _BIGINT))
                 continue
             left, right, kind = _widened(found, right)
-            if sign == "%":
-                # Both languages cut a quotient off towards zero: what is left has the sign of what was divided.
-                right = _call("multiply", kind, _call("divide", kind, left, right), right)
-            found = _call("subtract" if sign == "%" else "multiply", kind, left, right)
+            found = _remainder(left, right) if sign == "%" else _call("multiply", kind, left, right)
         return found
 
     def _operand(self) -> Columnar:
@@ -220,7 +230,19 @@ def _call(function: str, kind: pa.DataType, *inputs: Columnar) -> Columnar:
     def compute(rows: pa.RecordBatch) -> Any:
         return pc.call_function(function, [each.compute(rows) for each in inputs])
 
-    return Columnar(kind, compute, frozenset().union(*(each.names for each in inputs)))
+    names = frozenset().union(*(each.names for each in inputs))
+    return Columnar(kind, compute, names, height=1 + max(each.height for each in inputs))
+
+
+def _remainder(left: Columnar, right: Columnar) -> Columnar:
+    """`left % right` for a literal `right`. It computes `left` once: twice would double the work at each `%` of a chain."""
+
+    def compute(rows: pa.RecordBatch) -> Any:
+        dividend, divisor = left.compute(rows), right.compute(rows)
+        # Java and Arrow both truncate a quotient towards zero, so the remainder has the sign of the dividend.
+        return pc.subtract(dividend, pc.multiply(pc.divide(dividend, divisor), divisor))
+
+    return Columnar(left.type, compute, left.names, height=left.height + 1)
 
 
 def _number(text: str) -> Columnar:

@@ -41,6 +41,8 @@ JAVA_OPTIONS = (
     "-XX:+UseParallelGC -XX:NewSize=32m -XX:+UnlockExperimentalVMOptions -XX:TrimNativeHeapInterval=10000 "
     "-XX:-UsePerfData"
 )
+# Spark parses SQL recursively. The default stack of 1 MiB overflows at about 200 levels, and a plan may have 320.
+STACK = "-Xss8m"
 # How long the end of a launch is waited for.
 _END_S = 5.0
 _SOCKET_PATH_MAX = 107
@@ -137,7 +139,7 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
     options = {
         "spark.driver.extraJavaOptions": JAVA_OPTIONS,
         # The default options: `spark_conf` may set other extraJavaOptions without losing these.
-        "spark.driver.defaultJavaOptions": f"{JIT} {_shared_classes(settings)}",
+        "spark.driver.defaultJavaOptions": f"{JIT} {STACK} {_shared_classes(settings)}",
         "spark.driver.memory": settings.spark_driver_memory,
         "spark.driver.host": settings.spark_driver_host,
         "spark.driver.bindAddress": settings.spark_driver_host,
@@ -151,6 +153,8 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
         "spark.sql.ansi.enabled": "false",
         # A map that is given a key twice keeps the last value, as in ksqlDB.
         "spark.sql.mapKeyDedupPolicy": "LAST_WIN",
+        # The analyser resolves nested lambdas one level per pass, and each division of doubles in a chain is one.
+        "spark.sql.analyzer.maxIterations": "1000",
         # A coalesced shuffle would send a key's rows to another task than the hash says.
         "spark.sql.adaptive.enabled": "false",
         "spark.speculation": "false",

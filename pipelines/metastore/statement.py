@@ -103,8 +103,8 @@ def _defines(text: str) -> bool:
     """Whether the text is one statement that defines or drops a stream, a table or a query. Raises `SqlError`."""
     try:
         found = parse_statement(text).statement
-    except SqlError:
-        if count_statements(text) == 1:
+    except SqlError as error:
+        if error.code == Code.SCRIPT_TOO_LARGE or count_statements(text) == 1:
             raise
         return False
     if isinstance(found, Control):

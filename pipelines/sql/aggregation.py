@@ -9,6 +9,7 @@ from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expression import Expressions, RowExpressions
 from pipelines.sql.functions import AGGREGATES, ORDERED_CALLS, UNDOABLE, Value, untyped, wrong_count, wrong_type
+from pipelines.sql.limits import spend
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.nodes import Call, Column, Node, Null, Number, Paren, Star, Text, Truth, walk
 from pipelines.sql.ordered import plan_ordered
@@ -74,7 +75,8 @@ class ResultExpressions(Expressions):
 
     def key(self, node: Node) -> GroupKey | None:
         """The group key that the tree is, None if it is none."""
-        if has_aggregate(node) or any(self.is_bound(part) for part in walk(node)):
+        spend(node.length * 4, node.at)
+        if has_aggregate(node) or any(self.is_bound(part) or self._is_parameter(part) for part in walk(node)):
             return None
         return self.keys.get(self.rows.value(node).text)
 
@@ -82,6 +84,10 @@ class ResultExpressions(Expressions):
         if not isinstance(node, (*CONSTANTS, Paren)) and (key := self.key(node)):
             return Value(quote(key.name), parse_type(key.type), node.at)
         return super().value(node, lets_through=lets_through)
+
+    def _is_parameter(self, node: Node) -> bool:
+        """Whether the node names a parameter of an enclosing lambda, and no column of the rows."""
+        return isinstance(node, Column) and node.name.text in self.bound and node.name.text not in self.rows.types
 
     def is_bound(self, node: Node) -> bool:
         """Whether the node is the start or the end of the window."""
@@ -163,6 +169,7 @@ class ResultExpressions(Expressions):
 
     def _shared(self, wanted: Aggregate) -> Aggregate:
         """The aggregate that is like this one apart from its name, made if there is none."""
+        spend(len(wanted.argument or ""))
         return self.entries.setdefault(wanted, replace(wanted, name=f"A{len(self.entries)}"))
 
     @staticmethod

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pipelines.sql.limits import metered
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import DATE, STRING, TIMESTAMP, SqlType
 
@@ -12,6 +13,7 @@ DAY_MS = "86400000L"
 TIMESTAMP_PATTERN = "yyyy-MM-dd'T'HH:mm:ss.SSS"
 
 
+@metered
 def cast_text(text: str, source: SqlType, target: SqlType, depth: int = 0) -> str:
     """The expression `text` of type `source` as `target`; what does not convert is null.
 
@@ -109,6 +111,7 @@ def _nested(text: str, source: SqlType, target: SqlType, depth: int) -> str:
     return f"CASE WHEN {text} IS NOT NULL THEN named_struct({', '.join(fields)}) END"
 
 
+@metered
 def comparable(text: str, type_: SqlType, depth: int = 0) -> str:
     """A value as it can be compared with another of its type: a map, wherever in it, as its entries, ordered by key."""
     if "map<" not in type_.spark:

@@ -14,11 +14,14 @@ from decimal import Decimal, InvalidOperation
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.functions import Value
+from pipelines.sql.limits import spend
 from pipelines.sql.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.printer import print_tree
 from pipelines.sql.quoting import string_literal
 from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
 
+# Beyond any DOUBLE. The digits of a number in a string are written out, and '1e999999999' has a billion.
+EXPONENT_MAX = 1_000
 Literal = Callable[[str], Value]
 
 
@@ -56,6 +59,7 @@ def fitted(node: Node, wanted: SqlType) -> Node:
         case MapOf() if wanted.kind == "map":
             return replace(node, values=tuple(_inner(value, wanted.inner[1]) for value in node.values))
         case StructOf() if wanted.kind == "struct":
+            spend(len(wanted.names))
             types = dict(zip(wanted.names, wanted.inner, strict=True))
             pairs = zip(node.names, node.values, strict=True)
             values = (_inner(value, types[name.text]) if name.text in types else value for name, value in pairs)
@@ -104,9 +108,12 @@ def _read(value: Value, beside: SqlType, number: Literal) -> Value:
 
 def _number(words: str, at: int, beside: SqlType) -> Decimal:
     try:
-        return Decimal(words.strip())
+        number = Decimal(words.strip())
     except InvalidOperation:
         raise _invalid(words, at, beside) from None
+    if not number.is_finite() or abs(number.adjusted()) > EXPONENT_MAX:
+        raise _invalid(words, at, beside)
+    return number
 
 
 def _truth(words: str, at: int) -> bool:

@@ -9,6 +9,7 @@ from pipelines.sql.catalogue import Relation
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.formats import Formats, checked, read_formats
+from pipelines.sql.limits import check_columns
 from pipelines.sql.names import column_name
 from pipelines.sql.printer import print_tree
 from pipelines.sql.properties import (
@@ -138,6 +139,7 @@ def read_columns(columns: tuple[ColumnDef, ...], statement: CreateSource) -> tup
     read: list[Column] = []
     seen: set[str] = set()
     for definition in columns:
+        check_columns(len(read) + 1, definition.at)
         column = _column(definition, statement.kind)
         if column.name.upper() in seen:
             raise reject(Code.DUPLICATE_COLUMN, definition.at, f"column {column.name} is defined twice", CASE_HINT)

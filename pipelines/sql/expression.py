@@ -39,6 +39,7 @@ from pipelines.sql.functions_math import MATH
 from pipelines.sql.functions_table import TABLE_FUNCTIONS, TableCalls
 from pipelines.sql.functions_text import TEXT
 from pipelines.sql.functions_time import TIMES, UNIT_FIRST, UNITS
+from pipelines.sql.limits import STEP, check_expansion, spend
 from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.nested import LAMBDAS, build_lambda_call, build_nested
 from pipelines.sql.nodes import (
@@ -62,6 +63,7 @@ from pipelines.sql.nodes import (
     Star,
     Text,
     Truth,
+    walk,
 )
 from pipelines.sql.nodes import (
     Call as CallNode,
@@ -80,6 +82,7 @@ from pipelines.sql.types import (
     arithmetic,
     as_decimal,
     castable,
+    check_type,
     common,
     decimal,
     named_type,
@@ -209,7 +212,14 @@ class Expressions:
         return coerced(values, nodes, lambda text: signed_literal(text, 0))
 
     def value(self, node: Node, *, lets_through: bool = False) -> Value:
-        """The typed text of the tree."""
+        """The typed text of the tree, within the limits."""
+        spend(STEP, node.at)
+        value = self._value(node, lets_through)
+        check_expansion(value.text, written=node.length, at=node.at)
+        spend(len(value.text) + check_type(value.type, node.at).parts, node.at)
+        return value
+
+    def _value(self, node: Node, lets_through: bool) -> Value:
         match node:
             case Paren():
                 return self.value(node.inner, lets_through=lets_through)
@@ -587,4 +597,7 @@ class RowExpressions(Expressions):
                 f"{node.function} is not allowed in {self.place}",
                 "select it in this query and use the column in a second query",
             )
+        if any(isinstance(part, Column) and part.name.text in self.bound for part in walk(node)):
+            message = f"{node.function} cannot read the parameter of a lambda"
+            raise reject(Code.MISPLACED_TABLE_FUNCTION, node.at, message, "call it outside the lambda")
         return self.tables.value(node, tuple(self.value(argument) for argument in node.arguments))

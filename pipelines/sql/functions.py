@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pipelines.sql.casting import cast_text
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
+from pipelines.sql.limits import SPLIT_HINT
 from pipelines.sql.types import (
     BIGINT,
     BOOLEAN,
@@ -366,12 +367,10 @@ def call_scalar(call: Call) -> Value:
         elif scalar.most != scalar.least:
             wanted += f" to {scalar.most}"
         raise wrong_count(call.name, call.at, wanted=wanted, given=count)
-    value = scalar.build(call)
-    if len(value.text) > TEXT_LENGTH_MAX:  # some texts repeat their argument, so nesting multiplies
-        raise reject(
-            Code.EXPRESSION_TOO_LARGE,
-            call.at,
-            f"the call expands to more than {TEXT_LENGTH_MAX:,} characters of Spark SQL",
-            "nest fewer functions, or compute part of it in an earlier query",
-        )
-    return value
+    # Most functions repeat an argument, so the arguments are measured before the text is built.
+    if sum(len(argument.text) for argument in call.arguments) <= TEXT_LENGTH_MAX:
+        value = scalar.build(call)
+        if len(value.text) <= TEXT_LENGTH_MAX:
+            return value
+    message = f"the call expands to more than {TEXT_LENGTH_MAX:,} characters of Spark SQL"
+    raise reject(Code.EXPRESSION_TOO_LARGE, call.at, message, SPLIT_HINT)

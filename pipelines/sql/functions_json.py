@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from pipelines.sql.casting import cast_text
 from pipelines.sql.functions import Call, Scalar, Value, shaped
+from pipelines.sql.limits import metered, spend
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 
@@ -86,6 +87,7 @@ def _concat(call: Call) -> Value:
         known = f"from_json({text}, 'map<string,string>')"
         kept = _once(known, "__w", f"map_filter({together}, (__o, __u) -> NOT map_contains_key(__w, __o))")
         together = f"map_concat({kept}, {fields})"
+        spend(len(together))
     pairs = f"transform(map_entries({together}), __e -> concat({_quoted('__e.key')}, ':', __e.value))"
     merged = f"concat('{{', array_join({pairs}, ','), '}}')"
     arrays = ", ".join(f"coalesce({_items(text)}, array({_whole(text)}))" for text in texts)
@@ -112,6 +114,7 @@ def _quoted_any(text: str) -> str:
     return f"substring({json}, 6, length({json}) - 6)"
 
 
+@metered
 def _written(text: str, type_: SqlType, depth: int) -> str:
     """The value in the type in which its JSON is TO_JSON_STRING's."""
     if type_.is_time:

@@ -11,6 +11,7 @@ from pipelines.plan import Output
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.functions import Call, Value, at_most, wrong_count
+from pipelines.sql.limits import spend
 from pipelines.sql.nodes import Call as CallNode
 from pipelines.sql.nodes import Node, walk
 from pipelines.sql.quoting import quote
@@ -69,6 +70,7 @@ class TableCalls:
         if len(arguments) != 1:
             raise wrong_count(node.function, node.at, wanted="1", given=len(arguments))
         array = TABLE_FUNCTIONS[node.function](Call(node.function, node.at, arguments))
+        spend(len(array.text))
         made = Output(f"{PREFIX}{len(self._arrays)}", array.text, array.type.ddl)
         found = self._arrays.setdefault(array.text, made)
         return Value(quote(found.name), array.type.inner[0], node.at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from zoneinfo import available_timezones
 
 from pipelines.sql.codes import Code
@@ -17,6 +18,8 @@ UNITS_MS |= {unit.removesuffix("S"): ms for unit, ms in UNITS_MS.items()}
 UNIT_FIRST = ("DATEADD", "DATESUB", "TIMEADD", "TIMESUB", "TIMESTAMPADD", "TIMESTAMPSUB")
 UNITS = (*UNITS_MS, "WEEK", "WEEKS", "MONTH", "MONTHS", "YEAR", "YEARS")
 DAY = 86_400_000
+# Listing them reads hundreds of files.
+_zones = cache(available_timezones)
 
 
 def _in_zone(ms: str, call: Call, index: int) -> str:
@@ -50,13 +53,7 @@ def _format_timestamp(kind: str) -> Callable[[Call], Value]:
         ms = call.want(0, kind).text
         moment, pattern = _in_zone(ms, call, 2), _pattern(call)
         zone = call.arguments[2].words if len(call.arguments) > 2 else None
-        if (
-            zone is not None
-            and pattern.words is not None
-            and shows_zone(pattern.words)
-            # The names are read from the disk each time.
-            and zone in available_timezones()
-        ):
+        if zone is not None and pattern.words is not None and shows_zone(pattern.words) and zone in _zones():
             return call.result(zoned_text(moment, ms, pattern.words, zone), STRING)
         return call.result(f"date_format({moment}, {pattern.text})", STRING)
 

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, TypeVar
 
+from pipelines.sql.error import Refusal
+from pipelines.sql.limits import STEP, planning_budget, spend
 from pipelines.sql.nodes import TypeName
 from pipelines.sql.read_type import read_type
 from pipelines.sql.script import read_statements
@@ -20,6 +22,7 @@ _Tree = TypeVar("_Tree")
 OWN = frozenset((*BY_NAME, *NESTED, "DECIMAL"))
 
 
+@planning_budget()
 def with_types(tree: _Tree, types: Types) -> _Tree:
     """The tree with its named types replaced, at their places."""
     return _replaced(tree, types) if types else tree
@@ -29,7 +32,11 @@ def _replaced(part: Any, types: Types) -> Any:
     if isinstance(part, tuple):
         return tuple(_replaced(each, types) for each in part)
     if isinstance(part, TypeName) and part.word in types and not part.inner and part.numbers is None:
-        return _placed(read_type(read_statements(types[part.word])[0]), part.at)
+        spend(STEP * len(types[part.word]), part.at)
+        try:
+            return _placed(read_type(read_statements(types[part.word])[0]), part.at)
+        except Refusal as refusal:  # the named type is too deep or too long once its own names are replaced
+            raise refusal.moved(part.at) from None
     if not is_dataclass(part) or isinstance(part, type):
         return part
     found = {field.name: getattr(part, field.name) for field in fields(part)}

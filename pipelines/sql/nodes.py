@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
+from functools import cached_property
 
 from pipelines.sql.names import Name
 
@@ -17,6 +18,17 @@ class Node:
     """Any part of a tree. `at` is the offset of its first character in the text."""
 
     at: int = field(default=0, compare=False, kw_only=True)
+
+    @cached_property
+    def length(self) -> int:
+        """Roughly how many characters the node takes in SQL, without comments and extra spaces."""
+        total = 4
+        for part in fields(self):
+            value = getattr(self, part.name)
+            for each in value if isinstance(value, tuple) else (value,):
+                text = each.text if isinstance(each, Name) else each
+                total += each.length if isinstance(each, Node) else len(text) if isinstance(text, str) else 0
+        return total
 
 
 @dataclass(frozen=True)

@@ -123,6 +123,8 @@ def _how_many(node: Node) -> int:
     bare = unwrapped(node)
     if not isinstance(bare, Number) or not bare.text.isdecimal() or int(bare.text) < 1:
         raise reject(
-            Code.INVALID_ARGUMENT, node.at, "the number of values to keep must be an integer literal of at least 1"
+            Code.INVALID_ARGUMENT,
+            node.at,
+            "the number of values to keep must be an integer literal of at least 1",
         )
     return int(bare.text)

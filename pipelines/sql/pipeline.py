@@ -10,12 +10,13 @@ from pipelines.sql.catalogue import Relations
 from pipelines.sql.codes import Code
 from pipelines.sql.define import define
 from pipelines.sql.error import Refusal, locate, nearest, reject
+from pipelines.sql.limits import QUERIES_MAX, planning_budget
 from pipelines.sql.named_types import OWN, with_types
 from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.planner import Planned, plan_create, plan_insert, plan_name
 from pipelines.sql.printer import print_tree
 from pipelines.sql.read_statement import NOT_YET, READERS, read_statement
-from pipelines.sql.script import Cursor, read_statements
+from pipelines.sql.script import BOM, Cursor, read_statements
 from pipelines.sql.tree import CreateAs, CreateSource, CreateType, InsertSelect
 from pipelines.sql.types import CASE_HINT, named_type
 
@@ -51,8 +52,10 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
         raise ValueError(f"a pipeline name may contain only a-z, 0-9 and _, pipeline={pipeline!r}")
     if default_tasks < 1:
         raise ValueError(f"a query needs at least one task, default_tasks={default_tasks}")
+    text = text.removeprefix(BOM)
     try:
-        return _Reader(pipeline, default_tasks).read(text)
+        with planning_budget():
+            return _Reader(pipeline, default_tasks).read(text)
     except Refusal as refusal:
         error = locate(text, refusal)
     raise error
@@ -136,6 +139,9 @@ class _Reader:
         self.relations.add(planned.relation)
 
     def _query(self, planned: Planned, at: int) -> None:
+        if len(self.queries) == QUERIES_MAX:
+            message = f"a pipeline may have at most {QUERIES_MAX:,} queries"
+            raise reject(Code.QUERY_TOO_LARGE, at, message, "split the file into several pipelines")
         if planned.query.source.topic == planned.query.output_topic:
             raise reject(
                 Code.TOPIC_CONFLICT,

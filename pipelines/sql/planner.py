@@ -16,6 +16,7 @@ from pipelines.sql.expression import RowExpressions, ungrouped_aggregate
 from pipelines.sql.formats import checked, formats_of, read_formats
 from pipelines.sql.functions import AGGREGATES
 from pipelines.sql.functions_table import table_calls
+from pipelines.sql.limits import check_plan, planning_budget
 from pipelines.sql.names import PLAN_NAME, Name, plan_word
 from pipelines.sql.nodes import Call, walk
 from pipelines.sql.printer import print_tree
@@ -47,6 +48,7 @@ class Planned:
     relation: Relation
 
 
+@planning_budget()
 def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int) -> Planned:
     """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table."""
     name = plan_name(statement.name)
@@ -88,6 +90,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         on_error=read_on_error(properties),
         base64_keys=_in_base64(formats.key, computed),
     )
+    check_plan(query, statement.query.at)
     window = computed.window
     result = Source(
         statement.name.text,
@@ -133,6 +136,7 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
     return f"unix_millis(try_to_timestamp({texts[name]}, {string_literal(pattern)}))"
 
 
+@planning_budget()
 def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> Planned:
     """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given."""
     target = require(catalogue, statement.name, "stream")
@@ -180,6 +184,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
         on_error=read_on_error(properties),
         base64_keys=_in_base64(target.key_format, computed),
     )
+    check_plan(query, statement.query.at)
     return Planned(query, target)
 
 

@@ -8,6 +8,7 @@ from pipelines.sql.error import reject
 from pipelines.sql.expression import RowExpressions
 from pipelines.sql.functions import Value
 from pipelines.sql.functions_table import TableCalls
+from pipelines.sql.limits import check_columns
 from pipelines.sql.names import PSEUDO_COLUMNS, Name
 from pipelines.sql.nodes import Column as ColumnNode
 from pipelines.sql.nodes import Node, Null, unwrapped
@@ -81,6 +82,7 @@ def _keys(select: Select, rows: RowExpressions) -> list[tuple[Value, int]]:
         return [(Value(quote(column.name), parse_type(column.type), select.at), select.at) for column in keys]
     if len(clause.expressions) == 1 and isinstance(unwrapped(clause.expressions[0]), Null):
         return []
+    check_columns(len(clause.expressions), clause.at)
     return [(typed(rows.value(node)), node.at) for node in clause.expressions]
 
 
@@ -94,12 +96,14 @@ def _expanded(select: Select, rows: RowExpressions, wanted: list[tuple[Value, in
     for item in select.items:
         if isinstance(item, Item):
             items.append(item)
+            check_columns(len(items), item.at)
             continue
         if item.of is None and select.partition_by is not None:
             nodes = zip(select.partition_by.expressions, wanted, strict=False)
             computed = [node for node, (key, _) in nodes if key.text not in texts]
             items += [Item(node, _free_name(node, rows), at=item.at) for node in computed]
         items += expanded(item, rows, ordered)
+        check_columns(len(items), item.at)
     return tuple(items)
 
 

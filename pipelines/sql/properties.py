@@ -159,7 +159,8 @@ def _duration_ms(text: str, at: int) -> int:
     if len(words) != 2 or not (words[0].isascii() and words[0].isdigit()) or unit not in UNITS_MS:
         hint = f"write a number and a unit, such as '5 MINUTES'; the units are {', '.join(UNITS_MS)}"
         raise reject(Code.INVALID_PROPERTY, at, f"WINDOW_SIZE '{text[:50]}' is not a duration", hint)
-    size = whole_number(words[0], at) * UNITS_MS[unit]
+    # The metastore writes the size of a windowed table in milliseconds.
+    size = whole_number(words[0], at, digits=17 if unit == "MILLISECOND" else 9) * UNITS_MS[unit]
     if size < 1:
         raise reject(Code.INVALID_WINDOW, at, "WINDOW_SIZE must be at least 1 millisecond")
     return size

@@ -47,8 +47,8 @@ def read_numbers(cursor: Cursor) -> tuple[int, ...] | None:
     return tuple(numbers)
 
 
-def whole_number(text: str, at: int) -> int:
-    """The value of a literal of at most 9 digits."""
-    if not (text.isascii() and text.isdigit()) or len(text) > 9:
-        raise reject(Code.INVALID_LITERAL, at, f"expected an integer of at most 9 digits, found {text[:50]}")
+def whole_number(text: str, at: int, *, digits: int = 9) -> int:
+    """The value of a literal of at most so many digits."""
+    if not (text.isascii() and text.isdigit()) or len(text) > digits:
+        raise reject(Code.INVALID_LITERAL, at, f"expected an integer of at most {digits} digits, found {text[:50]}")
     return int(text)

@@ -14,13 +14,15 @@ from sqlglot.tokenizer_core import Token, TokenType
 from pipelines.sql.codes import Code
 from pipelines.sql.dialect import Ksql
 from pipelines.sql.error import Refusal, reject
+from pipelines.sql.limits import SCRIPT_LENGTH_MAX, TOKENS_MAX
 from pipelines.sql.names import RESERVED, Name, read_name
 
-TEXT_LENGTH_MAX = 1_000_000
+# Some editors put this byte order mark at the start of a UTF-8 file.
+BOM = "\ufeff"
 PIECE = re.compile(
     r"""(?P<space>[ \t\r\n\f]+|--[^\r\n]*|/\*.*?\*/)
-    | (?P<string>'(?:[^']|'')*')
-    | (?P<quoted>`(?:[^`]|``)*`|"(?:[^"]|"")*")
+    | (?P<string>'(?:[^']++|'')*+')
+    | (?P<quoted>`(?:[^`]++|``)*+`|"(?:[^"]++|"")*+")
     | (?P<word>(?:(?![0-9]+[eE][+-]?[0-9]+(?![A-Za-z0-9_]))[0-9]+)?[A-Za-z_][A-Za-z0-9_]*(?!'))
     | (?P<number>(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?(?![A-Za-z0-9_.]))
     | (?P<operator>->|=>|:=|\|\||<>|!=|<=|>=|[-+*/%=<>(),.;\[\]])""",
@@ -35,16 +37,17 @@ NOT_IN_DIALECT: dict[str, tuple[str, str | None]] = {
 }
 
 
+def too_long(at: int) -> Refusal:
+    """The error for a text of more than `SCRIPT_LENGTH_MAX` characters."""
+    message = f"the SQL text has more than {SCRIPT_LENGTH_MAX:,} characters, including the values of variables"
+    return reject(Code.SCRIPT_TOO_LARGE, at, message, "split it")
+
+
 def check_characters(text: str) -> None:
-    """Refuses the first character that starts nothing of this dialect."""
-    if len(text) > TEXT_LENGTH_MAX:
-        raise reject(
-            Code.SCRIPT_TOO_LARGE,
-            TEXT_LENGTH_MAX,
-            f"the SQL text has more than {TEXT_LENGTH_MAX:,} characters",
-            "split it",
-        )
-    at = 0
+    """Refuses the first character that starts nothing of this dialect, and a text that is too long."""
+    if len(text) > SCRIPT_LENGTH_MAX:
+        raise too_long(SCRIPT_LENGTH_MAX)
+    at = tokens = 0
     while at < len(text):
         rest = NOT_IN_DIALECT["/"] if text.startswith("/*", at) else None
         piece = PIECE.match(text, at)
@@ -63,6 +66,10 @@ def check_characters(text: str) -> None:
                 "the text contains a NUL character or an unpaired surrogate",
                 "save the file as UTF-8",
             )
+        tokens += piece.lastgroup != "space"
+        if tokens > TOKENS_MAX:
+            message = f"the SQL text has more than {TOKENS_MAX:,} words, literals and symbols"
+            raise reject(Code.SCRIPT_TOO_LARGE, at, message, "split it; IN (...) is shorter than a chain of ORs")
         at = piece.end()
 
 

@@ -9,15 +9,19 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, MutableMapping
 from dataclasses import dataclass
+from itertools import islice
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, locate, nearest, reject
+from pipelines.sql.limits import SCRIPT_LENGTH_MAX, SUBSTITUTED_MAX
 from pipelines.sql.read_statement import read_statement
-from pipelines.sql.script import PIECE, read_statements
+from pipelines.sql.script import BOM, PIECE, read_statements, too_long
 from pipelines.sql.tree import Define, Statement
 
 # Offset in the piece, offset in the script, and whether both move on together.
 Place = tuple[int, int, bool]
+# Skipped as a whole: trying again at each of its characters would take quadratic time.
+_UNREADABLE = re.compile(r"[0-9.]+")
 VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 
 
@@ -40,8 +44,14 @@ def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -
     Raises SqlError, and nothing else, at the statement that is wrong, with the place in `text`.
     """
     known = {} if variables is None else variables
+    text = text.removeprefix(BOM)
+    added, line, counted = 0, 1, 0
     for start, end, _ in _pieces(text):
         piece, places = _substituted(text, start, end, known)
+        added += len(piece) - (end - start)
+        if added > SUBSTITUTED_MAX:
+            message = f"variables add more than {SUBSTITUTED_MAX:,} characters to the script"
+            raise locate(text, reject(Code.SCRIPT_TOO_LARGE, end - 1, message, "split it, or shorten the variables"))
         try:
             cursors = read_statements(piece)
             if not cursors:
@@ -62,18 +72,20 @@ def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -
             if isinstance(statement, Define):
                 _define(statement, known)
             place = _original(places, first, end)
-            yield Parsed(
-                statement, piece[first:].rstrip().removesuffix(";").rstrip(), text.count("\n", 0, place) + 1, first
-            )
+            line, counted = line + text.count("\n", counted, place), place
+            yield Parsed(statement, piece[first:].rstrip().removesuffix(";").rstrip(), line, first)
             continue
         raise error
 
 
 def parse_statement(text: str) -> Parsed:
     """The one statement of the text. Raises SqlError for none or more than one."""
-    found = list(parse_script(text))
+    if len(text) > SCRIPT_LENGTH_MAX:
+        raise locate(text, too_long(SCRIPT_LENGTH_MAX))
+    found = list(islice(parse_script(text), 2))
     if len(found) != 1:
-        raise locate(text, reject(Code.SYNTAX_ERROR, 0, f"expected one statement, found {len(found)}"))
+        message = f"expected one statement, found {count_statements(text) if found else 0}"
+        raise locate(text, reject(Code.SYNTAX_ERROR, 0, message))
     return found[0]
 
 
@@ -94,13 +106,14 @@ def _pieces(text: str) -> Iterator[tuple[int, int, bool]]:
 
     What does not lex belongs to the piece it stands in; a string, name or comment without end takes all that is left.
     """
-    start = at = 0
+    start = at = len(BOM) if text.startswith(BOM) else 0
     empty = True
     while at < len(text):
         piece = PIECE.match(text, at)
         empty = empty and piece is not None and piece.lastgroup == "space"
         endless = text[at] in "'`\"" if piece is None else text.startswith("/*", at) and piece.lastgroup != "space"
-        at = len(text) if endless else piece.end() if piece is not None else at + 1
+        skipped = piece or _UNREADABLE.match(text, at)
+        at = len(text) if endless else skipped.end() if skipped is not None else at + 1
         if piece is not None and piece.group() == ";":
             yield start, at, True
             start, empty = at, True
@@ -128,6 +141,8 @@ def _substituted(text: str, start: int, end: int, variables: MutableMapping[str,
             out += text[at : match.start()]
             places.append((len(out), match.start(), False))
             out += variables[name]
+            if len(out) > SCRIPT_LENGTH_MAX:
+                raise locate(text, too_long(match.start()))
             at = match.end()
     places.append((len(out), at, True))
     return out + text[at:end], places

@@ -13,6 +13,7 @@ from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expression import RowExpressions, unknown_qualifier
 from pipelines.sql.functions import Value, untyped
 from pipelines.sql.functions_table import table_calls
+from pipelines.sql.limits import WINDOWS_PER_RECORD_MAX, check_columns
 from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, WINDOW_BOUNDS, Name
 from pipelines.sql.nodes import Column as ColumnNode
 from pipelines.sql.nodes import Field, Node, Sign, unwrapped
@@ -123,6 +124,7 @@ def _items(select: Select, rows: RowExpressions) -> tuple[Item, ...]:
     items: list[Item] = []
     for item in select.items:
         items += [item] if isinstance(item, Item) else expanded(item, rows, rows.source.columns)
+        check_columns(len(items), item.at)
     return tuple(items)
 
 
@@ -161,7 +163,12 @@ def plan_window(window: tree.Window) -> Window:
             "RETENTION is shorter than SIZE plus GRACE PERIOD",
             f"set it to at least {size + grace} ms, or shorten GRACE PERIOD",
         )
-    return Window(window.kind.lower(), size, advance, grace, retention)
+    planned = Window(window.kind.lower(), size, advance, grace, retention)
+    if window.advance is not None and planned.overlap > WINDOWS_PER_RECORD_MAX:
+        message = f"each record would be in {planned.overlap:,} windows, and the limit is {WINDOWS_PER_RECORD_MAX:,}"
+        hint = f"advance by at least {-(-size // WINDOWS_PER_RECORD_MAX)} ms, or reduce SIZE"
+        raise reject(Code.TOO_MANY_WINDOWS, window.advance.at, message, hint)
+    return planned
 
 
 def name_columns(items: tuple[Item, ...], rows: RowExpressions, bounds: tuple[str, ...] = ()) -> list[str]:

@@ -11,9 +11,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import cached_property
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
+from pipelines.sql.limits import STEP, TYPE_DEPTH_MAX, TYPE_PARTS_MAX, metered, spend
 from pipelines.sql.nodes import TypeName
 
 PRECISION_MAX = 38
@@ -42,6 +44,17 @@ class SqlType:
         """The type in which Spark computes."""
         return self._written(PHYSICAL)
 
+    @cached_property
+    def parts(self) -> int:
+        """How many types it is made of, itself included."""
+        return 1 + sum(inner.parts for inner in self.inner)
+
+    @cached_property
+    def depth(self) -> int:
+        """How many levels of ARRAY, MAP and STRUCT it has."""
+        return max((1 + inner.depth for inner in self.inner), default=0)
+
+    @metered
     def _written(self, words: dict[str, str]) -> str:
         if self.kind == "decimal":
             return f"decimal({self.precision},{self.scale})"
@@ -113,24 +126,26 @@ def map_of(key: SqlType, value: SqlType) -> SqlType:
 def parse_type(text: str) -> SqlType:
     """Inverse of `SqlType.spark`."""
     tokens = [match.group(match.lastgroup or 0) for match in _TOKEN.finditer(text)]
-    return _parse(tokens)
+    spend(STEP // 8 * len(tokens))
+    return _parse(tokens[::-1])
 
 
 def _parse(tokens: list[str]) -> SqlType:
-    kind = tokens.pop(0)
+    """Take one type from the tokens, which are in reverse order."""
+    kind = tokens.pop()
     if kind == "decimal" and tokens:
-        _, precision, _, scale, _ = (tokens.pop(0) for _ in range(5))
+        _, precision, _, scale, _ = (tokens.pop() for _ in range(5))
         return SqlType(kind, int(precision), int(scale))
     names: list[str] = []
     inner: list[SqlType] = []
     if kind.upper() in NESTED:
-        sign = tokens.pop(0)
+        sign = tokens.pop()
         while sign != ">":
             if kind == "struct":
-                names.append(tokens.pop(0))
-                tokens.pop(0)
+                names.append(tokens.pop())
+                tokens.pop()
             inner.append(_parse(tokens))
-            sign = tokens.pop(0)
+            sign = tokens.pop()
     return SqlType(kind, inner=tuple(inner), names=tuple(names))
 
 
@@ -180,7 +195,22 @@ def _named_nested(written: TypeName) -> SqlType:
     names = tuple(name.text for name in written.names)
     if alike(names):
         raise duplicate_field(written.at)
-    return SqlType(written.word.lower(), inner=inner, names=names)
+    return check_type(SqlType(written.word.lower(), inner=inner, names=names), written.at)
+
+
+def check_type(type_: SqlType, at: int) -> SqlType:
+    """The type, if it is within the limits."""
+    if type_.parts > TYPE_PARTS_MAX:
+        raise type_too_large(at)
+    if type_.depth > TYPE_DEPTH_MAX:
+        raise reject(Code.NESTING_TOO_DEEP, at, f"the type has more than {TYPE_DEPTH_MAX} levels", "flatten it")
+    return type_
+
+
+def type_too_large(at: int) -> Refusal:
+    """The error for a type of more than `TYPE_PARTS_MAX` parts."""
+    message = f"the type has more than {TYPE_PARTS_MAX:,} fields and elements in all"
+    return reject(Code.TYPE_TOO_LARGE, at, message, "keep only the fields that you need")
 
 
 def duplicate_field(at: int) -> Refusal:
@@ -218,6 +248,7 @@ def common(a: SqlType, b: SqlType) -> SqlType | None:
 
 
 def _common_nested(a: SqlType, b: SqlType) -> SqlType | None:
+    spend(STEP // 8 * (len(a.inner) + len(b.inner)))
     if a.kind == "struct":
         fields = dict(zip(a.names, a.inner, strict=True))
         for name, type_ in zip(b.names, b.inner, strict=True):

@@ -9,6 +9,7 @@ import re
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
+from pipelines.sql.limits import STEP, metered, spend
 from pipelines.sql.quoting import string_literal
 
 # Runs of letters, of which those of a zone are named; text in quotes and all else.
@@ -38,6 +39,7 @@ def zoned_text(moment: str, ms: str, pattern: str, zone: str) -> str:
     return f"concat({', '.join(texts)})"
 
 
+@metered
 def _zone(letters: str, offset: str, zone: str) -> str:
     if letters == "VV":
         return f"CASE WHEN {offset} IS NOT NULL THEN {string_literal(zone)} END"
@@ -54,6 +56,7 @@ def _zone(letters: str, offset: str, zone: str) -> str:
 
 def _short_name(offset: str, zone: str) -> str:
     """The newest name that the zone has had at each offset."""
+    spend(STEP * len(_YEARS))
     names: dict[int, str] = {}
     for year in _YEARS:
         for month in _MONTHS:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import pipelines
 from pipelines.plan import plan_hash, query_from_json, query_to_json
-from pipelines.sql import Pipeline, SqlError, parse_pipeline
+from pipelines.sql import Pipeline, SqlError, parse_pipeline, parse_script, parse_statement
+from pipelines.sql.quoting import string_literal
 
 FLIGHTS = (Path(pipelines.__file__).parent / "examples" / "flights.sql").read_text()
 STREAM = (
@@ -225,3 +227,16 @@ def test_any_string_literal_is_kept_in_the_printed_statement(text: str) -> None:
     query = parse_pipeline(STREAM + statement, pipeline="p").queries[0]
     assert literal in query.sql
     assert query == parse_pipeline(STREAM + query.sql, pipeline="p").queries[0]
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"], ids=repr)
+@pytest.mark.parametrize("start", ["", "\ufeff"], ids=["plain", "byte order mark"])
+def test_line_ends_and_byte_order_marks_within_literals_are_kept(start, newline):
+    literal = "a\r\nb\rc\nd\ufeff\u2028\x85\t "
+    lines = ["-- a comment", STREAM.strip(), "CREATE STREAM o AS SELECT k, -- the key", f"'{literal}' AS v FROM s;", ""]
+    text = start + newline.join(lines)
+    (query,) = parse_pipeline(text, pipeline="p").queries
+    assert string_literal(literal) == query.outputs[0].expression
+    _, parsed = parse_script(text)
+    assert literal == parsed.statement.query.items[1].expression.value
+    assert parsed.statement == parse_statement(parsed.text).statement == parse_statement(query.sql).statement

@@ -406,6 +406,7 @@ PROJECTIONS = [
     (projected("k, a, b", "FROM s PARTITION BY a, ▼k EMIT CHANGES;"), "FORMAT_MISMATCH"),
     (projected("k, ▼k AS again, a"), "DUPLICATE_KEY: key K is selected twice"),
     (projected("k").replace("SELECT", "▼SELECT"), "NO_VALUE_COLUMNS"),
+    (projected("k, TRANSFORM(ARRAY[ARRAY[a]], x => ▼EXPLODE(x))"), "MISPLACED_TABLE_FUNCTION: parameter of a lambda"),
     (projected("k, ▼x.*"), "UNKNOWN_QUALIFIER: X is not a source of this query"),
     (projected("k, a, ▼a"), "DUPLICATE_COLUMN: column A is in the result twice"),
     (projected("k, ▼NULL AS x"), "UNTYPED_VALUE: NULL has no type"),

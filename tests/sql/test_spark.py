@@ -1,4 +1,4 @@
-"""What the rendered text means to Spark: the values and types that ksqlDB's documentation gives."""
+"""What the rendered text means to Spark: the value and type of each expression."""
 
 from __future__ import annotations
 
@@ -115,6 +115,8 @@ NUMBERS = [
     ("LN(1)", 0.0),
     ("EXP(0)", 1.0),
     ("GREATEST(CAST(a AS BIGINT), b, nb)", 10_000_000_000),
+    ("GREATEST(a, b)", 10_000_000_000),
+    ("LEAST(a, m, nb)", Decimal("-3.25")),
     ("GREATEST(a, d)", 7.0),
     ("LEAST(CAST(a AS DECIMAL(10, 2)), m)", Decimal("-3.25")),
     ("LEAST(na, CAST(nb AS INT))", None),
@@ -146,9 +148,9 @@ STRINGS = [
     ("TRIM('  x ')", "x"),
     ("REPLACE(t, 'l', 'LL')", "HeLLLLo"),
     ("REPLACE(t, nt, 'x')", None),
-    ("LPAD('Foo', 7, 'Bar')", "BarBFoo"),
-    ("LPAD('Foo', 2, 'Bar')", "Fo"),
-    ("RPAD('Foo', 7, 'Bar')", "FooBarB"),
+    ("LPAD('gate', 9, '.-')", ".-.-.gate"),
+    ("LPAD('gate', 3, '.-')", "gat"),
+    ("RPAD('gate', 9, '.-')", "gate.-.-."),
     ("LPAD(t, 9, '')", None),
     ("LPAD(t, -1, 'x')", None),
     ("LPAD(t, 9, nt)", None),
@@ -161,6 +163,8 @@ STRINGS = [
     ("GREATEST('a', t, nt)", "a"),
 ]
 CONDITIONS = [
+    ("rowtime > '2023-11-14T22:13'", True),
+    ("rowtime BETWEEN '2021' AND '2023-11'", False),
     ("a = 7", True),
     ("a <> 7", False),
     ("a != 8", True),

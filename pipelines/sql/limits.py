@@ -1,0 +1,169 @@
+"""Limits on what planning a statement may cost and on the plans it may produce.
+
+Generated Spark SQL often repeats an operand, for example to test it for NULL before using it, and so does a named type
+or a variable. Nesting then grows a short statement exponentially. Two mechanisms bound that:
+
+- Size limits reject an expression, a type or a plan that Spark or Kafka could not handle, and point to it.
+- A work budget bounds the planner's own time and memory, whichever construct causes the growth. It counts work, not
+  seconds, so a statement gets the same answer on every machine. Code that loops or recurses over generated text or
+  over types must call `spend`, or be `metered`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import wraps
+from typing import ParamSpec
+
+from pipelines.plan import Query, query_to_json
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+
+# Of a pipeline file, or of one statement after variables are substituted.
+SCRIPT_LENGTH_MAX = 1_000_000
+TOKENS_MAX = 100_000
+# Characters that variables may add to one script, over all its statements.
+SUBSTITUTED_MAX = 10_000_000
+QUERIES_MAX = 1_000
+COLUMNS_MAX = 2_000
+# Fields and element types within one type, at all levels.
+TYPE_PARTS_MAX = 10_000
+# Levels of a type that expressions build. A type that is written out may have 20.
+TYPE_DEPTH_MAX = 40
+# An expression may expand to this many characters of Spark SQL, or to this multiple of its own length if that is more.
+EXPANDED_LENGTH_MAX, EXPANSION_FACTOR_MAX = 40_000, 50
+# Levels of parentheses and CASE in generated Spark SQL, which Spark parses and analyses recursively.
+SPARK_DEPTH_MAX = 320
+# Names, keywords and literals in all Spark SQL of a query. Spark analyses them for every batch.
+SPARK_TERMS_MAX = 50_000
+# A plan is one record of the batches topic, and brokers take about 1 MiB by default.
+PLAN_BYTES_MAX = 1_000_000
+WINDOWS_PER_RECORD_MAX = 100_000
+
+# The unit of work is one generated character. Visiting a node of a tree costs a step.
+STEP = 80
+WORK_MAX = 40_000_000
+
+SPLIT_HINT = "simplify it, or compute part of it in an earlier query"
+_SPARK_TOKEN = re.compile(r"'(?:[^'\\]++|\\.)*+'|`[^`]*`|\w+|[()]", re.DOTALL)
+# Spark's optimiser repeats operands too: `x BETWEEN a AND b` becomes two comparisons, `x LIKE 'a%b'` three tests, and
+# `right(x, n)` a test for NULL and a substring. These are the extra copies of the left operand, and all copies of a call.
+_REWRITTEN_OPERATORS = {"BETWEEN": 1, "LIKE": 2}
+_REWRITTEN_CALLS = {"right": 2}
+# The engine tests a DELIMITED field for each character that needs quotes.
+_DELIMITED_COPIES = 9
+_Arguments = ParamSpec("_Arguments")
+
+
+@dataclass
+class _Budget:
+    left: int = WORK_MAX
+    # The offset that the planner is working on.
+    at: int = 0
+
+
+_budget: ContextVar[_Budget | None] = ContextVar("planning_budget", default=None)
+
+
+@contextmanager
+def planning_budget() -> Iterator[None]:
+    """Count the work of the block against `WORK_MAX`. A block within another shares the outer one's budget."""
+    token = _budget.set(_budget.get() or _Budget())
+    try:
+        yield
+    finally:
+        _budget.reset(token)
+
+
+def spend(work: int, at: int | None = None) -> None:
+    """Charge work for the text at offset `at`, by default the last one given. Free outside `planning_budget`."""
+    budget = _budget.get()
+    if budget is None:
+        return
+    budget.left -= work
+    budget.at = budget.at if at is None else at
+    if budget.left < 0:
+        raise reject(Code.QUERY_TOO_LARGE, budget.at, "the SQL is too complex to plan", SPLIT_HINT)
+
+
+def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
+    """Charge every call of a function for the text that it returns."""
+
+    @wraps(generate)
+    def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:
+        text = generate(*arguments, **keywords)
+        spend(len(text) + STEP // 4)
+        return text
+
+    return charged
+
+
+def check_expansion(text: str, *, written: int, at: int) -> None:
+    """Reject Spark SQL that is out of proportion to the expression of `written` characters that it came from."""
+    limit = min(max(EXPANDED_LENGTH_MAX, EXPANSION_FACTOR_MAX * written), PLAN_BYTES_MAX)
+    if len(text) > limit:
+        message = f"the expression expands to more than {limit:,} characters of Spark SQL"
+        raise reject(Code.EXPRESSION_TOO_LARGE, at, message, SPLIT_HINT)
+
+
+def check_columns(count: int, at: int) -> None:
+    """Reject a stream, table or SELECT list with too many columns."""
+    if count > COLUMNS_MAX:
+        message = f"a stream, table or query may have at most {COLUMNS_MAX:,} columns"
+        raise reject(Code.TOO_MANY_COLUMNS, at, message, "declare and select only the columns that you need")
+
+
+def check_plan(query: Query, at: int) -> None:
+    """Reject a plan that Kafka could not store or Spark could not analyse."""
+    size = len(query_to_json(query))
+    spend(size + STEP * (len(query.source.columns) + len(query.outputs)), at)
+    if size > PLAN_BYTES_MAX:
+        message = f"the query's plan has {size:,} bytes, and the limit is {PLAN_BYTES_MAX:,}"
+        raise reject(Code.QUERY_TOO_LARGE, at, message, SPLIT_HINT)
+    terms = sum(copies * _terms(text, at) for text, copies in _expressions(query))
+    if terms > SPARK_TERMS_MAX:
+        message = f"the query expands to more than {SPARK_TERMS_MAX:,} terms of Spark SQL"
+        raise reject(Code.QUERY_TOO_LARGE, at, message, SPLIT_HINT)
+
+
+def _expressions(query: Query) -> Iterator[tuple[str, int]]:
+    """The Spark SQL of a plan, each text with how often the engine repeats it to serialize a result."""
+    keys, values = (_DELIMITED_COPIES if form == "delimited" else 1 for form in (query.key_format, query.value_format))
+    once = (query.where, query.having, query.timestamp, *(aggregate.argument for aggregate in query.aggregates))
+    yield from ((text, 1) for text in once if text)
+    yield from ((table.expression, 1) for table in query.tables)
+    yield from ((key.expression, keys) for key in query.group_by)
+    yield from ((output.expression, values) for output in query.outputs)
+
+
+@dataclass
+class _Level:
+    """An open parenthesis or CASE: how often Spark copies it, its terms so far, and those of its latest operand."""
+
+    copies: int = 1
+    terms: int = 0
+    operand: int = 0
+
+
+def _terms(text: str, at: int) -> int:
+    """How many terms Spark SQL has once Spark has rewritten it. Rejects text that is nested too deeply."""
+    levels, previous = [_Level()], ""
+    for token in _SPARK_TOKEN.findall(text):
+        spend(STEP // 8)
+        if token in ("(", "CASE"):
+            levels.append(_Level(_REWRITTEN_CALLS.get(previous, 1)))
+            if len(levels) > SPARK_DEPTH_MAX:
+                message = f"an expression of the query expands to more than {SPARK_DEPTH_MAX} levels of Spark SQL"
+                raise reject(Code.NESTING_TOO_DEEP, at, message, SPLIT_HINT)
+        else:
+            closed = levels.pop() if token in (")", "END") else _Level(terms=1)
+            level = levels[-1]
+            added = closed.copies * closed.terms + level.operand * _REWRITTEN_OPERATORS.get(token, 0)
+            level.terms += added
+            level.operand = 0 if token in ("WHEN", "THEN", "ELSE", "AND", "OR") else level.operand + added
+        previous = token
+    return levels[0].terms
