@@ -66,7 +66,9 @@ def with_topic(statement: CreateAs, topic: str) -> CreateAs:
 
 def with_query_id(statement: InsertSelect, name: str) -> InsertSelect:
     """The statement with its query named."""
-    return replace(statement, properties=_properties({"QUERY_ID": name}))
+    items = statement.properties.items if statement.properties is not None else ()
+    others = (item for item in items if item.name != "QUERY_ID")
+    return replace(statement, properties=Properties((*_properties({"QUERY_ID": name}).items, *others)))
 
 
 def _properties(values: dict[str, str]) -> Properties:
