@@ -6,7 +6,10 @@ from threading import Lock
 
 
 class UncommittedBudget:
-    """`bytes_max` in equal shares, a share a task; who has more than that commits early. Safe for any thread."""
+    """A memory limit for uncommitted data, shared equally by the open tasks that use it. Thread-safe.
+
+    A task that exceeds its share commits early.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         if bytes_max < 1:
@@ -27,6 +30,6 @@ class UncommittedBudget:
 
     @property
     def share_bytes(self) -> int:
-        """What each task may have now."""
+        """The current share of each task."""
         with self._lock:
             return self.bytes_max // max(1, len(self._tasks))

@@ -28,7 +28,10 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class StoreBuilder(Generic[T]):
-    """`typed` puts the types over the store of bytes. A changelog is on and a cache off unless told otherwise."""
+    """Builds a typed store. Create one with a `..._store_builder` function in `statestore.stores`.
+
+    By default the store has a changelog and no cache. Each `with_` method returns a new builder.
+    """
 
     supplier: StoreSupplier[Any]
     typed: Callable[[Any], T]
@@ -38,7 +41,7 @@ class StoreBuilder(Generic[T]):
 
     def __post_init__(self) -> None:
         if self.supplier is None:
-            raise TypeError("a builder needs a supplier")
+            raise TypeError("the store builder needs a supplier, not None")
 
     @property
     def name(self) -> str:
@@ -46,39 +49,39 @@ class StoreBuilder(Generic[T]):
         return self.supplier.name
 
     def with_caching_enabled(self) -> Self:
-        """Put the store behind the task's record cache.
+        """Buffer writes in the task's `RecordCache`, so that repeated puts of a key are written and logged once.
 
-        Where duplicates are retained it is not, with a warning; a versioned store raises `InvalidStateStore`.
+        A store that retains duplicates logs a warning and stays uncached. A versioned store raises `InvalidStateStore`.
         """
         if self.supplier.kind is Versioned:
             raise InvalidStateStore("a versioned store cannot be cached", store=self.name)
         if not self.supplier.cacheable:
-            _log.warning("store cannot be cached and is not", store=self.name)
+            _log.warning("this store cannot be cached; caching stays disabled", store=self.name)
             return self
         return replace(self, caching_enabled=True)
 
     def with_caching_disabled(self) -> Self:
-        """Write every put at once."""
+        """Write and log every put."""
         return replace(self, caching_enabled=False)
 
     def with_logging_enabled(self, topic_config: Mapping[str, str] | None = None) -> Self:
-        """Keep a changelog; `topic_config` goes over the settings that the store's kind asks for."""
+        """Keep a changelog. `topic_config` overrides the topic settings of the store type."""
         return replace(self, logging_enabled=True, topic_config=topic_config or {})
 
     def with_logging_disabled(self) -> Self:
-        """Keep no changelog: what is lost of the store cannot be restored."""
+        """Keep no changelog. The store cannot be restored if its local data is lost."""
         return replace(self, logging_enabled=False, topic_config={})
 
     def log_config(self) -> dict[str, str]:
-        """Settings of the changelog's topic; empty if there is none."""
+        """The settings of the changelog topic; empty if logging is disabled."""
         if not self.logging_enabled:
             return {}
         return changelog_topic.configured(self.supplier.get().changelog_config(), topic=self.topic_config)
 
     def build(self, defaults: StoreDefaults | None = None, *, cache: RecordCache | None = None) -> T:
-        """The store, not opened. `cache` is the task's, needed if caching is on."""
+        """A new, unopened store. `cache` is required if caching is enabled."""
         if self.caching_enabled and cache is None:
-            raise ValueError(f"store {self.name} is to be cached, but there is no cache")
+            raise ValueError(f"store {self.name} has caching enabled, but no RecordCache was passed as cache")
         used = cache if self.caching_enabled else None
         return self.typed(self._supplier().get(defaults, cache=used, logged=self.logging_enabled))
 

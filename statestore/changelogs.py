@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from statestore.changelog_topic import changelog_topic, configured
+import structlog
+
+from statestore.changelog_topic import ADDITIONAL_RETENTION_MS, changelog_topic, configured
 from statestore.commitnote import CommitNote
 from statestore.config import StreamConfig
-from statestore.errors import InvalidConfig, Unrecoverable
+from statestore.errors import InvalidConfig, Unavailable, Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.kafka.refusals import refusal
 from statestore.kinds.base import Kind
+from statestore.kinds.version_log import VersionLog
 from statestore.restore import Changelog
+
+log = structlog.get_logger()
+_RETENTIONS = ("retention.ms", "min.compaction.lag.ms")
+_RECORD_BYTES = "max.message.bytes"
+# A history record is up to 16 bytes larger than the record of the same version in the store's own changelog.
+_HISTORY_EXTRA_BYTES = 64
 
 
 class Changelogs:
@@ -24,38 +34,103 @@ class Changelogs:
         self._admin = Admin(config.kafka)
         self._reader = reader
         self._topic_configs = topic_configs or {}
+        self._partitions = 0
+        # Per topic and setting: the value it has and the higher one that the store needs.
+        self._too_low: dict[str, dict[str, tuple[int, int]]] = {}
+        self._record_bytes: dict[str, int] = {}
+
+    def check(self, kinds: Iterable[Kind]) -> None:
+        """Raise `InvalidConfig` if an input is missing or a changelog does not match the inputs. Changes nothing."""
+        self._partitions = self._input_partitions()
+        topics = [changelog_topic(self._config.application, kind.name) for kind in kinds if kind.logged]
+        for about in self._admin.describe(topics).values():
+            if about.partitions != self._partitions:
+                raise InvalidConfig(
+                    "the changelog topic has another number of partitions than the input",
+                    topic=about.name,
+                    found=about.partitions,
+                    input_partitions=self._partitions,
+                    hint="adding input partitions moves keys between tasks; use a new application name",
+                )
 
     def look(self, kinds: Iterable[Kind], note: CommitNote | None) -> dict[str, Changelog]:
-        """The changelog of every store that has one, by its name, as it is now: ask after owning the task.
+        """The changelog of every store that has one, by its name, as it is now: ask after `check` and owning the task.
 
         Raises `Unrecoverable` if one is missing that the task's last commit speaks of.
         """
-        partitions = self._partitions()
-        return {kind.name: self._look(kind, note, partitions) for kind in kinds if kind.logged}
+        return {kind.name: self._look(kind, note) for kind in kinds if kind.logged}
 
-    def _look(self, kind: Kind, note: CommitNote | None, partitions: int) -> Changelog:
+    def _look(self, kind: Kind, note: CommitNote | None) -> Changelog:
         topic, partition = changelog_topic(self._config.application, kind.name), self._config.partition
         if note is not None and kind.name in note.stores and topic not in self._admin.describe([topic]):
             raise Unrecoverable(
-                "changelog topic is missing, but a commit speaks of it",
+                "the changelog topic is missing, but the task has committed records to it",
                 store=kind.name,
                 topic=topic,
-                hint="restore the topic from a backup, or start the application anew under another name",
+                hint="restore the topic from a backup, or start over with a new application name",
             )
         settings = configured(kind.changelog_config(), topic=self._topic_configs.get(kind.name))
-        about = self._admin.create(topic, partitions=partitions, settings=settings)
+        if isinstance(kind, VersionLog):
+            record_bytes = min(self._record_bytes[kind.owner.name] + _HISTORY_EXTRA_BYTES, 2**31 - 1)
+            settings = {_RECORD_BYTES: str(record_bytes), **settings}
+        about = self._admin.create(topic, partitions=self._partitions, settings=settings)
         first, end = self._reader.begin_and_end(topic, partition)
         configs = self._admin.configs(topic)
+        self._record_bytes[kind.name] = max(int(configs[_RECORD_BYTES]), int(settings.get(_RECORD_BYTES, 0)))
+        self._too_low[topic] = {
+            name: (int(configs[name]), int(settings[name]))
+            for name in (*_RETENTIONS, _RECORD_BYTES)
+            if name in settings and _limit(configs[name]) < _limit(settings[name])
+        }
         retention, policy = configs.get("delete.retention.ms", "86400000"), configs.get("cleanup.policy", "compact")
         return Changelog(topic, about.topic_id, partition, first, end, int(retention), policy)
 
-    def _partitions(self) -> int:
+    def extend(self) -> None:
+        """Raise the retention and record size limit of the topics that `look` found too low. Nothing is ever lowered."""
+        for topic, low in self._too_low.items():
+            wanted = {name: str(value) for name, (_, value) in low.items()}
+            if not wanted:
+                continue
+            try:
+                self._admin.configure(topic, wanted)
+                log.info("changelog topic settings raised", topic=topic, settings=wanted)
+            except Unavailable as error:
+                if refusal(error) is None:
+                    raise
+                if any(
+                    name in _RETENTIONS and has < needs - ADDITIONAL_RETENTION_MS for name, (has, needs) in low.items()
+                ):
+                    hint = "apply these settings to the topic, or allow this Kafka user to alter it"
+                    raise InvalidConfig(
+                        "the changelog topic keeps less than the store's retention",
+                        topic=topic,
+                        needs=wanted,
+                        hint=hint,
+                    ) from error
+                log.warning("not allowed to raise changelog topic settings", topic=topic, settings=wanted)
+
+    def require_outputs(self, outputs: Iterable[tuple[str, int]]) -> None:
+        """Raise `InvalidConfig` if one of these topics or partitions does not exist. Partition -1 is any."""
+        outputs = sorted(outputs)
+        found = self._admin.describe(sorted({topic for topic, _ in outputs}))
+        for topic, partition in outputs:
+            if topic not in found:
+                raise InvalidConfig("the output topic does not exist", topic=topic, hint="create the topic")
+            if partition >= found[topic].partitions:
+                raise InvalidConfig(
+                    "the output topic has no such partition",
+                    topic=topic,
+                    partition=partition,
+                    partitions=found[topic].partitions,
+                )
+
+    def _input_partitions(self) -> int:
         """As many as the input with the most has."""
         config = self._config
         inputs = self._admin.describe(config.inputs)
         if any(topic not in inputs or inputs[topic].partitions <= config.partition for topic in config.inputs):
             raise InvalidConfig(
-                "an input topic does not exist or has no such partition",
+                "an input topic does not exist or does not have the task's partition",
                 inputs=", ".join(config.inputs),
                 partition=config.partition,
             )
@@ -68,8 +143,13 @@ class Changelogs:
                 self._reader.read(changelog.topic, changelog.partition, start=changelog.first)
             ):
                 raise Unrecoverable(
-                    "changelog has records, or had some, but the group has no input offsets",
+                    "the changelog is not new, but the consumer group has no committed input offsets",
                     topic=changelog.topic,
                     group=self._config.application,
-                    hint="they expire after the broker's offsets.retention.minutes without a commit; set the group's offsets to where the input was, or use another application name",
+                    hint="offsets expire after the broker's offsets.retention.minutes; set the group's offsets to where processing stopped, or use a new application name",
                 )
+
+
+def _limit(setting: str) -> float:
+    """A topic setting as a number; -1 means unlimited."""
+    return float("inf") if int(setting) < 0 else int(setting)

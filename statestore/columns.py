@@ -94,7 +94,10 @@ class Columns:
         """Without the records that have no key."""
         if not self.keys.null_count:
             return self
-        kept = self.keys.is_valid()
+        return self.only(self.keys.is_valid())
+
+    def only(self, kept: pa.BooleanArray) -> Columns:
+        """The records for which `kept` is true."""
         return Columns(
             self.keys.filter(kept),
             self.values.filter(kept),

@@ -66,7 +66,10 @@ class CommitFile:
         fields = json.loads(line)
         if fields["format"] != FORMAT:
             raise FormatUnsupported(
-                "commit file has another format", path=self.path, found=fields["format"], supported=FORMAT
+                "the commit file has an unsupported format version",
+                path=self.path,
+                found=fields["format"],
+                supported=FORMAT,
             )
         entries = [
             (bytes.fromhex(key), None if value is None else bytes.fromhex(value)) for key, value in fields["entries"]

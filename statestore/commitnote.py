@@ -2,7 +2,10 @@
 
 The note is the metadata of the consumer group's offsets, so it becomes true with the transaction that commits them:
 
-    {"v":1,"owner":"<who>","number":<n-th commit>,"stores":{"<store>":["<changelog topic id>",<next offset>]}}
+    {"v":1,"owner":"<who>","number":<n-th commit>,"stores":{"<store>":["<changelog topic id>",<next offset>]},
+     "times":[<stream time of each store, in the same order>]}
+
+`times` is optional. It is left out if no store has a stream time, or if the note would not fit with it.
 
 A task reads it after it has fenced older owners, and knows then which version of its stores is committed. About 60
 stores fit into the 4096 bytes that the broker allows. Offsets that another program has committed have no note.
@@ -16,6 +19,8 @@ from dataclasses import dataclass, field
 from statestore.version import ChangelogPosition
 
 _VERSION = 1
+# The broker's default `offset.metadata.max.bytes`.
+_BYTES_MAX = 4096
 
 
 @dataclass(frozen=True)
@@ -25,11 +30,17 @@ class CommitNote:
     owner: str = ""
     number: int = 0
     stores: dict[str, ChangelogPosition] = field(default_factory=dict)
+    stream_times: dict[str, int] = field(default_factory=dict)
 
     def encode(self) -> str:
         """As text."""
         stores = {name: [at.topic_id, at.offset] for name, at in self.stores.items()}
         fields = {"v": _VERSION, "owner": self.owner, "number": self.number, "stores": stores}
+        if self.stream_times:
+            times = [self.stream_times.get(name, -1) for name in stores]
+            text = json.dumps({**fields, "times": times}, separators=(",", ":"))
+            if len(text) <= _BYTES_MAX:
+                return text
         return json.dumps(fields, separators=(",", ":"))
 
     @classmethod
@@ -42,6 +53,7 @@ class CommitNote:
             stores = {
                 name: ChangelogPosition(topic_id, offset) for name, (topic_id, offset) in fields["stores"].items()
             }
-            return cls(fields["owner"], fields["number"], stores)
+            times = {name: at for name, at in zip(stores, fields.get("times", ()), strict=False) if at >= 0}
+            return cls(fields["owner"], fields["number"], stores, times)
         except (ValueError, TypeError, KeyError):
             return None

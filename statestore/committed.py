@@ -35,11 +35,14 @@ _OPEN_S = 10.0
 
 
 class CommittedStores(TaskStores):
-    """For stores that are read and never written. Any thread may read.
+    """A read-only `TaskStores` over the folder of a task that another process runs (`StreamConfig.task_folder`).
 
-    Raises `Unavailable` where the folder stays in change or is restored for ten seconds, `InvalidInput` for a write, for a store that
-    its owner has not made and for one of the program's own, and `TaskCorrupted` for one without transactions that is
-    being written: it has no commit.
+    Build the store as its owner does, call `store.init(committed)`, read from any thread, then call `close()`. It shows
+    the last commit at the time the first store was opened; create a new one to see later commits.
+
+    Raises `Unavailable` if the folder is being restored or keeps changing for ten seconds. Raises `InvalidInput` for a
+    write, an unknown store or a custom store, `InvalidConfig` for an in-memory store, and `TaskCorrupted` for a
+    non-transactional store that its owner has open.
     """
 
     def __init__(self, folder: Path, *, rocks: RocksConfig | None = None) -> None:
@@ -63,7 +66,7 @@ class CommittedStores(TaskStores):
         database = Database(self.committed, [], self._rocks, read_only=True)
         if self._standing() != before:
             database.close()
-            raise Unavailable("stores changed while they were opened", folder=self.folder, hint="try again")
+            raise Unavailable("the stores changed while they were being opened", folder=self.folder, hint="try again")
         return database
 
     def _standing(self) -> tuple[int, ...]:
@@ -72,18 +75,30 @@ class CommittedStores(TaskStores):
         Raises `Unavailable` while a commit is being copied, and while stores are restored.
         """
         if restoring_file(self.folder).exists():
-            raise Unavailable("stores are being restored", folder=self.folder, hint="try again, or start the owner")
+            raise Unavailable(
+                "stores are being restored",
+                folder=self.folder,
+                hint="retry; if the task that owns the folder is not running, start it",
+            )
         if not self.committed.exists():
-            raise InvalidInput("folder has no stores", folder=self.folder, hint="name the task's own folder")
+            raise InvalidInput(
+                "folder has no stores",
+                folder=self.folder,
+                hint="pass the task's folder: <folder>/<application>/<partition>",
+            )
         if copying := next(self.folder.glob("*.commit"), None):
-            raise Unavailable("a commit is being applied", file=copying, hint="try again, or start the owner")
+            raise Unavailable(
+                "a commit is being applied",
+                file=copying,
+                hint="retry; if the task that owns the folder is not running, start it",
+            )
         # RocksDB notes new families in its manifest, of which there is one but for a moment.
         manifests = [path.stat().st_size for path in self.committed.glob("MANIFEST-*")]
         return (*(path.stat().st_mtime_ns for path in (self.folder, self.committed)), *manifests)
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
         if not persistent:
-            raise InvalidConfig("store is in the memory of its own process", store=store)
+            raise InvalidConfig("an in-memory store cannot be read from another process", store=store)
         return _Reading(store, self.database)
 
     def version(self, store: str, *, persistent: bool, seen_by: Transaction | None = None) -> StoreVersion | None:
@@ -94,7 +109,9 @@ class CommittedStores(TaskStores):
 
     def folder_of(self, store: str) -> Path:
         raise InvalidInput(
-            "what a store of the program's own keeps may be in change", store=store, hint="ask its owner"
+            "a custom store cannot be read from another process",
+            store=store,
+            hint="read it in the process that runs the task",
         )
 
     def log(self, record: ChangelogRecord) -> None:
@@ -121,4 +138,6 @@ class _Reading(DirectTransaction):
 
 
 def _refuse(store: str) -> NoReturn:
-    raise InvalidInput("store is open for reading only", store=store, hint="its owner writes it")
+    raise InvalidInput(
+        "store is open for reading only", store=store, hint="write to it in the process that runs the task"
+    )

@@ -10,13 +10,15 @@ from statestore.store import TransactionalMechanism
 
 @dataclass(frozen=True)
 class KafkaConfig:
-    """How to reach Kafka.
+    """How to connect to Kafka.
 
     bootstrap_servers: `host:port[,host:port]`.
-    client: any librdkafka setting (`security.protocol`, `sasl.password`, …), given to every client; never logged.
-    transaction_timeout_ms: a transaction lasts as long as sending a batch takes, and the broker aborts it after this.
-        Longer survives slower brokers; shorter unblocks `read_committed` readers sooner when an owner is gone for good.
-    request_timeout_s: bound of one call that waits for Kafka, its retries included, before it is `Unavailable`.
+    client: librdkafka settings for every client, such as `security.protocol` and `sasl.password`. They are never
+        logged. A setting that librdkafka rejects raises `InvalidConfig` when a client is created.
+    transaction_timeout_ms: the broker aborts a transaction after this time. A transaction lasts only as long as sending
+        its records takes. A longer timeout tolerates slow brokers; a shorter one unblocks `read_committed` consumers
+        sooner after a crash.
+    request_timeout_s: how long one call waits for Kafka, including retries, before it raises `Unavailable`.
     """
 
     bootstrap_servers: str
@@ -32,14 +34,14 @@ class KafkaConfig:
 
 @dataclass(frozen=True)
 class RocksConfig:
-    """How RocksDB is tuned, per task.
+    """RocksDB settings of one task.
 
-    write_buffer_bytes: size of one memtable; larger takes more memory and makes fewer, larger files.
-    block_cache_bytes: cache of uncompressed blocks of the task.
-    log_bytes_max: size of the write-ahead log past which memtables are flushed. All of it is read again when a killed
-        process is followed by another; smaller opens faster then and writes more, smaller files.
-    entry_cache_bytes: entries that the task has written lately, kept as columns in front of RocksDB;
-        0 for none. Less than 2 GiB.
+    write_buffer_bytes: the size of a memtable. A larger one uses more memory and writes fewer, larger files.
+    block_cache_bytes: the size of the cache of uncompressed blocks.
+    log_bytes_max: memtables are flushed when the write-ahead log reaches this size. The whole log is read after a
+        crash, so a smaller one reopens faster but writes more files.
+    entry_cache_bytes: a cache of recently written entries, used by pipelines only. 0 disables it; it must be less than
+        2 GiB.
     """
 
     write_buffer_bytes: int = 32 * 1024 * 1024
@@ -49,7 +51,7 @@ class RocksConfig:
 
     def __post_init__(self) -> None:
         if not 0 <= self.entry_cache_bytes < 1 << 31:
-            raise ValueError("entry_cache_bytes must be from 0 to 2 GiB, which is more than a column can hold")
+            raise ValueError("entry_cache_bytes must be at least 0 and less than 2 GiB")
 
 
 @dataclass(frozen=True)
@@ -168,10 +170,11 @@ class SnapshotConfig:
 
 @dataclass(frozen=True)
 class StoreDefaults:
-    """What holds for every store of a pipeline that does not say otherwise.
+    """Settings for stores that do not set their own.
 
-    transactional: KIP-844 has it off. On, a crash costs a roll back instead of a full restore; off, writes are cheaper.
-    mechanism: how a transactional store keeps its uncommitted writes apart.
+    transactional: off by default, as in KIP-844. After a crash a transactional store rolls back, while any other store
+        is restored in full.
+    mechanism: where a transactional store keeps uncommitted writes.
     """
 
     transactional: bool = False
@@ -180,19 +183,26 @@ class StoreDefaults:
 
 @dataclass(frozen=True)
 class StreamConfig:
-    """One task of a program that reads Kafka in its own loop.
+    """Settings of one `StreamTask`.
 
-    application: name of the consumer group, prefix of the changelog topics and of the transactional id.
-    partition: the task reads this partition of every topic of `inputs`, and its stores' changelogs have it.
-    folder: where the local state of all of the application's tasks on this machine lives.
-    commit_interval_ms: longer commits more at once; shorter shows results sooner and repeats less after a crash.
-    uncommitted_bytes_max: what the task may keep in memory before it commits early, objects included, some 500 bytes
-        a write beside its own; shared if tasks share a budget.
-        A store with the mechanism AUTO has as much before it spills.
-    exactly_once: off, results may come twice after a crash, and nothing fences an older owner.
-    store_defaults: what holds for stores given as builders that do not say otherwise themselves.
-    positions_in_changelog: changelog records carry their store's position, so that it survives the loss of the disk;
-        costs some 100 bytes a record.
+    application: the consumer group id, and the prefix of the changelog topics and of the transactional id.
+    kafka: how to connect to Kafka.
+    inputs: the input topics.
+    partition: the partition that the task reads from every input and writes in every changelog.
+    folder: the state folder. The task uses `<folder>/<application>/<partition>`.
+    commit_interval_ms: time between commits. A longer interval has less overhead; a shorter one shows results sooner and
+        repeats less work after a crash.
+    uncommitted_bytes_max: memory that uncommitted writes and outputs may use before the task commits early. Each write
+        counts about 500 bytes more than its key and value. An `AUTO` store spills to disk at this size.
+    exactly_once: if False, the task uses no Kafka transactions: results can repeat after a crash, and an older
+        instance is not fenced.
+    positions_in_changelog: write the store's `Position` into each changelog record (about 100 bytes), so that it
+        survives the loss of the disk.
+    store_defaults: settings for stores that are passed as builders and do not set their own.
+    rocks: RocksDB tuning.
+    accept_loss: if Kafka has deleted input that the task has not read, log a warning and resume with the records that
+        remain, instead of raising `Unrecoverable`.
+    history_changelogs: keep a second changelog topic for each versioned store, so that its history survives compaction.
     """
 
     application: str
@@ -206,10 +216,12 @@ class StreamConfig:
     positions_in_changelog: bool = False
     store_defaults: StoreDefaults = field(default_factory=StoreDefaults)
     rocks: RocksConfig = field(default_factory=RocksConfig)
+    accept_loss: bool = False
+    history_changelogs: bool = True
 
     def __post_init__(self) -> None:
         if not self.inputs:
-            raise ValueError("a task has at least one input topic")
+            raise ValueError("inputs must name at least one topic")
 
     @property
     def transactional_id(self) -> str:

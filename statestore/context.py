@@ -30,7 +30,7 @@ class RecordContext:
 
 @dataclass(frozen=True)
 class ChangelogRecord:
-    """One record of a store's changelog, byte for byte as Kafka Streams writes it. A None value is a tombstone."""
+    """One record of a store's changelog. A value of None is a tombstone."""
 
     store: str
     key: bytes
@@ -67,17 +67,7 @@ class StoreVersion:
 
 
 class StoreContext(ABC):
-    """The task around a store: one per task, shared by its stores.
-
-    metrics: where stores count and time what they do.
-    record: set before each input record.
-    exactly_once: whether content that may belong to no commit is refused (`TaskCorrupted`) rather than used.
-    restoring: whether the stores may still lack what is committed: nobody but the task is to read them.
-    positions_in_changelog: whether changelog records carry the store's position in headers, as Kafka Streams writes
-        them with its consistency vectors switched on.
-    version_at_ms: the `written_at_ms` of versions that are written from here on, however late that is; None takes the time
-        of the write.
-    """
+    """What a store receives in `init`. `record` is the `RecordContext` being processed, or None."""
 
     metrics: Metrics
     record: RecordContext | None = None
@@ -96,14 +86,14 @@ class StoreContext(ABC):
 
     @abstractmethod
     def register(self, store: StateStore, restore: RestoreCallback | None = None) -> None:
-        """Take a store into the task. Raises `ValueError` if another open one has its name.
+        """Add a store to the task. Raises `ValueError` if an open store has the same name.
 
-        restore: what brings a store of the program's own (`kinds.custom`) back from its changelog.
+        restore: for a custom store, a function that applies a list of changelog records to it, in order.
         """
 
     @abstractmethod
     def folder_of(self, store: str) -> Path:
-        """Where a store of the program's own keeps its files: made here, deleted whenever the store is wiped."""
+        """The folder for a custom store's files. It is created here, and deleted whenever the store is wiped."""
 
     @abstractmethod
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:

@@ -6,14 +6,14 @@ catches one of these decides by its class alone; the fields are for people and l
 
 from __future__ import annotations
 
-# Of a process that ends because of `Fenced`.
 EXIT_FENCED = 3
+"""The exit code of a process that stops because of `Fenced`: 3."""
 
 
 class RollforwardError(Exception):
-    """Root of every error this project raises on purpose.
+    """The base class of all errors here. The class says what to do next; the text is for people.
 
-    `hint` is the next step for a person. `fields` are appended to the message as key=`value` pairs in the given order.
+    It has the attributes `message`, `hint` (the suggested next step) and `fields` (details, appended to the text).
     """
 
     def __init__(self, message: str, *, hint: str = "", **fields: object) -> None:
@@ -36,43 +36,43 @@ def _rebuild(kind: type[RollforwardError], message: str, hint: str, fields: dict
 
 
 class Fenced(RollforwardError):
-    """Another owner with a newer epoch lives: drop uncommitted work and stop. A process ends with `EXIT_FENCED` then."""
+    """Another instance has taken over the task. Stop; uncommitted work is dropped."""
 
 
 class TaskCorrupted(RollforwardError):
-    """The task's local store cannot be trusted: wipe it and recover."""
+    """The local store cannot be trusted. `StreamTask.open` handles this by restoring it from the changelog."""
 
 
 class Unavailable(RollforwardError):
-    """Something outside does not answer, or the work must be done again: retry with backoff, bounded."""
+    """A temporary failure, such as an unreachable broker or a full disk. Retry with backoff, a limited number of times."""
 
 
 class InvalidInput(RollforwardError):
-    """A record or statement is wrong: dead-letter topic, or tell the person who wrote it."""
+    """A record or statement is invalid. A retry fails in the same way: correct it or leave it out."""
 
 
 class InvalidConfig(RollforwardError):
-    """The configuration or the environment is wrong: fix it and restart."""
+    """A setting, topic or permission is wrong. Fix it and restart."""
 
 
 class FormatUnsupported(RollforwardError):
-    """Data was written by a version that this program does not read: stop."""
+    """Stored data has another format version, store type or segment interval than this program expects."""
 
 
 class DataCorrupted(RollforwardError):
-    """Data that should be right is not, and there is no other copy to take: stop, page someone."""
+    """Stored data is damaged and there is no other copy. Stop and investigate."""
 
 
 class Unrecoverable(RollforwardError):
-    """No correct way to the last committed version exists: stop, page someone. Never answered by starting empty."""
+    """Kafka has lost data that is needed to continue from the last commit. Stop and follow the hint."""
 
 
 class InvariantBroken(RollforwardError):
-    """The program contradicts itself: stop and report."""
+    """A bug in the calling program or in this library. Stop."""
 
 
 class InvalidStateStore(RollforwardError):
-    """A store was used before `init` or after `close` (Kafka Streams' InvalidStateStoreException)."""
+    """The store cannot serve this call, usually because it is closed or being restored."""
 
 
 def text_of(error: BaseException) -> str:

@@ -73,9 +73,9 @@ def _cut_up(entries: Iterable[T]) -> Iterator[list[T]]:
 
 
 class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
-    """(key, value) pairs.
+    """An iterator of (key, value) pairs that reads of a store return. It is also a context manager.
 
-    `ends_with_store`: a closed store ends the iterator instead of failing it, as Kafka Streams' windowed stores do.
+    After its store is closed it raises `InvalidStateStore`; iterators of window and session stores end instead.
     """
 
     def __init__(self, pieces: Iterator[list[tuple[K, V]]], *, ends_with_store: bool = False) -> None:
@@ -107,11 +107,11 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         return entry[0]
 
     def map(self, change: Callable[[K, V], tuple[K2, V2]]) -> StoreIterator[K2, V2]:
-        """The same entries, changed one by one as they are taken. Closing either closes both."""
+        """An iterator that applies `change` to each entry. Closing either iterator closes both."""
         return _Mapped(self, change)
 
     def close(self) -> None:
-        """Release what the iterator holds. Twice is harmless."""
+        """Release the iterator's resources. Safe to call twice."""
         self._end("iterator is closed")
 
     def store_closed(self) -> None:

@@ -17,9 +17,9 @@ LOG_EVERY_S = 5.0
 
 @dataclass(frozen=True)
 class Restoring:
-    """One restore: `store` takes in the records of its changelog from offset `start` up to `end`, which is excluded.
+    """One restore: `store` reads its changelog from offset `start` (inclusive) to `end` (exclusive).
 
-    Markers and compacted records take offsets too, so there may be fewer records than offsets.
+    There can be fewer records than offsets, because of transaction markers and compaction.
     """
 
     store: str
@@ -30,25 +30,25 @@ class Restoring:
 
 
 class RestoreListener:
-    """Does nothing unless overridden. An exception that it raises suspends the restore.
+    """Receives restore progress. Override the methods you need; an exception in one suspends the restore.
 
-    Every start is followed by one end or one suspension. A store that needs nothing has neither.
+    Each start is followed by one end or one suspension. A store that is up to date causes no calls.
     """
 
     def on_restore_start(self, restoring: Restoring) -> None:
-        """Restoring begins."""
+        """A restore starts."""
 
     def on_batch_restored(self, restoring: Restoring, *, offset: int, records: int) -> None:
-        """`records` more are in the store, which stands at `offset`."""
+        """Another `records` records were restored, up to `offset`."""
 
     def on_restore_end(self, restoring: Restoring, *, records: int) -> None:
-        """The store stands at `restoring.end`; `records` in all."""
+        """The restore is complete, with `records` records in total."""
 
     def on_restore_suspended(self, restoring: Restoring, *, records: int) -> None:
-        """Restoring was left before its end, after `records`. The next one goes on there, or begins anew."""
+        """The restore was interrupted after `records` records."""
 
     def on_snapshot_downloaded(self, *, done: int, total: int) -> None:
-        """`done` of `total` bytes of a snapshot are here, 0 at the beginning; the restore of what came after it follows."""
+        """`done` of `total` bytes of a snapshot are downloaded. Only pipelines use snapshots."""
 
 
 @contextmanager
@@ -71,7 +71,7 @@ def told(listener: RestoreListener, restoring: Restoring) -> Iterator[Callable[[
 
 
 class RestoreLog(RestoreListener):
-    """Start, end and suspension as structured logs, and what `RestoreMeter` tells of a long one."""
+    """A listener that logs the start, end and suspension of each restore, and its progress every five seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -103,7 +103,10 @@ def _about(restoring: Restoring) -> dict[str, Any]:
 
 
 class RestoreProgress(RestoreListener):
-    """Progress as offsets done of offsets to do, over all restores begun so far: what a progress bar takes."""
+    """A listener for a progress bar.
+
+    It calls `on_progress(done, total)` with the offsets of all restores started so far.
+    """
 
     def __init__(self, on_progress: Callable[[int, int], None]) -> None:
         self._on_progress = on_progress
@@ -124,9 +127,9 @@ class RestoreProgress(RestoreListener):
 
 
 class RestoreMeter(RestoreListener):
-    """How far one task's restore is, how fast, and how long it will take. Any thread may ask.
+    """A listener that measures the progress, rate and remaining time of a restore. Any thread may read it.
 
-    Of one that takes longer the log has a line every few seconds, with `about` in it.
+    It logs them every five seconds, with the fields in `about`.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic, **about: Any) -> None:
@@ -158,7 +161,7 @@ class RestoreMeter(RestoreListener):
             self._now = None
 
     def figures(self) -> dict[str, Any] | None:
-        """What is restored: `unit`, `amount` of it, `percent`, `per_second`, `left_s`; None if nothing is."""
+        """`unit`, `amount`, `percent`, `per_second` and `left_s` of the running restore; None if there is none."""
         return self._now
 
     def _begin(self, unit: str) -> None:
@@ -178,4 +181,4 @@ class RestoreMeter(RestoreListener):
         }
         if now - self._logged_at >= LOG_EVERY_S:
             self._logged_at = now
-            self._log.info("restore goes on", **self._now)
+            self._log.info("restore in progress", **self._now)

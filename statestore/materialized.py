@@ -22,7 +22,7 @@ T = TypeVar("T", bound=TypedStore[Any, Any, Any])
 
 @dataclass(frozen=True)
 class Materialized(Generic[K, V]):
-    """A value; every `with_…` gives a new one. Without a supplier the operation chooses the store."""
+    """All settings of a store in one value, as in the Kafka Streams DSL. Each `with_` method returns a copy."""
 
     store_name: str | None = None
     supplier: StoreSupplier[Any] | None = None
@@ -36,39 +36,39 @@ class Materialized(Generic[K, V]):
 
     @classmethod
     def named(cls, store_name: str) -> Self:
-        """A store of this name. Raises `TypeError` for None."""
+        """Settings for a store with this name. `store_builder` chooses its type."""
         if store_name is None:
-            raise TypeError("a store's name is a string, not None")
+            raise TypeError("the store name must be a string, not None")
         return cls(store_name)
 
     @classmethod
     def with_supplier(cls, supplier: StoreSupplier[Any]) -> Self:
-        """The store that `supplier` makes. Raises `TypeError` for None."""
+        """Settings for the store that `supplier` describes."""
         if supplier is None:
             raise TypeError("a supplier must not be None")
         return cls(supplier.name, supplier)
 
     def with_key_serde(self, keys: Serde[K]) -> Self:
-        """How keys become bytes."""
+        """Set the serde of the keys."""
         return replace(self, keys=keys)
 
     def with_value_serde(self, values: Serde[V]) -> Self:
-        """How values become bytes."""
+        """Set the serde of the values."""
         return replace(self, values=values)
 
     def with_retention(self, retention: Duration) -> Self:
-        """How long windows or sessions are kept. Raises `ValueError` if negative."""
+        """Set how long windows or sessions are kept. Raises `ValueError` if it is negative."""
         retention_ms = to_ms(retention)
         if retention_ms < 0:
             raise ValueError(f"retention must not be negative: {retention_ms} ms")
         return replace(self, retention_ms=retention_ms)
 
     def with_caching_enabled(self) -> Self:
-        """Put the store behind the record cache."""
+        """Buffer writes in the record cache. This is the default."""
         return replace(self, caching_enabled=True)
 
     def with_caching_disabled(self) -> Self:
-        """Write and forward every change."""
+        """Write and log every put."""
         return replace(self, caching_enabled=False)
 
     def with_logging_enabled(self, topic_config: Mapping[str, str] | None = None) -> Self:
@@ -80,15 +80,15 @@ class Materialized(Generic[K, V]):
         return replace(self, logging_enabled=False, topic_config={})
 
     def with_transactionality_enabled(self) -> Self:
-        """Make the store transactional, whatever the supplier or the pipeline says."""
+        """Make the store transactional. This overrides the supplier and the defaults."""
         return replace(self, transactionality=True)
 
     def with_transactionality_disabled(self) -> Self:
-        """Make the store not transactional, whatever the supplier or the pipeline says."""
+        """Make the store non-transactional. This overrides the supplier and the defaults."""
         return replace(self, transactionality=False)
 
     def store_supplier(self, kind: type[Kind] | None = None, **options: Any) -> StoreSupplier[Any] | None:
-        """What makes the store: the supplier given, or one of `kind` by this name. None if there is neither."""
+        """The supplier that was given, or else a new one for the store class `kind`. None if there is neither."""
         supplier = self.supplier
         if supplier is None and kind is not None and self.store_name is not None:
             kept = {} if self.retention_ms is None else {"retention_ms": self.retention_ms}
@@ -103,14 +103,15 @@ class Materialized(Generic[K, V]):
         windows: Windows | None = None,
         **options: Any,
     ) -> StoreBuilder[T]:
-        """What `make`, one of the `…_builder` functions of `stores`, makes of all that is said here.
+        """A builder with these settings. Caching is left out for stores that cannot be cached.
 
-        Without a supplier the store is a `kind` with these options, kept for the retention said here. Caching is left
-        out where a store cannot be cached. Raises `TypeError` if there is no supplier, no key or no value serde.
+        Raises `TypeError` if a serde is missing, or if there is neither a supplier nor a name and `kind`.
 
-        windows: those that the store is for. They give what is not said of size and retention; a store, a supplier's
-            too, that does not keep them for as long as they accept records raises `ValueError`, as Kafka Streams'
-            materializers of stores do.
+        make: one of the `..._store_builder` functions in `statestore.stores`.
+        kind: the store class to use if there is no supplier, such as `statestore.kinds.window.Window`. `options` are
+            its arguments.
+        windows: the windows that the store is for. They provide the default window size and retention. A retention that
+            is too short for them raises `ValueError`.
         """
         supplier = self.store_supplier(kind, **{**({} if windows is None else windows.store_options()), **options})
         if supplier is None or self.keys is None or self.values is None:
@@ -125,7 +126,7 @@ class Materialized(Generic[K, V]):
         return builder.with_logging_disabled()
 
     def transactional(self, defaults: StoreDefaults | None = None) -> bool:
-        """Whether the store will be transactional: said here, by the supplier, or by the pipeline, in this order."""
+        """Whether the store will be transactional. This value decides first, then the supplier, then the defaults."""
         if self.transactionality is not None:
             return self.transactionality
         if self.supplier is not None:
@@ -136,13 +137,13 @@ class Materialized(Generic[K, V]):
 def _check_retention(supplier: StoreSupplier[Any], windows: Windows) -> None:
     retention_ms = supplier.options.get("retention_ms")
     if retention_ms is None:
-        raise ValueError(f"store {supplier.name} keeps no windows")
+        raise ValueError(f"store {supplier.name} is not a window or session store")
     windows.check_retention(retention_ms)
 
 
 @dataclass(frozen=True)
 class StreamJoined:
-    """The stores of both sides of a stream-stream join, transactional alike (KIP-844)."""
+    """The two stores of a stream-stream join, with one transactional setting for both."""
 
     this_supplier: StoreSupplier[Any] | None = None
     other_supplier: StoreSupplier[Any] | None = None
@@ -157,7 +158,7 @@ class StreamJoined:
         return replace(self, transactionality=False)
 
     def store_suppliers(self) -> tuple[StoreSupplier[Any] | None, StoreSupplier[Any] | None]:
-        """What makes the stores of this and the other side."""
+        """The suppliers of this side and of the other side."""
         this, other = self.this_supplier, self.other_supplier
         return (
             None if this is None else this.with_transactionality(self.transactionality),

@@ -35,6 +35,8 @@ class Outbox:
     """`changelogs` is the topic of each store; `offsets` their next offsets, moved by `deliver`.
 
     bytes: an upper estimate of what waits, objects included.
+    outputs: topic and partition of each output since the last commit.
+    largest: size and topic of the largest record since the last commit.
     """
 
     producer: TransactionalProducer
@@ -44,6 +46,8 @@ class Outbox:
     offsets: dict[str, int]
     bytes: int = 0
     begun: bool = False
+    outputs: set[tuple[str, int]] = field(default_factory=set)
+    largest: tuple[int, str] = (0, "")
     _waiting: list[ChangelogRecord | Output] = field(default_factory=list)
 
     def __len__(self) -> int:
@@ -71,6 +75,7 @@ class Outbox:
             reach("program.begun")
         for record in self._waiting:
             if isinstance(record, Output):
+                self.outputs.add((record.topic, record.partition))
                 self._produce(record.topic, record, record.partition)
             else:
                 self._produce(self.changelogs[record.store], record, self.partition, store=record.store)
@@ -88,11 +93,16 @@ class Outbox:
     def ended(self) -> None:
         """The transaction was committed."""
         self.begun = False
+        self.outputs.clear()
+        self.largest = (0, "")
 
     def _produce(self, topic: str, record: ChangelogRecord | Output, partition: int, store: str = "") -> None:
         def delivered(offset: int) -> None:
             self.offsets[store] = offset + 1
 
+        size = len(record.key or b"") + len(record.value or b"")
+        if size > self.largest[0]:
+            self.largest = (size, topic)
         self.producer.produce(
             topic,
             key=record.key,

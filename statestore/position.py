@@ -16,7 +16,7 @@ _POSITION_HEADER = "c"
 
 @dataclass(frozen=True)
 class Position:
-    """A vector of offsets; it only grows. As a bound: a reader is up to it when it is at least as far everywhere."""
+    """The offset of the newest input record that a store reflects, by topic and partition (KIP-796)."""
 
     offsets: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
 
@@ -25,14 +25,14 @@ class Position:
         object.__setattr__(self, "offsets", MappingProxyType(frozen))
 
     def advanced(self, topic: str, partition: int, offset: int) -> Position:
-        """This position with one record more; a smaller offset than the known one changes nothing."""
+        """A copy that includes this offset. A lower offset than the known one changes nothing."""
         partitions = self.offsets.get(topic, {})
         if partitions.get(partition, -1) >= offset:
             return self
         return Position({**self.offsets, topic: {**partitions, partition: offset}})
 
     def merged(self, other: Position) -> Position:
-        """The larger offset of both, everywhere."""
+        """The higher offset of the two positions for each partition."""
         result = self
         for topic, partitions in other.offsets.items():
             for partition, offset in partitions.items():
@@ -81,7 +81,7 @@ class Position:
         """Reads what Kafka Streams wrote. Raises `FormatUnsupported` for another version than 0."""
         version, topics = struct.unpack_from(">bi", raw)
         if version != 0:
-            raise FormatUnsupported("position has another version", found=version, supported=0)
+            raise FormatUnsupported("the position header has an unsupported version", found=version, supported=0)
         at, offsets = 5, {}
         for _topic in range(topics):
             (length,) = struct.unpack_from(">i", raw, at)

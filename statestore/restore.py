@@ -48,12 +48,16 @@ class Changelog:
 
 @dataclass(frozen=True)
 class RestorePlan:
-    """What to do and why. Offsets of the changelog: `start` included, `end` not."""
+    """How a store is restored and why. It reads the changelog from `start` (inclusive) to `end` (exclusive).
+
+    `stream_time_ms` is the store's stream time at the last commit; -1 if that is not known.
+    """
 
     way: Way
     reason: str
     start: int
     end: int
+    stream_time_ms: int = -1
 
 
 def plan_restore(
@@ -68,17 +72,19 @@ def plan_restore(
     if refused:
         if beheaded := why_beheaded(changelog.first, changelog.cleanup_policy):
             raise Unrecoverable(
-                f"{beheaded}, so it does not give the store",
+                f"{beheaded}, so the store cannot be restored from it",
                 store=store,
                 topic=changelog.topic,
                 local=refused,
-                hint="restore the topic from a backup, or start the application anew under another name",
+                hint="restore the topic from a backup, or start over with a new application name",
             )
         return RestorePlan(Way.FULL_REPLAY, refused, changelog.first, end)
     assert local.offset is not None
     if local.offset == end:
-        return RestorePlan(Way.NOTHING, "store stands at the committed offset", end, end)
-    return RestorePlan(Way.ROLL_FORWARD, f"store stands at {local.offset}, {end} is committed", local.offset, end)
+        return RestorePlan(Way.NOTHING, "the local store is at the committed offset", end, end)
+    return RestorePlan(
+        Way.ROLL_FORWARD, f"the local store is at offset {local.offset}, the last commit at {end}", local.offset, end
+    )
 
 
 def _end(store: str, committed: ChangelogPosition | None, changelog: Changelog) -> int:
@@ -91,7 +97,7 @@ def _end(store: str, committed: ChangelogPosition | None, changelog: Changelog) 
             topic=changelog.topic,
             committed_topic_id=committed.topic_id,
             topic_id=changelog.topic_id,
-            hint="restore the topic from a backup, or start the application anew under another name",
+            hint="restore the topic from a backup, or start over with a new application name",
         )
     if changelog.end < committed.offset:
         raise Unrecoverable(
@@ -100,7 +106,7 @@ def _end(store: str, committed: ChangelogPosition | None, changelog: Changelog) 
             topic=changelog.topic,
             committed=committed.offset,
             end=changelog.end,
-            hint="restore the topic from a backup, or start the application anew under another name",
+            hint="restore the topic from a backup, or start over with a new application name",
         )
     return committed.offset
 
@@ -111,7 +117,7 @@ def _why_not_local(local: StoreVersion, changelog: Changelog, end: int, now_ms: 
         return "no local store"
     ahead = ""
     if local.offset > end:
-        ahead = f"local store is ahead: it stands at {local.offset}, {end} is committed"
+        ahead = f"local store is ahead: it is at offset {local.offset}, the last commit at {end}"
     at = ChangelogPosition(local.topic_id, local.offset)
     tail = Tail(changelog.topic_id, changelog.first, changelog.delete_retention_ms, now_ms)
     return why_not_from("local store", at, local.written_at_ms, tail, ahead=ahead, level=local.offset == end)
@@ -140,6 +146,7 @@ def load_store(
     """
     age = _Age.of(kind, plan, changelog, asked)
     restoring = Restoring(kind.name, changelog.topic, changelog.partition, plan.start, plan.end)
+    kind.restore_stream_time(plan.stream_time_ms)
     records = load(database, reader, restoring, kind.load, listener, piece_bytes=piece_bytes, headers=True)
     for space in kind.expired(database.spaces()):
         database.drop(space)
@@ -159,6 +166,7 @@ def restore_store(
     records = 0
     if plan.way is not Way.NOTHING and plan.start < plan.end:
         records = _replay(kind, plan, changelog, reader, listener, asked)
+    kind.restore_stream_time(plan.stream_time_ms)
     kind.restore([], offset=plan.end, topic_id=changelog.topic_id)
     return records
 
@@ -203,7 +211,7 @@ class _Age:
         age_s = (self.asked.at_ms - self.since_ms) / 1000 + self.asked.age_s()
         if age_s * 1000 >= self.changelog.delete_retention_ms:
             raise Unavailable(
-                "restore took longer than the changelog keeps deletions",
+                "the restore took longer than the changelog keeps tombstones",
                 topic=self.changelog.topic,
                 seconds=round(age_s),
                 hint="open the task again; if that takes as long, raise delete.retention.ms of the changelog",

@@ -22,14 +22,20 @@ Entry = tuple[bytes, bytes]
 
 
 class Isolation(Enum):
-    """Which version a read sees."""
+    """What a read sees.
+
+    `READ_UNCOMMITTED` includes the task's uncommitted writes, `READ_COMMITTED` only the last commit.
+    """
 
     READ_UNCOMMITTED = "read_uncommitted"
     READ_COMMITTED = "read_committed"
 
 
 class TransactionalMechanism(Enum):
-    """How a store keeps uncommitted writes apart (KIP-844, `RocksDBTransactionalMechanism`)."""
+    """Where a transactional store keeps uncommitted writes.
+
+    `INDEXED_BATCH` uses memory and `SECONDARY_STORE` a temporary RocksDB. `AUTO` starts in memory and spills to disk.
+    """
 
     INDEXED_BATCH = "indexed_batch"  # in memory, one atomic write at commit
     SECONDARY_STORE = "secondary_store"  # in a temporary RocksDB, copied at commit under a commit file
@@ -37,7 +43,7 @@ class TransactionalMechanism(Enum):
 
 
 class StateStore(ABC):
-    """What every store kind shares."""
+    """The interface of every store, as KIP-844 defines it. Subclass it to write a custom store."""
 
     @property
     @abstractmethod
@@ -46,10 +52,10 @@ class StateStore(ABC):
 
     @abstractmethod
     def init(self, context: StoreContext) -> None:
-        """Open the store in its task. A transactional store opens its first transaction here."""
+        """Open the store in its task."""
 
     def transactional(self) -> bool:
-        """Whether writes apply atomically at `commit` (KIP-844). False unless a store says otherwise."""
+        """Whether writes are applied atomically at `commit`. False by default."""
         return False
 
     @abstractmethod
@@ -61,34 +67,32 @@ class StateStore(ABC):
         """True between `init` and `close`."""
 
     def commit(self, offset: int | None) -> None:
-        """Make all writes since the last commit part of the committed version, together with `offset`.
+        """Commit all writes since the last commit, together with `offset`.
 
-        `offset` is the changelog's next offset to read (exclusive end of what the store holds); None forgets it.
-        Unless a store says otherwise it has no transactions, and this flushes what it buffers (KIP-844). Raises
-        `NotImplementedError` for a transactional store without a commit of its own.
+        `offset` is the next changelog offset to read, or None if it is unknown. A transactional store must override
+        this method; the default calls `flush`.
         """
         if self.transactional():
-            raise NotImplementedError(f"a transactional store has to commit: {self.name}")
+            raise NotImplementedError(f"a transactional store must implement commit: {self.name}")
         self.flush()
 
     def recover(self, offset: int | None) -> int | None:
-        """Return to a committed version after a crash and give the changelog offset it stands at.
+        """Return to a committed state after a crash, and return the changelog offset to restore from.
 
-        `offset` is the one the caller believes committed; `None` if it knows of none. The result is where the
-        changelog has to be read from; `None` means from its beginning. A store without transactions has nothing to
-        return to. Raises `NotImplementedError` for a transactional store without a recovery of its own.
+        `offset` is the offset that the caller believes is committed, or None. A result of None means the start of the
+        changelog. A transactional store must override this method; the default returns `offset`.
         """
         if self.transactional():
-            raise NotImplementedError(f"a transactional store has to recover: {self.name}")
+            raise NotImplementedError(f"a transactional store must implement recover: {self.name}")
         return offset
 
     @abstractmethod
     def flush(self) -> None:
-        """Write buffered, already committed data to disk. Never commits (KIP-844 splits the two)."""
+        """Write buffered, committed data to disk. It never commits."""
 
     @abstractmethod
     def close(self) -> None:
-        """Drop uncommitted writes and release everything. Closing twice is harmless."""
+        """Drop uncommitted writes and release all resources. Safe to call twice."""
 
 
 class KeyValueStore(StateStore):

@@ -22,7 +22,7 @@ from statestore.kinds.timestamped_window import TimestampedWindow
 from statestore.kinds.versioned import Versioned
 from statestore.kinds.window import Window
 from statestore.store import StateStore, TransactionalMechanism
-from statestore.supplier import Duration, StoreSupplier, to_ms
+from statestore.supplier import Duration, StoreSupplier, require_flag, to_ms
 from statestore.typed.key_value import TypedKeyValueStore, TypedTimestampedKeyValueStore
 from statestore.typed.serdes import Serde
 from statestore.typed.session import TypedSessionStore
@@ -41,40 +41,50 @@ _Mechanism = TransactionalMechanism | None
 def persistent_key_value_store(
     name: str, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[KeyValue]:
-    """A sorted map on disk."""
+    """A sorted key-value store in RocksDB.
+
+    These arguments mean the same in every factory:
+
+    name: letters, digits, `_` and `-`. `checkpoint` and `default` are reserved.
+    transactional: whether writes are kept apart until the commit. None uses `StoreDefaults`. Pass it by keyword.
+    mechanism: where uncommitted writes are kept. Setting it makes the store transactional, unless `transactional` is
+        False.
+    """
     return StoreSupplier(name, KeyValue, transactionality=transactional, mechanism=mechanism)
 
 
 def persistent_transactional_key_value_store(name: str, *, mechanism: _Mechanism = None) -> StoreSupplier[KeyValue]:
-    """`persistent_key_value_store`, transactional."""
+    """`persistent_key_value_store` with `transactional=True`."""
     return persistent_key_value_store(name, True, mechanism=mechanism)
 
 
 def persistent_timestamped_key_value_store(
     name: str, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[TimestampedKeyValue]:
-    """A sorted map on disk whose values have times."""
+    """A sorted key-value store in RocksDB that keeps a timestamp with each value."""
     return StoreSupplier(name, TimestampedKeyValue, transactionality=transactional, mechanism=mechanism)
 
 
 def persistent_transactional_timestamped_key_value_store(
     name: str, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[TimestampedKeyValue]:
-    """`persistent_timestamped_key_value_store`, transactional."""
+    """`persistent_timestamped_key_value_store` with `transactional=True`."""
     return persistent_timestamped_key_value_store(name, True, mechanism=mechanism)
 
 
 def in_memory_key_value_store(
     name: str, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[KeyValue]:
-    """A sorted map in memory."""
+    """A sorted key-value store in memory. It is restored from its changelog at every start."""
     return StoreSupplier(name, KeyValue, persistent=False, transactionality=transactional, mechanism=mechanism)
 
 
 def lru_map(
     name: str, max_cache_size: int, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[LruMap]:
-    """A map in memory that keeps its `max_cache_size` most recently used entries."""
+    """A key-value store in memory that keeps the `max_cache_size` most recently used entries."""
+    if isinstance(max_cache_size, bool):
+        raise TypeError(f"max_cache_size must be a number of entries, not {max_cache_size}")
     options = {"capacity": max_cache_size}
     return StoreSupplier(name, LruMap, options, persistent=False, transactionality=transactional, mechanism=mechanism)
 
@@ -90,7 +100,11 @@ def persistent_versioned_key_value_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Versioned]:
-    """Histories of values on disk. `history_retention` is also how late a record may come."""
+    """A store in RocksDB that keeps each key's earlier values and can be read as of a timestamp.
+
+    history_retention: how far behind stream time versions can be read and written.
+    segment_interval: the time span of the versions that expire together. The default depends on the history retention.
+    """
     return StoreSupplier(
         name,
         Versioned,
@@ -107,7 +121,7 @@ def persistent_transactional_versioned_key_value_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Versioned]:
-    """`persistent_versioned_key_value_store`, transactional."""
+    """`persistent_versioned_key_value_store` with `transactional=True`."""
     return persistent_versioned_key_value_store(name, history_retention, segment_interval, True, mechanism=mechanism)
 
 
@@ -119,7 +133,7 @@ def in_memory_versioned_key_value_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Versioned]:
-    """Histories of values in memory."""
+    """`persistent_versioned_key_value_store`, but in memory."""
     return StoreSupplier(
         name,
         Versioned,
@@ -143,7 +157,16 @@ def persistent_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Window]:
-    """Windows on disk. `retention` must last from a window's start to the end of its grace."""
+    """A store in RocksDB with a value per key and time window.
+
+    retention: how long after its start a window is kept, in stream time. It must cover the window size and grace
+        period.
+    window_size: the length of a window.
+    retain_duplicates: keep every value put for a key and window. As in Kafka Streams this is the fourth argument, so a
+        positional `True` there does not make the store transactional.
+    segment_interval: the time span of the windows that expire together. The default is half the retention, and at least
+        a minute.
+    """
     options = _windows(retention, window_size, retain_duplicates, segment_interval)
     return StoreSupplier(name, Window, options, transactionality=transactional, mechanism=mechanism)
 
@@ -157,7 +180,7 @@ def persistent_transactional_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Window]:
-    """`persistent_window_store`, transactional."""
+    """`persistent_window_store` with `transactional=True`."""
     return persistent_window_store(
         name,
         retention,
@@ -179,7 +202,7 @@ def persistent_timestamped_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[TimestampedWindow]:
-    """Windows on disk whose values have times."""
+    """`persistent_window_store` with a timestamp kept for each value."""
     options = _windows(retention, window_size, retain_duplicates, segment_interval)
     return StoreSupplier(name, TimestampedWindow, options, transactionality=transactional, mechanism=mechanism)
 
@@ -193,7 +216,7 @@ def persistent_transactional_timestamped_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[TimestampedWindow]:
-    """`persistent_timestamped_window_store`, transactional."""
+    """`persistent_timestamped_window_store` with `transactional=True`."""
     return persistent_timestamped_window_store(
         name,
         retention,
@@ -214,7 +237,7 @@ def in_memory_window_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Window]:
-    """Windows in memory."""
+    """`persistent_window_store`, but in memory."""
     options = _windows(retention, window_size, retain_duplicates, None)
     return StoreSupplier(name, Window, options, persistent=False, transactionality=transactional, mechanism=mechanism)
 
@@ -223,24 +246,34 @@ def in_memory_window_store(
 
 
 def persistent_session_store(
-    name: str, retention: Duration, transactional: bool | None = None, *, mechanism: _Mechanism = None
+    name: str,
+    retention: Duration,
+    transactional: bool | None = None,
+    *,
+    segment_interval: Duration | None = None,
+    mechanism: _Mechanism = None,
 ) -> StoreSupplier[Session]:
-    """Sessions on disk. `retention` must last for the gap and the grace."""
-    options = {"retention_ms": to_ms(retention)}
+    """A store in RocksDB with a value per key and session.
+
+    retention: how long after its end a session is kept, in stream time. It must cover the inactivity gap and grace
+        period.
+    segment_interval: as for `persistent_window_store`.
+    """
+    options = {"retention_ms": to_ms(retention), **_segments(segment_interval)}
     return StoreSupplier(name, Session, options, transactionality=transactional, mechanism=mechanism)
 
 
 def persistent_transactional_session_store(
-    name: str, retention: Duration, *, mechanism: _Mechanism = None
+    name: str, retention: Duration, *, segment_interval: Duration | None = None, mechanism: _Mechanism = None
 ) -> StoreSupplier[Session]:
-    """`persistent_session_store`, transactional."""
-    return persistent_session_store(name, retention, True, mechanism=mechanism)
+    """`persistent_session_store` with `transactional=True`."""
+    return persistent_session_store(name, retention, True, segment_interval=segment_interval, mechanism=mechanism)
 
 
 def in_memory_session_store(
     name: str, retention: Duration, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[Session]:
-    """Sessions in memory."""
+    """`persistent_session_store`, but in memory."""
     options = {"retention_ms": to_ms(retention)}
     return StoreSupplier(name, Session, options, persistent=False, transactionality=transactional, mechanism=mechanism)
 
@@ -251,51 +284,57 @@ def in_memory_session_store(
 def key_value_store_builder(
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedKeyValueStore[K, V]]:
-    """For a plain key-value store, in memory, on disk or an LRU map."""
+    """A builder for a key-value store or LRU map with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedKeyValueStore(store, keys, values))
 
 
 def timestamped_key_value_store_builder(
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedTimestampedKeyValueStore[K, V]]:
-    """For a timestamped key-value store. A plain one in memory becomes timestamped; one on disk does not keep times."""
+    """A builder for a key-value store of `ValueAndTimestamp`.
+
+    Any in-memory supplier keeps the timestamps. A persistent one must be timestamped, or every timestamp reads as -1.
+    """
     return TimestampedBuilder(supplier, lambda store: TypedTimestampedKeyValueStore(store, keys, values))
 
 
 def versioned_key_value_store_builder(
     supplier: StoreSupplier[Versioned], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedVersionedStore[K, V]]:
-    """For a versioned store."""
+    """A builder for a versioned store with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedVersionedStore(store, keys, values))
 
 
 def window_store_builder(
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedWindowStore[K, V]]:
-    """For a plain window store."""
+    """A builder for a window store with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedWindowStore(store, keys, values))
 
 
 def timestamped_window_store_builder(
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedTimestampedWindowStore[K, V]]:
-    """For a timestamped window store. A plain one in memory becomes timestamped; one on disk does not keep times."""
+    """A builder for a window store of `ValueAndTimestamp`.
+
+    Any in-memory supplier keeps the timestamps. A persistent one must be timestamped, or every timestamp reads as -1.
+    """
     return TimestampedBuilder(supplier, lambda store: TypedTimestampedWindowStore(store, keys, values))
 
 
 def session_store_builder(
     supplier: StoreSupplier[Session], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedSessionStore[K, V]]:
-    """For a session store."""
+    """A builder for a session store with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedSessionStore(store, keys, values))
 
 
 def custom_store_builder(name: str, make: Callable[[], StateStore]) -> StoreBuilder[Any]:
-    """For a store of the program's own (`kinds.custom`): `make` gives a new one, not opened, each time.
+    """A builder for your own subclass of `StateStore`. Each call of `make` must return a new, unopened store.
 
-    Whether it is persistent and transactional it says itself. It has a changelog, and is restored from it by what it
-    registers in its `init`, unless logging is disabled. What is opened anew holds what its folder does, or nothing. It
-    has no record cache. Raises `TypeError` if `make` gives no `StateStore`, and `ValueError` if it has another name.
+    The store itself says whether it is persistent and transactional. It has a changelog unless logging is disabled, and
+    is restored by the callback that it registers in `init`. It cannot use the record cache. Raises `TypeError` if
+    `make` returns no `StateStore`, and `ValueError` if the store has another name.
     """
     return StoreBuilder(StoreSupplier(name, Custom, {"make": make}), lambda store: store)
 
@@ -303,6 +342,7 @@ def custom_store_builder(name: str, make: Callable[[], StateStore]) -> StoreBuil
 def _windows(
     retention: Duration, window_size: Duration, retain_duplicates: bool, segment_interval: Duration | None
 ) -> dict[str, Any]:
+    require_flag("retain_duplicates", retain_duplicates)
     return {
         "retention_ms": to_ms(retention),
         "window_size_ms": to_ms(window_size),

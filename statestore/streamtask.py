@@ -32,9 +32,12 @@ from statestore.config import StreamConfig
 from statestore.context import Headers, RecordContext
 from statestore.errors import Fenced, InvariantBroken, RollforwardError, Unavailable
 from statestore.failpoints import reach
+from statestore.inputs import LostInput
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
+from statestore.kafka.refusals import refusal
 from statestore.kinds.base import Kind
 from statestore.kinds.custom import Custom
+from statestore.kinds.versioned import Versioned
 from statestore.layouts.timestamped import UNKNOWN
 from statestore.listener import RestoreListener
 from statestore.outbox import Output
@@ -51,17 +54,21 @@ COMMIT_AGAIN_S = 3_600.0
 
 
 class StreamTask:
-    """One thread uses it; any thread may read the stores. It opens the stores it is given, and closes them.
+    """One task of your own consumer loop. It commits its stores, outputs and input offsets in one Kafka transaction.
 
-    stores: each as a store, or as a builder, which follows the configuration's `store_defaults`; see `store`. One of
-        the program's own (`kinds.custom`) keeps a changelog unless its builder says otherwise.
-    topic_configs: settings of a store's changelog topic, by the store's name; they go over those of its kind and its
-        builder.
-    cache: what stands before stores whose builders have caching on.
-    listener: told how restoring goes.
-    budget: shared with the other tasks of the process; one of its own if None.
-    member: gives `consumer_group_metadata()` of the consumer that reads for this task, if it is a member of the group:
-        the group then refuses a commit after it has given the partition away.
+    Use it from one thread; any thread may read its stores. As a context manager it opens on entry, and commits and
+    closes on exit. After an exception it closes without a commit.
+
+    stores: stores or store builders. The task opens and closes them, and builds the builders with
+        `config.store_defaults`.
+    topic_configs: changelog topic settings by store name. They override those of the store type and of the builder.
+    listener: receives restore progress.
+    budget: a memory limit shared with other tasks. By default the task has its own.
+    member: if your consumer subscribes as a member of the group, pass its `consumer_group_metadata` method. Kafka then
+        rejects a commit after the partition has been reassigned.
+    cache: the record cache for builders that have caching enabled.
+    clock: the time source of the commit interval, for tests.
+    make_producer: creates the Kafka producer, for tests.
     """
 
     def __init__(
@@ -86,6 +93,9 @@ class StreamTask:
                 one = one.build(config.store_defaults, cache=cache)
             built.append(_of_task(one))
         self._stores: dict[str, StateStore] = {one.name: one.store if isinstance(one, Custom) else one for one in built}
+        if config.history_changelogs:
+            kinds = [one.store if isinstance(one, TypedStore) else one for one in built]
+            built += [kind.version_log() for kind in kinds if isinstance(kind, Versioned) and kind.logged]
         self._parts = TaskParts(
             config, built, uuid4().hex, topics, listener or RestoreListener(), member, make_producer
         )
@@ -94,6 +104,7 @@ class StreamTask:
         self._session: TaskSession | None = None
         self._asked = False
         self._taken = False
+        self._lost: list[LostInput] = []
         # When the commit interval began, and when Kafka got the last commit.
         self._committed_at_s = self._sent_at_s = 0.0
         self._log = log.bind(application=config.application, task=config.partition)
@@ -109,29 +120,36 @@ class StreamTask:
         try:
             if kind is None:
                 self.commit()
+                self._commit_past_markers()
         finally:
             self.close()
 
     def open(self) -> None:
-        """Own the task and bring its stores to the last commit.
+        """Lock the state folder, fence older instances of the task and restore the stores to the last commit.
 
-        Raises `Unrecoverable` if Kafka has lost what that takes, and `Unavailable` if Kafka does not answer or another
-        process still has the folder open.
+        If the task is already open, uncommitted work is dropped. Raises `Unavailable` if Kafka does not respond or
+        another process has locked the folder, `Unrecoverable` if Kafka has lost unread input or a changelog,
+        `InvalidConfig` for a wrong setting and `FormatUnsupported` if a store on disk does not match its definition.
         """
         self.close()
         session = TaskSession(self._parts)
         try:
             session.open()
-        except BaseException:
+        except BaseException as error:
             session.close()
+            if isinstance(error, (Unavailable, ProducerFatal)) and (refused := refusal(error)) is not None:
+                raise refused from error
+            if isinstance(error, ProducerFatal | TransactionAborted):
+                raise Unavailable("could not open the task", task=self.config.transactional_id, error=error) from error
             raise
         self._session = session
+        self._lost += session.inputs.lost
         self._asked = self._taken = False
         self._committed_at_s = self._sent_at_s = self._clock()
         self._budget.join(self)
 
     def close(self) -> None:
-        """Drop what is uncommitted, close the stores and release the folder. Closing twice is harmless."""
+        """Drop uncommitted work, close the stores and unlock the folder. Safe to call twice."""
         self._budget.leave(self)
         session, self._session = self._session, None
         if session is not None:
@@ -139,37 +157,44 @@ class StreamTask:
 
     @property
     def is_open(self) -> bool:
-        """False before `open` and after `close`, `Fenced`, or an `Unavailable` that opening again ran into, too."""
+        """Whether the task is open. It is closed after `Fenced`, and after any error that prevented it from reopening."""
         return self._session is not None
 
     @property
     def session(self) -> TaskSession:
         """The present one. Raises `Unavailable` if the task is not open."""
         if self._session is None:
-            raise Unavailable("task is not open", task=self.config.transactional_id, hint="open it again")
+            raise Unavailable("task is not open", task=self.config.transactional_id, hint="call open()")
         return self._session
 
     @property
     def context(self) -> TaskStores:
-        """What is around the stores, their metrics above all."""
+        """The task's store context. `context.metrics.figures(store_name)` returns the metrics of a store."""
         return self.session.context
 
     def store(self, name: str) -> Any:
-        """The store of that name. Raises `KeyError` if the task was not given it."""
+        """The store with this name. Raises `KeyError` if the task has none."""
         return self._stores[name]
 
     @property
     def plans(self) -> dict[str, RestorePlan]:
-        """How each store was restored when the task was opened."""
+        """How each store was restored at the last `open`, by store name.
+
+        A plan has `way`, `reason` and the changelog offsets `start` and `end`.
+        """
         return self.session.plans
+
+    @property
+    def lost_input(self) -> list[LostInput]:
+        """The losses of input that this object has accepted because `accept_loss` is set."""
+        return list(self._lost)
 
     # Working.
 
     def next_offset(self, topic: str) -> int:
-        """Where to read the input on. Ask after opening and after every `Unavailable`, and seek there.
+        """The offset to read next from this input topic. Seek there after `open` and after every `Unavailable`.
 
-        If a write of a store has failed, the task is opened again first, with errors as of `open`: of the record that
-        was being processed a part of the effects is missing, so nothing since the last commit counts.
+        If a store write has failed, this first reopens the task at its last commit, and can raise what `open` raises.
         """
         if self.session.failed:
             self.open()
@@ -178,21 +203,26 @@ class StreamTask:
         return offset
 
     def take(self, *records: RecordContext) -> None:
-        """The writes and outputs that follow come from these records: one, or a batch whose last one they stand for.
+        """Start processing a record, or a batch of records. The next commit includes their offsets.
 
-        Commits before it if that is due; errors as of `commit`. Raises `InvariantBroken` for a record that is before
-        the next offset, or if nobody asked for that since the task was opened.
+        Call it before the record's writes and outputs. It first commits earlier work if that is due, and can raise what
+        `commit` raises. Raises `InvariantBroken` if a record is before the next offset, or if `next_offset` has not
+        been called since the task was opened.
         """
         if not self._asked:
-            raise InvariantBroken("task was opened, but nobody has asked for its next offset")
+            raise InvariantBroken("call next_offset and seek there after the task is opened, before take")
         self.commit_if_due()
         session = self.session
         for record in records:
             expected = session.next.get((record.topic, record.partition))
             if expected is None or record.offset < expected:
                 raise InvariantBroken(
-                    "record is not of this task, or was taken before", record=record, next_offset=expected
+                    "the record is before the task's next offset, or is not from one of its input partitions",
+                    record=record,
+                    next_offset=expected,
                 )
+            if record.offset > expected:
+                session.inputs.skipped((record.topic, record.partition), expected)
             session.next[record.topic, record.partition] = record.offset + 1
         session.context.record = records[-1]
         self._taken = True
@@ -208,22 +238,27 @@ class StreamTask:
         timestamp_ms: int | None = None,
         headers: Headers = (),
     ) -> None:
-        """Send a record with the next commit. Without a time of its own it has that of the record being processed."""
+        """Add an output record to the next commit.
+
+        Partition -1 chooses the partition by key, as the Java client does. The default timestamp is that of the record
+        being processed.
+        """
         record = self.context.record
         time_ms = timestamp_ms if timestamp_ms is not None else record.timestamp_ms if record else UNKNOWN
         self.session.outbox.add(Output(topic, key, value, partition, time_ms, headers))
 
     @property
     def uncommitted_bytes(self) -> int:
-        """What the next commit takes in memory: what waits to be sent, and changes that do not spill to disk."""
+        """Estimated memory used by uncommitted writes and outputs."""
         return self.session.uncommitted_bytes
 
     # Committing.
 
     def commit_if_due(self) -> None:
-        """Commit if the interval is over or the task's share of the budget is used up.
+        """Commit if the commit interval has passed or the task has used its share of the memory budget.
 
-        For loops without input, too: a task that is idle commits the same once an hour, or Kafka would forget its place.
+        Call it when a poll returns nothing. An idle task commits its offsets once an hour, so that Kafka does not
+        expire them.
         """
         session, share_bytes = self.session, self._budget.share_bytes
         if (self._clock() - self._committed_at_s) * 1000 >= self.config.commit_interval_ms:
@@ -236,12 +271,11 @@ class StreamTask:
                 session.outbox.send()
 
     def commit(self) -> None:
-        """Commit all that was taken. When it returns, that is committed.
+        """Commit all taken records with their writes and outputs, or none of them.
 
-        Nothing is done if there is nothing, unless the last commit is an hour old.
-        Raises `Fenced` when another owner has the task: stop, or open it again if it is yours again. Raises
-        `Unavailable` when it was not committed or cannot be known: the task has gone back to its last commit, or is
-        closed; seek to `next_offset`.
+        Raises `Unavailable` if a retry can help: open the task if it is closed, then seek to `next_offset`. The other
+        errors are final: `Fenced` if another instance owns the task, `InvalidInput` if Kafka rejects a record,
+        `InvalidConfig` for a missing topic or permission, and `Unrecoverable` if input or a changelog was lost.
         """
         session = self.session
         reach("program.before-commit")
@@ -249,50 +283,70 @@ class StreamTask:
             session.flush_caches()
         finally:
             self._require_whole()
-        if self._taken or len(session.outbox) or self._clock() - self._sent_at_s >= COMMIT_AGAIN_S:
-            asked = self._asked or self._taken or len(session.outbox) > 0
-            with self._settled(), session.context.metrics.timed("commit", self.config.transactional_id):
-                session.transaction()
-                self._apply(session)
-            # Whatever it took, all that was taken is committed: a loop that had begun may go on where it is.
-            self._asked = asked
-            self._sent_at_s = self._clock()
+        if self._taken or len(session.outbox) or session.outbox.begun:
+            self._commit(session)
+        elif self._clock() - self._sent_at_s >= COMMIT_AGAIN_S:
+            session.next = session.inputs.past_markers(session.next)
+            self._commit(session)
         self._taken = False
         self._committed_at_s = self._clock()
+
+    def _commit(self, session: TaskSession) -> None:
+        asked = self._asked or self._taken or len(session.outbox) > 0
+        with self._settled(), session.context.metrics.timed("commit", self.config.transactional_id):
+            session.transaction()
+            self._apply(session)
+        # Whatever it took, all that was taken is committed: a loop that had begun may go on where it is.
+        self._asked = asked
+        self._sent_at_s = self._clock()
+
+    def _commit_past_markers(self) -> None:
+        """Before a planned stop. All work is committed, so a failure here is only logged."""
+        session = self.session
+        try:
+            moved = session.inputs.past_markers(session.next)
+            if moved != session.next:
+                session.next = moved
+                session.transaction()
+        except RollforwardError as error:
+            self._log.warning("could not commit the input offsets past transaction markers", error=str(error))
 
     def _require_whole(self) -> None:
         """A write that failed has left out a part of a record's effects, however the program went on."""
         if failed := self.session.failed:
             self.open()
-            hint = "the task is back at its last commit: seek to next_offset and go on"
-            raise Unavailable("a write has failed: nothing was committed", stores=", ".join(failed), hint=hint)
+            hint = "the task was reset to its last commit; seek to next_offset and continue"
+            raise Unavailable("a store write failed, so nothing was committed", stores=", ".join(failed), hint=hint)
 
     def _apply(self, session: TaskSession) -> None:
         """Failing here loses nothing: the commit exists, and opening again restores it."""
         try:
             session.apply()
         except RollforwardError as error:
-            self._log.error("commit could not be applied, task is opened again", error=str(error))
+            self._log.error("could not apply the commit to the local stores; reopening the task", error=str(error))
             self.open()
 
     @contextmanager
     def _settled(self) -> Iterator[None]:
         """What is done inside may leave the outcome unknown: then find it out."""
-        number = self.session.note.number + 1
+        session = self.session
+        number = session.note.number + 1
         try:
             yield
         except ProducerFenced as error:
             self.close()
-            raise Fenced("another owner has the task", task=self.config.transactional_id, error=error) from error
+            raise Fenced(
+                "another instance has taken over the task", task=self.config.transactional_id, error=error
+            ) from error
         except Fenced:
             self.close()
             raise
         except (TransactionAborted, ProducerFatal, Unavailable) as error:
-            self._settle(number, error)
+            self._settle(session, number, error)
 
-    def _settle(self, number: int, cause: RollforwardError) -> None:
+    def _settle(self, failed: TaskSession, number: int, cause: RollforwardError) -> None:
         """Open again, unless somebody else has claimed the task; raises `Unavailable` unless `number` was committed."""
-        self._log.warning("commit failed, asking kafka what became of it", error=str(cause))
+        self._log.warning("commit failed; checking its outcome in kafka", error=str(cause))
         task, owner = self.config.transactional_id, self._parts.owner
         try:
             # Our own transaction may still be open, so its end is not waited for.
@@ -302,11 +356,15 @@ class StreamTask:
             raise
         if note is not None and note.owner != owner:
             self.close()
-            raise Fenced("another owner has claimed the task", task=task, owner=note.owner)
+            raise Fenced("another instance has claimed the task", task=task, owner=note.owner)
         self.open()
         # The claim has taken one more number.
         if self.session.note.number - 1 < number:
-            hint = "the task is back at its last commit: seek to next_offset and go on"
+            size, topic = failed.outbox.largest
+            if (refused := refusal(cause, largest_record_bytes=size, topic=topic)) is not None:
+                raise refused from cause
+            self.session.topics.require_outputs(failed.outbox.outputs)
+            hint = "the task was reset to its last commit; seek to next_offset and continue"
             raise Unavailable("nothing was committed", task=task, error=cause, hint=hint) from cause
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from numbers import Real
 from typing import Any, Generic, TypeVar
 
 from statestore.cache.record_cache import RecordCache
@@ -29,7 +30,7 @@ S = TypeVar("S", bound=Kind)
 S2 = TypeVar("S2", bound=Kind)
 
 Duration = timedelta | int
-"""A length of time: a `timedelta`, or ms."""
+"""A `timedelta`, or a whole number of milliseconds."""
 
 _CACHED: dict[type[Kind], type[Kind]] = {
     KeyValue: CachedKeyValue,
@@ -41,16 +42,26 @@ _CACHED: dict[type[Kind], type[Kind]] = {
 
 
 def to_ms(duration: Duration) -> int:
-    """A length of time in whole ms. Raises `ValueError` if it does not fit into 63 bits."""
+    """A duration in whole milliseconds. Raises `TypeError` for another type, `ValueError` if it exceeds 63 bits."""
+    if isinstance(duration, bool):
+        raise TypeError(f"expected a duration, got {duration}; pass it by keyword, as in transactional={duration}")
+    if not isinstance(duration, timedelta | Real) or (isinstance(duration, float) and not duration.is_integer()):
+        raise TypeError(f"a duration must be a timedelta or a whole number of milliseconds, not {duration!r}")
     ms = duration // timedelta(milliseconds=1) if isinstance(duration, timedelta) else duration
     if ms > MAX_TIME_MS:
         raise ValueError(f"duration is too long: {ms} ms")
-    return ms
+    return int(ms)
+
+
+def require_flag(name: str, value: object) -> None:
+    """Raises `TypeError` for a value that is no flag: most likely a positional argument in the wrong place."""
+    if value not in (None, True, False):
+        raise TypeError(f"{name} must be True or False, not {value!r}; pass optional arguments by keyword")
 
 
 @dataclass(frozen=True)
 class StoreSupplier(Generic[S]):
-    """Makes stores of bytes. `options` are the kind's own; None in the two last fields leaves it to others."""
+    """The type and settings of a store. Create one with a factory in `statestore.stores`."""
 
     name: str
     kind: type[S]
@@ -61,16 +72,19 @@ class StoreSupplier(Generic[S]):
 
     def __post_init__(self) -> None:
         # Settings that no store can have are refused here, where they are made.
+        require_flag("transactional", self.transactionality)
+        if not isinstance(self.mechanism, TransactionalMechanism | None):
+            raise TypeError(f"mechanism must be a TransactionalMechanism, not {self.mechanism!r}")
         self.get()
 
     def transactional(self, defaults: StoreDefaults | None = None) -> bool:
-        """Whether `get` gives a transactional store. A mechanism without a word on transactions asks for them."""
+        """Whether the store will be transactional, given these defaults."""
         if self.transactionality is not None:
             return self.transactionality
         return self.mechanism is not None or (defaults or StoreDefaults()).transactional
 
     def with_transactionality(self, transactional: bool | None) -> StoreSupplier[S]:
-        """The same, transactional or not whatever the defaults; None changes nothing."""
+        """A copy that is transactional or not, whatever the defaults are. None changes nothing."""
         return self if transactional is None else replace(self, transactionality=transactional)
 
     def as_kind(self, kind: type[S2]) -> StoreSupplier[S2]:
@@ -83,7 +97,7 @@ class StoreSupplier(Generic[S]):
         return self.kind in _CACHED and not self.options.get("retain_duplicates", False)
 
     def get(self, defaults: StoreDefaults | None = None, *, cache: RecordCache | None = None, logged: bool = True) -> S:
-        """A store, not opened. With a `cache` it is behind that."""
+        """A new, unopened store whose keys and values are bytes."""
         chosen = self.mechanism or (defaults or StoreDefaults()).mechanism
         options: dict[str, Any] = {
             **self.options,

@@ -29,7 +29,17 @@ def record_time(key: bytes, context: RecordContext) -> int:
 
 
 class Suppression:
-    """A processor over a buffer. `forward` gets what leaves it."""
+    """Holds back the changes of each key in a `SuppressionBuffer` and forwards only the last one (KIP-328).
+
+    forward: receives each change that leaves the buffer, oldest first.
+    wait_ms: how long after its buffer time, in stream time, a key is forwarded.
+    max_records: the most keys that the buffer may hold.
+    max_bytes: the largest size that the buffer may have.
+    when_full: whether to forward early or to fail when a limit is exceeded.
+    buffer_time: gives a change's buffer time; by default the record's timestamp. For final window results, use the
+        window's end, and the grace period as `wait_ms`.
+    final_results: do not forward deletions.
+    """
 
     def __init__(
         self,
@@ -54,9 +64,9 @@ class Suppression:
         self._final_results = final_results
 
     def process(self, key: bytes, change: Change, context: RecordContext) -> None:
-        """Take a change in, then let out what is due.
+        """Buffer a change, then forward those that are due.
 
-        Raises `InvalidStateStore` if the buffer is over its limits and may not emit early.
+        Raises `InvalidStateStore` if the buffer exceeds a limit and `when_full` is `SHUT_DOWN`.
         """
         due_ms = self._buffer.observe(context.timestamp_ms) - self._wait_ms
         self._buffer.put(self._buffer_time(key, context), key, change, context)
@@ -67,7 +77,7 @@ class Suppression:
                 store=self._buffer.name,
                 records=self._buffer.num_records,
                 bytes=self._buffer.size_bytes,
-                hint="raise its limits, or let it emit early",
+                hint="raise max_records or max_bytes, or use WhenFull.EMIT",
             )
         self._buffer.evict_while(self._over_limit, self._emit)
 

@@ -3,8 +3,9 @@
 What is committed is Kafka's word: the input offsets of the consumer group, with a note beside them (`commitnote`) that
 says where each changelog stands. Local stores are a cache. Opening:
 
-    1  own       `init_transactions` of `<application>-<partition>`: an older owner cannot commit any more
-    2  look      input offsets and note
+    1  own       lock the folder and check the topics, so that a process that cannot run fences nobody; then
+                 `init_transactions` of `<application>-<partition>`: an older owner cannot commit any more
+    2  look      input offsets and note, and whether the inputs still have the records from there on
     3  restore   each store to the note's offset, from where it stands
     4  claim     commit the same offsets with a note of our own: an older owner sees it and keeps away
 
@@ -22,9 +23,10 @@ A crash before 4 drops all of it; one after it is found at the next opening as a
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import structlog
@@ -34,9 +36,10 @@ from statestore.clock import Moment, now_ms
 from statestore.commitnote import CommitNote
 from statestore.config import StreamConfig
 from statestore.context import StoreVersion
-from statestore.errors import Fenced, InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
+from statestore.errors import Fenced, InvalidConfig, InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
 from statestore.folders import take_place
+from statestore.inputs import Inputs
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.producer import (
     ABORT_S,
@@ -47,6 +50,7 @@ from statestore.kafka.producer import (
 )
 from statestore.kafka.reader import OffsetsGone, Reader
 from statestore.kinds.base import Kind
+from statestore.kinds.version_log import VersionLog
 from statestore.listener import RestoreListener
 from statestore.load import beside
 from statestore.lockholder import FolderLock
@@ -114,6 +118,8 @@ class TaskSession:
         self._asked = Moment()
         self._kinds = {one.name: one.store if isinstance(one, TypedStore) else one for one in self.parts.stores}
         self._reader = Reader(config.kafka)
+        self.inputs = Inputs(config, self._reader)
+        self.topics = Changelogs(config, self._reader, self.parts.topic_configs)
         producer = self.parts.make_producer(config.kafka, config.transactional_id, transactions=config.exactly_once)
         self.outbox = Outbox(producer, self._reader, config.partition, {}, {})
         self.context = self._new_context()
@@ -139,23 +145,23 @@ class TaskSession:
         """Steps 1 to 4. Raises `Fenced`, `Unrecoverable`, `Unavailable`."""
         config = self.parts.config
         # 1 Own.
+        self._lock = self._lock_folder()
+        self.topics.check(self._kinds.values())
         reach("program.before-init")
         self.outbox.producer.init()
         reach("program.after-init")
-        self._lock = self._lock_folder()
         # 2 Look.
         committed = Committed.read(config)
-        logs = Changelogs(config, self._reader, self.parts.topic_configs)
-        changelogs = logs.look(self._kinds.values(), committed.note)
+        self.next = self.inputs.resume(committed.offsets)
+        changelogs = self.topics.look(self._kinds.values(), committed.note)
         if not committed.offsets:
-            logs.require_empty(changelogs.values())
+            self.topics.require_empty(changelogs.values())
+        self.note = committed.note or CommitNote()
         # 3 Restore.
         self._open_stores(committed.note, changelogs)
+        self.topics.extend()
         reach("program.restored")
-        # 4 Claim. An input that the group knows nothing of is read from its beginning.
-        unknown = {(topic, config.partition) for topic in config.inputs} - committed.offsets.keys()
-        self.next = committed.offsets | {where: self._reader.begin_and_end(*where)[0] for where in unknown}
-        self.note = committed.note or CommitNote()
+        # 4 Claim.
         self._claim()
         reach("program.claimed")
 
@@ -169,7 +175,9 @@ class TaskSession:
             # Nothing is deleted where a changelog does not give its store.
             for name, changelog in changelogs.items():
                 plan_restore(name, StoreVersion(), known.get(name), changelog, self.context.now_ms())
-            self._log.warning("task is corrupted, all of it is restored", error=str(error))
+            self._log.warning(
+                "the local state is corrupted; restoring all stores from their changelogs", error=str(error)
+            )
             self._release_stores()
             wipe_task(self.parts.config.task_folder)
             self.context = self._new_context()
@@ -182,6 +190,7 @@ class TaskSession:
             self._open_if_whole(store, logged=store.name in changelogs)
         for name, changelog in changelogs.items():
             self.plans[name] = self._plan(name, changelog, known.get(name))
+        self._plan_histories(known, changelogs)
         if any(self._changes_disk(name) for name in changelogs):
             self.context.restore_begins()
         for store in self.parts.stores:
@@ -196,7 +205,7 @@ class TaskSession:
                     self._restore(name, changelog)
         except OffsetsGone as error:
             # The broker has deleted its head since the plan was made.
-            raise Unavailable("changelog was cut while it was read", error=error) from error
+            raise Unavailable("changelog records were deleted during the restore", error=error) from error
         self.context.restored()
 
     def _open_if_whole(self, store: Store, *, logged: bool) -> None:
@@ -207,7 +216,9 @@ class TaskSession:
                 return
             store.init(self.context)
         except TaskCorrupted as error:
-            self._log.warning("store is corrupted and is restored", store=store.name, error=str(error))
+            self._log.warning(
+                "the local store is corrupted; restoring it from its changelog", store=store.name, error=str(error)
+            )
 
     def _empty(self, store: Store) -> None:
         """Open a store without what is there of it."""
@@ -227,15 +238,40 @@ class TaskSession:
             return FolderLock(self.parts.config.task_folder)
         except LockHeld as error:
             raise Unavailable(
-                "another process has the task's folder open",
+                "the task's state folder is locked by another process",
                 folder=self.parts.config.task_folder,
-                hint="it cannot commit any more and stops when it tries to; end it, then try again",
+                hint="that process keeps running; stop it first, or use another folder to take the task over",
+            ) from error
+        except OSError as error:
+            kind = Unavailable if error.errno in (errno.ENOSPC, errno.EDQUOT) else InvalidConfig
+            raise kind(
+                "cannot write to the task's state folder",
+                folder=self.parts.config.task_folder,
+                error=error.strerror,
+                hint="check the path, its permissions and the free disk space",
             ) from error
 
-    def _plan(self, name: str, changelog: Changelog, committed: ChangelogPosition | None) -> RestorePlan:
+    def _plan(
+        self, name: str, changelog: Changelog, committed: ChangelogPosition | None, *, anew: bool = False
+    ) -> RestorePlan:
         kind = self._kinds[name]
-        local = kind.committed_version if kind.is_open() else StoreVersion()
-        return plan_restore(name, local, committed, changelog, self.context.now_ms())
+        local = kind.committed_version if kind.is_open() and not anew else StoreVersion()
+        plan = plan_restore(name, local, committed, changelog, self.context.now_ms())
+        noted = self.note.stores.get(name)
+        if noted is None or noted.topic_id != changelog.topic_id:
+            return plan
+        return replace(plan, stream_time_ms=self.note.stream_times.get(name, -1))
+
+    def _plan_histories(self, known: Mapping[str, ChangelogPosition], changelogs: Mapping[str, Changelog]) -> None:
+        """A versioned store and its history changelog share their data: if one starts from nothing, both do."""
+        for history in self._kinds.values():
+            if not isinstance(history, VersionLog):
+                continue
+            owner, own = self.plans[history.owner.name], self.plans[history.name]
+            if owner.way is Way.FULL_REPLAY or (own.way is Way.FULL_REPLAY and own.start < own.end):
+                for name in (history.owner.name, history.name):
+                    if self.plans[name].way is not Way.FULL_REPLAY:
+                        self.plans[name] = self._plan(name, changelogs[name], known.get(name), anew=True)
 
     def _load(self, changelogs: Mapping[str, Changelog]) -> None:
         """Load these stores into a copy of the task's database, and go on with that."""
@@ -281,9 +317,9 @@ class TaskSession:
             self.outbox.send()
             self._commit_offsets()
         except ProducerFenced as error:
-            raise Fenced("another owner has the task", task=task, error=error) from error
+            raise Fenced("another instance has taken over the task", task=task, error=error) from error
         except (TransactionAborted, ProducerFatal) as error:
-            raise Unavailable("task could not be claimed", task=task, error=error) from error
+            raise Unavailable("could not commit the offsets that claim the task", task=task, error=error) from error
 
     # Committing.
 
@@ -294,10 +330,10 @@ class TaskSession:
                 break
         else:
             raise InvariantBroken(
-                "caches are not empty however often they are flushed",
+                "the record caches are still dirty after repeated flushes",
                 task=self.parts.config.transactional_id,
                 flushes=_FLUSHES_MAX,
-                hint="a flush listener puts what makes it put again",
+                hint="check for a flush listener whose writes trigger it again",
             )
         reach("program.cache-flushed")
 
@@ -305,6 +341,7 @@ class TaskSession:
         """Steps 2 to 4. Raises `Fenced`, or an error of the producer that leaves the outcome open."""
         # However long this process sleeps from here on: nothing behind the commit is committed before.
         self.context.version_at_ms = now_ms()
+        self.inputs.require_no_loss()
         self.outbox.deliver()
         self._commit_offsets()
         reach("program.committed")
@@ -315,7 +352,8 @@ class TaskSession:
             name: ChangelogPosition(self._kinds[name].committed_version.topic_id, offset)
             for name, offset in self.outbox.offsets.items()
         }
-        self.note = CommitNote(self.parts.owner, self.note.number + 1, stores)
+        times = {name: at for name in stores if (at := self._kinds[name].stream_time_ms) >= 0}
+        self.note = CommitNote(self.parts.owner, self.note.number + 1, stores, times)
         self.outbox.producer.send_offsets(
             config.application, self.next, note=self.note.encode(), member=None if member is None else member()
         )

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 
+from statestore.commitfile import CommitFile
 from statestore.config import RocksConfig
 from statestore.context import ChangelogRecord, RestoreCallback, StoreContext, StoreVersion
 from statestore.errors import FormatUnsupported, TaskCorrupted, Unavailable
@@ -44,12 +45,16 @@ def _drop_record(record: ChangelogRecord) -> None:
 
 
 class TaskStores(StoreContext):
-    """One open task folder. One thread writes; any may read.
+    """The `StoreContext` of one task folder, for using stores without a `StreamTask`: `store.init(TaskStores(folder))`.
 
-    sink: gets every changelog record, in the order of the writes; produce it inside the task's Kafka transaction.
-    exactly_once: False takes what a crash left of a store without transactions for good.
-    uncommitted_bytes_max: AUTO keeps this much of a transaction in memory, then spills.
-    copy_bytes_max: a secondary store is copied at commit in writes of about this size; each is in memory once.
+    One thread writes; any thread may read.
+
+    sink: receives every changelog record in write order. Produce it, with its timestamp and headers, in your Kafka
+        transaction.
+    exactly_once: if False, a non-transactional store is used as a crash left it, instead of raising `TaskCorrupted`.
+    positions_in_changelog: as in `StreamConfig`.
+    uncommitted_bytes_max: an `AUTO` store spills to disk at this size.
+    copy_bytes_max: the size of each write when a secondary store is copied at a commit.
     """
 
     def __init__(
@@ -100,9 +105,9 @@ class TaskStores(StoreContext):
     def register(self, store: StateStore, restore: RestoreCallback | None = None) -> None:
         known = self._stores.get(store.name)
         if known is not None and known.is_open():
-            raise ValueError(f"task has a store of this name already: {store.name}")
+            raise ValueError(f"the task already has a store with this name: {store.name}")
         if store.name in OWN_SPACES:
-            raise ValueError(f"a store must not be named {store.name}: a space beside those of stores is called so")
+            raise ValueError(f"a store must not be named {store.name}: the name is reserved")
         self._stores[store.name] = store
         if not store.persistent():
             self._forget(self._memory, store.name)
@@ -114,18 +119,48 @@ class TaskStores(StoreContext):
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
         """In memory every mechanism is the indexed batch: there is nothing to recover and no disk to spill to."""
+        if persistent:
+            self._discard_outdated_commit(store)
+            if mechanism in (None, TransactionalMechanism.INDEXED_BATCH):
+                self._finish_commit(store)
         if mechanism is None:
             return DirectTransaction(store, self._base(persistent=persistent))
         if not persistent:
             return IndexedBatchTransaction(store, self._memory)
         if mechanism is TransactionalMechanism.INDEXED_BATCH:
             return IndexedBatchTransaction(store, self.database)
-        secondary = SecondaryStoreTransaction(
-            store, self.database, self.folder, self._rocks, copy_bytes_max=self._copy_bytes_max
-        )
+        secondary = self._secondary(store)
         if mechanism is TransactionalMechanism.SECONDARY_STORE:
             return secondary
         return AutoTransaction(secondary, uncommitted_bytes_max=self._uncommitted_bytes_max)
+
+    def _secondary(self, store: str) -> SecondaryStoreTransaction:
+        return SecondaryStoreTransaction(
+            store, self.database, self.folder, self._rocks, copy_bytes_max=self._copy_bytes_max
+        )
+
+    def _finish_commit(self, store: str) -> None:
+        """Finish or roll back what a secondary store left in a crash, for a store that no longer uses one."""
+        if (self.folder / f"{store}.commit").exists() or (self.folder / f"{store}.uncommitted").exists():
+            secondary = self._secondary(store)
+            try:
+                secondary.recover()
+            finally:
+                secondary.close()
+
+    def _discard_outdated_commit(self, store: str) -> None:
+        """Earlier releases ignored a commit file under another mechanism: applying it now would undo later commits."""
+        file = CommitFile(self.folder / f"{store}.commit")
+        if not file.path.exists() or (current := self.version(store, persistent=True)) is None:
+            return
+        metadata = file.read()
+        raw = None if metadata is None else dict(metadata.entries).get(store.encode())
+        if raw is None:
+            return
+        pending = _parse(raw, store)
+        behind = pending.offset is None or current.offset is None or pending.offset < current.offset
+        if behind and pending.written_at_ms < current.written_at_ms:
+            file.delete()
 
     def version(self, store: str, *, persistent: bool, seen_by: Transaction | None = None) -> StoreVersion | None:
         key = store.encode()
@@ -155,7 +190,7 @@ class TaskStores(StoreContext):
 
     @property
     def counters(self) -> dict[tuple[str, str], float]:
-        """(name of a total, store) -> how often; `metrics` has the rates and latencies."""
+        """The totals by (metric name, store name). `metrics` also has rates and latencies."""
         return self.metrics.totals()
 
     def restore_begins(self) -> None:
@@ -169,15 +204,22 @@ class TaskStores(StoreContext):
             self.folder.mkdir(parents=True, exist_ok=True)
             restoring_file(self.folder).touch()
         except OSError as error:
-            raise Unavailable("task's folder cannot be written", folder=self.folder, error=error) from error
+            raise Unavailable("cannot write to the task's state folder", folder=self.folder, error=error) from error
 
     def restored(self) -> None:
         """All stores are at the task's last commit."""
+        for path in list(self.folder.glob("*.commit")):
+            # Of a store that the task no longer has on disk. The file would block `CommittedStores`.
+            try:
+                self._discard_outdated_commit(path.stem)
+                self._finish_commit(path.stem)
+            except TaskCorrupted:
+                self.wipe(path.stem)
         restoring_file(self.folder).unlink(missing_ok=True)
         self.restoring = False
 
     def wipe(self, store: str) -> None:
-        """Delete all that is left of a closed store: the answer to `TaskCorrupted`, before it is restored."""
+        """Delete the local data of a closed store. Do this after `TaskCorrupted`, then restore the store."""
         self._forget(self.database, store)
         (self.folder / f"{store}.commit").unlink(missing_ok=True)
         shutil.rmtree(self.folder / f"{store}.uncommitted", ignore_errors=True)
@@ -192,11 +234,14 @@ class TaskStores(StoreContext):
                 base.drop(space)
 
     def flush(self) -> None:
-        """Flush every open store. One that fails does not keep the others from it; the first error is raised then."""
+        """Flush every open store. If some fail, the rest are still flushed and the first error is raised."""
         self._each(lambda store: store.flush())
 
     def close(self) -> None:
-        """Close every store and release the folder, whatever fails; the first error is raised then."""
+        """Close every store and release the folder.
+
+        If some fail, the rest are still closed and the first error is raised.
+        """
         try:
             self._each(lambda store: store.close())
         finally:
@@ -228,12 +273,14 @@ def _parse(raw: bytes, store: str) -> StoreVersion:
         fields = json.loads(raw)
         found = fields.pop("format")
         if found != FORMAT:
-            raise FormatUnsupported("store has another format", store=store, found=found, supported=FORMAT)
+            raise FormatUnsupported(
+                "the store has an unsupported format version", store=store, found=found, supported=FORMAT
+            )
         if fields["offset"] is not None and fields["offset"] < 0:
             fields["offset"] = None
         return StoreVersion(**{**fields, "position": Position.from_json(fields["position"])})
     except (ValueError, TypeError, KeyError) as error:
-        raise TaskCorrupted("what the store stands at is unreadable", store=store, error=error) from error
+        raise TaskCorrupted("the store's checkpoint is unreadable", store=store, error=error) from error
 
 
 def wipe_task(folder: Path) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
 MAX_TIME_MS = 2**63 - 1
+"""The largest timestamp, 2**63 - 1."""
 
 K = TypeVar("K")
 
@@ -34,7 +35,10 @@ def _at_least(what: str, value_ms: int, least_ms: int) -> None:
 
 @dataclass(frozen=True)
 class TimeWindows:
-    """Windows of one size, a new one every `advance_ms`; `grace_ms` is how late a record may still count."""
+    """Tumbling or hopping windows: one of `size_ms` starts every `advance_ms`.
+
+    A window accepts records for `grace_ms` after its end.
+    """
 
     size_ms: int
     advance_ms: int
@@ -47,16 +51,16 @@ class TimeWindows:
             raise ValueError(f"advance must be 1 to {self.size_ms} ms, the window size: {self.advance_ms} ms")
 
     def starts(self, time_ms: int) -> range:
-        """Starts of the windows that contain a time, ascending."""
+        """The starts of the windows that contain this time, in ascending order."""
         first = max(time_ms - self.size_ms + self.advance_ms, 0) // self.advance_ms * self.advance_ms
         return range(first, time_ms + 1, self.advance_ms)
 
     def is_closed(self, start_ms: int, stream_time_ms: int) -> bool:
-        """Whether a record for the window that begins at `start_ms` comes too late."""
+        """Whether the window that starts at `start_ms` no longer accepts records at this stream time."""
         return window_end(start_ms, self.size_ms) <= stream_time_ms - self.grace_ms
 
     def store_options(self) -> dict[str, int]:
-        """What a store of them is made with, unless told otherwise: it keeps a window as long as that accepts records."""
+        """The window size and the shortest retention for a store of these windows."""
         return {"window_size_ms": self.size_ms, "retention_ms": self.size_ms + self.grace_ms}
 
     def check_retention(self, retention_ms: int) -> None:
@@ -76,11 +80,11 @@ class SessionWindows:
         _at_least("grace", self.grace_ms, 0)
 
     def is_closed(self, end_ms: int, stream_time_ms: int) -> bool:
-        """Whether a record that made a session end at `end_ms` comes too late."""
+        """Whether a session that ends at `end_ms` no longer accepts records at this stream time."""
         return end_ms < stream_time_ms - self.grace_ms - self.gap_ms
 
     def store_options(self) -> dict[str, int]:
-        """What a store of them is made with, unless told otherwise."""
+        """The shortest retention for a store of these sessions."""
         return {"retention_ms": self.gap_ms + self.grace_ms}
 
     def check_retention(self, retention_ms: int) -> None:
@@ -100,7 +104,7 @@ class SlidingWindows:
         _at_least("grace", self.grace_ms, 0)
 
     def store_options(self) -> dict[str, int]:
-        """What a store of them is made with, unless told otherwise."""
+        """The window size and the shortest retention for a store of these windows."""
         return {"window_size_ms": self.difference_ms, "retention_ms": 2 * self.difference_ms + self.grace_ms}
 
     def check_retention(self, retention_ms: int) -> None:

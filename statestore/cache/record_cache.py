@@ -40,7 +40,10 @@ WriteBack = Callable[[Slot, CacheEntry], None]
 
 
 class RecordCache:
-    """An LRU of entries by namespace and slot. Safe for one writer and any number of readers."""
+    """A write-back LRU cache of at most `max_bytes`, shared by the stores of one task.
+
+    An entry is written to its store and changelog when it is evicted or at the next commit.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         if max_bytes < 0:
@@ -53,14 +56,14 @@ class RecordCache:
 
     @property
     def size_bytes(self) -> int:
-        """Keys and entries of all namespaces."""
+        """The current size of all cached entries."""
         return self._size_bytes
 
     def namespace(self, name: str, write_back: WriteBack) -> Namespace:
         """The namespace of a store, new and empty. `write_back` gets each dirty entry once."""
         with self.lock:
             if name in self._namespaces:
-                raise ValueError(f"the cache has a namespace {name!r} already")
+                raise ValueError(f"the cache is already used by a store named {name!r}")
             self._namespaces[name] = Namespace(self, name, write_back)
             return self._namespaces[name]
 

@@ -131,6 +131,7 @@ class CachedKeyValue(Cached, KeyValue):
 
     def put(self, key: bytes, value: bytes | None) -> None:
         require_key(key)
+        self._require_value(value)
         self._cache_put(self._space, key, value)
         record = self.context.record
         if record is not None:

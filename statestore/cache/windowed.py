@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from statestore.cache.stores import Cached
-from statestore.kinds.base import require_key
 from statestore.kinds.segmented import Segmented
 from statestore.kinds.session import Session
 from statestore.kinds.timestamped_window import TimestampedWindow
@@ -30,6 +29,12 @@ class CachedSegmented(Cached, Segmented):
         committed = isolation is Isolation.READ_COMMITTED and self.transactional()
         return known if committed else max(known, self._cached_time_ms)
 
+    def flush_cache(self) -> bool:
+        flushed = super().flush_cache()
+        # A flush skips the deletion of a key that the store never had, but reads have already seen its time.
+        self._observe(self._cached_time_ms)
+        return flushed
+
     def _scan_lock(self) -> AbstractContextManager[object]:
         # Who opens a segment asks the cache, and a write that lets one expire has its lock.
         return self._cache.lock
@@ -48,9 +53,7 @@ class CachedWindow(CachedSegmented, Window):
             raise ValueError("a store that retains duplicates cannot be cached")
 
     def put(self, key: bytes, value: bytes | None, start_ms: int) -> None:
-        require_key(key)
-        if start_ms < 0:
-            raise ValueError(f"a window's start must not be negative: {start_ms} ms")
+        self._require_entry(key, value, start_ms)
         self._cache_put_at(window_layout.pack(key, start_ms), value, start_ms)
 
     def put_all(self, entries: Iterable[tuple[bytes, bytes | None, int]]) -> None:
@@ -71,9 +74,7 @@ class CachedSession(CachedSegmented, Session):
 
     def put(self, session: Windowed[bytes], value: bytes | None) -> None:
         key, start_ms, end_ms = session
-        require_key(key)
-        if not 0 <= start_ms <= end_ms:
-            raise ValueError(f"a session must start at 0 ms or later and not after its end: {start_ms} to {end_ms} ms")
+        self._require_entry(session, value)
         self._cache_put_at(session_layout.pack(key, start_ms, end_ms), value, end_ms)
 
     def _put_beneath(self, key: bytes, value: bytes | None) -> None:

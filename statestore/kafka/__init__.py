@@ -1,6 +1,7 @@
 """Kafka, as this project uses it. The only folder that imports the client.
 
     connection.py   what every client of it has in common: settings, errors, questions asked again
+    refusals.py     errors that a retry cannot fix: rejected client settings and requests
     admin.py        topics, settings, groups
     producer.py     a transaction: begin, produce, send offsets, commit
     reader.py       a log from an offset to its end, record by record

@@ -244,7 +244,7 @@ class Admin(Asking):
         before 1970, which no record has: to a broker small negative times mean other questions.
         """
         if time_ms < 0:
-            raise InvalidInput("time is before 1970", time_ms=time_ms, hint="records are of 1970 or later")
+            raise InvalidInput("time is before 1970", time_ms=time_ms, hint="use a time from 1970-01-01 onwards")
         # The ends first: a record that comes between the questions must not be left out.
         ends = self.ends(topic, partitions=partitions)
         wanted = {ck.TopicPartition(topic, n): OffsetSpec.for_timestamp(time_ms) for n in range(partitions)}

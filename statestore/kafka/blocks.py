@@ -27,7 +27,13 @@ import pyarrow as pa
 from statestore.columns import Headers
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
-from statestore.kafka.connection import DEFINITE, LOST_ITS_PLACE, PARTITION_END, client_settings, unavailable
+from statestore.kafka.connection import (
+    DEFINITE,
+    LOST_ITS_PLACE,
+    PARTITION_END,
+    client_settings,
+    unavailable,
+)
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.reader import END_WAIT_MS, OffsetsGone, Reader
 
@@ -204,7 +210,7 @@ class _Range:
         where = (found.topic, found.partition)
         if where != (self._topic, self._partition) or offset < self._next:
             raise InvariantBroken(
-                "client gives a record of another range",
+                "the kafka client returned a record outside the requested range",
                 **self._where(),
                 wanted=self._next,
                 found=f"{where[0]}-{where[1]}@{offset}",
@@ -232,9 +238,17 @@ class _Range:
         """Raise unless the log has all offsets that are left of the range."""
         first, last = Reader(self._config).begin_and_end(self._topic, self._partition)
         if self._next < first:
-            raise OffsetsGone("records are gone from the log", **self._where(), wanted=self._next, first=first)
+            raise OffsetsGone(
+                "the requested records were deleted from the topic", **self._where(), wanted=self._next, first=first
+            )
         if last < self._end:
-            raise Unavailable("log ends too early", **self._where(), last=last, wanted=self._end, hint="ask again")
+            raise Unavailable(
+                "the partition ends before the requested offset",
+                **self._where(),
+                last=last,
+                wanted=self._end,
+                hint="retry; if it persists, check whether the topic was truncated",
+            )
 
     def _where(self) -> dict[str, Any]:
         return {"topic": self._topic, "partition": self._partition}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, cached_property
@@ -13,9 +14,12 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_expone
 
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
+from statestore.kafka.refusals import rejected_setting
 
 Answer = TypeVar("Answer")
+Client = TypeVar("Client")
 Connecting = TypeVar("Connecting", AdminClient, ck.Producer)
+_CREDENTIALS = re.compile(r"\S*@")
 PARTITION_END = ck.KafkaError._PARTITION_EOF
 LOST_ITS_PLACE = ck.KafkaError._AUTO_OFFSET_RESET
 DEFINITE = {
@@ -57,6 +61,18 @@ def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
     }
 
 
+def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]) -> Client:
+    """A client with these settings. Raises `InvalidConfig`, without their values, if it rejects one."""
+    try:
+        return make(settings)
+    except ck.KafkaException as raised:
+        reason = raised.args[0].str()
+    except (TypeError, ValueError, AttributeError) as raised:
+        reason = str(raised)
+    # Raised out here, so that the client's error and the value in it are not its context.
+    raise rejected_setting(reason, config.client)
+
+
 def connected(client: Connecting) -> Connecting:
     """The client, once it is connected to a broker.
 
@@ -74,8 +90,8 @@ def unavailable(what: str, error: object, config: KafkaConfig, **fields: object)
     """The error of a call that Kafka did not answer."""
     return Unavailable(
         f"kafka does not answer: {what}",
-        error=str(error),
-        bootstrap_servers=config.bootstrap_servers,
+        error=_CREDENTIALS.sub("***@", str(error)),
+        bootstrap_servers=_CREDENTIALS.sub("***@", config.bootstrap_servers),
         **fields,
         hint="check that the broker runs and that bootstrap_servers is right",
     )
@@ -138,7 +154,8 @@ class Asking:
     def _admin(self) -> AdminClient:
         if self._beside is not None:
             return self._beside._admin
-        return connected(AdminClient(client_settings(self._config, allow_auto_create_topics=False)))
+        settings = client_settings(self._config, allow_auto_create_topics=False)
+        return connected(new_client(AdminClient, self._config, settings))
 
     @property
     def config(self) -> KafkaConfig:

@@ -8,7 +8,7 @@ from typing import TypeVar
 import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
-from statestore.kafka.connection import ask, client_settings
+from statestore.kafka.connection import ask, client_settings, new_client
 
 Answer = TypeVar("Answer")
 TopicPartition = tuple[str, int]
@@ -41,7 +41,8 @@ class GroupOffsets:
 
     def _with_consumer(self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True) -> Answer:
         isolation = "read_committed" if stable else "read_uncommitted"
-        consumer = ck.Consumer({**client_settings(self._config), "group.id": self._group, "isolation.level": isolation})
+        settings = client_settings(self._config, group_id=self._group, isolation_level=isolation)
+        consumer = new_client(ck.Consumer, self._config, settings)
         try:
             return ask(consumer, self._config, what, lambda: question(consumer), group=self._group)
         finally:

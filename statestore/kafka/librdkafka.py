@@ -23,9 +23,11 @@ import pyarrow as pa
 
 from statestore.columns import Headers, Timed
 from statestore.compiled import fixed
-from statestore.errors import InvalidConfig, InvariantBroken
+from statestore.errors import InvariantBroken
 from statestore.fields import Field, column_of, held
 from statestore.kafka import messages
+from statestore.kafka.refusals import rejected_setting
+from statestore.layouts.timestamped import header_time
 
 Integers = npt.NDArray[np.int64]
 
@@ -95,7 +97,8 @@ class Records:
     """A run of records of one topic's partition, as columns.
 
     keys, values: null where a record has none.
-    offsets, times_ms: one a record; a record without a time has -1.
+    offsets, times_ms: one a record; a record without a time has -1. If headers are read, the timestamp header of a
+        changelog record takes precedence.
     headers: of those records that have any, in their order; none if they were not asked for.
     """
 
@@ -150,7 +153,9 @@ class Consumer:
         error = _assign(self._handle, partitions)
         _partitions_destroy(partitions)
         if error:
-            raise InvariantBroken("client refuses a partition", error=_err2str(error).decode(), topic=topic)
+            raise InvariantBroken(
+                "the kafka client rejected a partition assignment", error=_err2str(error).decode(), topic=topic
+            )
 
     def unassign(self) -> None:
         """Read nothing."""
@@ -222,11 +227,11 @@ def _consumer(settings: Mapping[str, object]) -> int:
         text = str(value).lower() if isinstance(value, bool) else str(value)
         if _conf_set(conf, name.encode(), text.encode(), error, _ERROR_BYTES):
             _conf_destroy(conf)
-            raise InvalidConfig("kafka client refuses a setting", setting=name, error=error.value.decode())
+            raise rejected_setting(error.value.decode(errors="replace"), settings, name)
     handle: int | None = _new(_CONSUMER, conf, error, _ERROR_BYTES)
     if handle is None:
         _conf_destroy(conf)
-        raise InvalidConfig("kafka client cannot be made", error=error.value.decode())
+        raise rejected_setting(error.value.decode(errors="replace"), settings)
     return handle
 
 
@@ -277,11 +282,17 @@ def _lower(word: np.int64) -> int:
 
 def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int, *, headers: bool) -> Records:
     if max(key_bytes, value_bytes) > np.iinfo(np.int32).max:
-        raise InvariantBroken("client gives more at once than a column can hold", bytes=max(key_bytes, value_bytes))
+        raise InvariantBroken(
+            "the kafka client returned more than 2 GiB in one batch", bytes=max(key_bytes, value_bytes)
+        )
     keys, values = _Field.of(len(found), key_bytes), _Field.of(len(found), value_bytes)
     offsets, times_ms = np.empty(len(found), np.int64), np.empty(len(found), np.int64)
     messages.copy(messages.MEMORY, found, keys.place, values.place, offsets, times_ms)
-    pairs = _headers(found.tolist()) if headers else ()
+    by_row = _headers(found.tolist()) if headers else {}
+    for row, row_headers in by_row.items():
+        if (exact_ms := header_time(row_headers)) is not None:
+            times_ms[row] = exact_ms
+    pairs = tuple(by_row.values())
     return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, pairs)
 
 
@@ -305,14 +316,11 @@ class _Field:
         return column_of(self.data, self.ends, self.nulls)
 
 
-def _headers(messages: Sequence[int]) -> tuple[Headers, ...]:
-    """Of the messages that have any."""
+def _headers(messages: Sequence[int]) -> dict[int, Headers]:
+    """Of the messages that have any, by row."""
     held = ctypes.c_void_p()
-    found: list[Headers] = []
-    for error in map(_message_headers, messages, repeat(ctypes.byref(held))):
-        if not error:
-            found.append(_pairs(held))
-    return tuple(found)
+    errors = map(_message_headers, messages, repeat(ctypes.byref(held)))
+    return {row: _pairs(held) for row, error in enumerate(errors) if not error}
 
 
 def _pairs(headers: ctypes.c_void_p) -> Headers:

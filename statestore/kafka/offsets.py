@@ -77,5 +77,5 @@ def _real(offset: int, none: int | None) -> int:
     error. Taken for a log's end it would make a full log an empty one.
     """
     if offset < 0 and offset != none:
-        raise ck.KafkaException(ck.KafkaError(ck.KafkaError._TIMED_OUT, f"no broker has said the offset: {offset}"))
+        raise ck.KafkaException(ck.KafkaError(ck.KafkaError._TIMED_OUT, f"no broker returned the offset: {offset}"))
     return offset

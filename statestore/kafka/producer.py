@@ -12,8 +12,9 @@ import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
 from statestore.errors import Fenced, RollforwardError
-from statestore.kafka.connection import client_settings, connected, unavailable
+from statestore.kafka.connection import client_settings, connected, new_client, unavailable
 from statestore.kafka.groups import GroupOffsets, TopicPartition
+from statestore.kafka.refusals import rejected_setting
 from statestore.patience import within
 
 if TYPE_CHECKING:
@@ -40,14 +41,16 @@ _MESSAGE_BYTES = 1_000_000_000
 # What a transaction does by itself: a record that is refused is an error of all, and not told to nobody; none is given up.
 _NOTHING_LEFT_OUT = {"enable.idempotence": True, "enable.gapless.guarantee": True, "message.timeout.ms": 0}
 _HINTS = {
-    ck.KafkaError.INVALID_TIMESTAMP: "a record's time is far from the broker's: set message.timestamp.after.max.ms (or before.max.ms) of its topic to 9223372036854775807, or correct the column that times come from",
+    ck.KafkaError.INVALID_TIMESTAMP: "a record's timestamp is too far from the broker's clock: set message.timestamp.after.max.ms (or before.max.ms) of its topic to 9223372036854775807, or correct the timestamp column",
     ck.KafkaError.MSG_SIZE_TOO_LARGE: "set a larger max.message.bytes of the topic, or a smaller batch.size under [kafka], and start again",
 }
 
 
 def message_bytes(config: KafkaConfig) -> int:
     """How large a record may be for the client, whatever its topic takes; it has a limit where its settings say one."""
-    return int(config.client.get("message.max.bytes", _MESSAGE_BYTES))
+    with suppress(ValueError, TypeError):
+        return int(config.client.get("message.max.bytes", _MESSAGE_BYTES))
+    raise rejected_setting("message.max.bytes must be an integer", config.client)
 
 
 def sent_time_ms(time_ms: int) -> int:
@@ -85,7 +88,9 @@ class TransactionalProducer:
         self._sent_to: set[tuple[str, int]] = set()
         self._begun = False
         self._members: dict[str, object] = {}
-        self._client: ck.Producer | None = ck.Producer(
+        self._client: ck.Producer | None = new_client(
+            ck.Producer,
+            config,
             {
                 "message.max.bytes": _MESSAGE_BYTES,
                 # Above what a topic takes (`max.message.bytes`) a whole batch of small records would be refused.
@@ -109,7 +114,7 @@ class TransactionalProducer:
                 "queue.buffering.max.messages": 2_000_000,
                 "queue.buffering.max.kbytes": 512 * 1024,
                 "error_cb": self._errors.append,
-            }
+            },
         )
 
     @property
@@ -133,7 +138,7 @@ class TransactionalProducer:
                     self._fatal = error
                     kind = ProducerFenced if error.code() in _FENCED else ProducerFatal
                     raise kind(
-                        f"producer is unusable: {what}", error=error.str(), transactional_id=self.transactional_id
+                        f"the kafka producer failed: {what}", error=error.str(), transactional_id=self.transactional_id
                     ) from raised
                 if error.txn_requires_abort():
                     self.abort()
@@ -237,7 +242,9 @@ class TransactionalProducer:
     def _require_all_sent(self) -> None:
         """Without transactions a record that Kafka refuses is a fatal error, but one that has no topic or partition is not."""
         if self._fatal is not None:
-            raise ProducerFatal("a record was not delivered", error=self._fatal.str())
+            raise ProducerFatal("a record was not delivered", error=self._fatal.str()) from ck.KafkaException(
+                self._fatal
+            )
         for topic in {topic for topic, _ in self._sent_to}:
             try:
                 found = self._producer.list_topics(topic, timeout=self._config.request_timeout_s).topics[topic]
@@ -293,13 +300,15 @@ class TransactionalProducer:
             within(timeout_s, what, call)
         except TimeoutError as error:
             raise ProducerFatal(
-                f"producer hangs: {what}", seconds=round(timeout_s, 1), transactional_id=self.transactional_id
+                f"the kafka producer timed out: {what}",
+                seconds=round(timeout_s, 1),
+                transactional_id=self.transactional_id,
             ) from error
 
     def _member(self, group: str) -> object:
         """What names the group in a commit from outside of it."""
         if group not in self._members:
-            consumer = ck.Consumer({**client_settings(self._config), "group.id": group})
+            consumer = new_client(ck.Consumer, self._config, client_settings(self._config, group_id=group))
             try:
                 self._members[group] = consumer.consumer_group_metadata()
             finally:

@@ -21,7 +21,15 @@ from confluent_kafka.admin import OffsetSpec
 
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError, Unavailable
-from statestore.kafka.connection import DEFINITE, LOST_ITS_PLACE, PARTITION_END, Asking, client_settings, unavailable
+from statestore.kafka.connection import (
+    DEFINITE,
+    LOST_ITS_PLACE,
+    PARTITION_END,
+    Asking,
+    client_settings,
+    new_client,
+    unavailable,
+)
 from statestore.kafka.offsets import list_all_offsets, list_offsets
 
 _REPLAY_CHUNK = 10_000
@@ -127,7 +135,9 @@ class Reader(Asking):
                     closing.pop_all()
 
     def _new_consumer(self, isolation: str) -> ck.Consumer:
-        return ck.Consumer(
+        return new_client(
+            ck.Consumer,
+            self._config,
             {
                 **client_settings(self._config),
                 "group.id": "rollforward-reader",
@@ -140,7 +150,7 @@ class Reader(Asking):
                 "queued.max.messages.kbytes": 64 * 1024,
                 "fetch.wait.max.ms": END_WAIT_MS,
                 "fetch.message.max.bytes": 4 * 1024 * 1024,
-            }
+            },
         )
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
@@ -171,7 +181,7 @@ class Reader(Asking):
                     partition=partition,
                     committed=offset,
                     end=end,
-                    hint="look at the brokers: an unclean election, or a machine that has lost its power",
+                    hint="check the brokers for an unclean leader election or a power loss",
                 )
 
     def stable_end(self, topic: str, partition: int) -> int:
@@ -222,11 +232,20 @@ class Reader(Asking):
         if end is not None and last < end:
             # To read what there is would pass for all of it.
             raise Unavailable(
-                "log ends too early", topic=topic, partition=partition, last=last, wanted=end, hint="ask again"
+                "the partition ends before the requested offset",
+                topic=topic,
+                partition=partition,
+                last=last,
+                wanted=end,
+                hint="retry; if it persists, check whether the topic was truncated",
             )
         if start < first:
             raise OffsetsGone(
-                "records are gone from the log", topic=topic, partition=partition, wanted=start, first=first
+                "the requested records were deleted from the topic",
+                topic=topic,
+                partition=partition,
+                wanted=start,
+                first=first,
             )
         yield from self._consumed(topic, {partition: _Span(start, last if end is None else end)}, isolation, most)
 
@@ -286,7 +305,9 @@ class Reader(Asking):
                 return taken, _Ended.ASTRAY
             elif error.code() in DEFINITE or error.fatal():
                 topic, partition = message.topic(), message.partition()
-                raise unavailable("read", error.str(), self._config, topic=topic, partition=partition)
+                raise unavailable(
+                    "read", error.str(), self._config, topic=topic, partition=partition
+                ) from ck.KafkaException(error)
             # Anything else, a broken connection above all, may pass: the deadline bounds it.
         return taken, ended_by
 
@@ -295,7 +316,11 @@ class Reader(Asking):
         first, _ = self.begin_and_end(topic, partition)
         if wanted < first:
             raise OffsetsGone(
-                "records are gone from the log", topic=topic, partition=partition, wanted=wanted, first=first
+                "the requested records were deleted from the topic",
+                topic=topic,
+                partition=partition,
+                wanted=wanted,
+                first=first,
             )
 
 

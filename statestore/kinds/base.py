@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -14,12 +15,13 @@ from statestore.context import ChangelogRecord, Headers, StoreContext, StoreVers
 from statestore.errors import FormatUnsupported, InvalidStateStore, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.iterator import OpenIterators, StoreIterator
-from statestore.layouts.timestamped import UNKNOWN
+from statestore.layouts.timestamped import SIZE, UNKNOWN, header_time, time_header, unpack
 from statestore.position import Position, changelog_headers, position_of
 from statestore.spaces.base import Changes
 from statestore.store import Isolation, StateStore, TransactionalMechanism
 from statestore.transactions.base import Transaction
 from statestore.transactions.direct import DirectTransaction
+from statestore.windows import MAX_TIME_MS
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -36,11 +38,13 @@ class Kind(StateStore):
     layout: what its data looks like on disk, `<kind>/<version>`. Data of another layout is refused, unless it is one
         of `reads_layouts`, which the kind upgrades.
     loads: whether `load` may take the place of `restore`: what a record changes depends on no record before it.
+    timestamped: whether values start with an 8-byte timestamp.
     """
 
     layout: ClassVar[str] = ""
     reads_layouts: ClassVar[frozenset[str]] = frozenset()
     loads: ClassVar[bool] = False
+    timestamped: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -51,10 +55,10 @@ class Kind(StateStore):
         logged: bool = True,
     ) -> None:
         if name is None:
-            raise TypeError("a store's name is a string, not None")
+            raise TypeError("the store name must be a string, not None")
         if not _NAME.fullmatch(name):
             # A dot separates the store's name from its spaces; files and topics are named after stores.
-            raise ValueError(f"a store's name has letters, digits, _ and -: {name!r}")
+            raise ValueError(f"a store name may contain only letters, digits, _ and -: {name!r}")
         self._name = name
         self._mechanism = mechanism
         self._persistent = persistent
@@ -103,15 +107,37 @@ class Kind(StateStore):
         """Refuse content that this store cannot read, or that no commit stands for."""
         found = self.context.version(self._name, persistent=self._persistent) or StoreVersion()
         if found.layout and self.layout and found.layout not in {self.layout, *self.reads_layouts}:
-            raise FormatUnsupported(
-                "store was written by another kind", store=self._name, found=found.layout, expected=self.layout
-            )
+            raise self._other_layout(found.layout)
         if not self.context.exactly_once or not self._persistent or not self._logged:
             return
         if found.running:
-            raise TaskCorrupted("store was not closed: what it holds belongs to no commit", store=self._name)
+            raise TaskCorrupted(
+                "the non-transactional store was not closed cleanly and may contain uncommitted writes",
+                store=self._name,
+            )
         if found.offset is None and any(next(transaction.scan(s), None) for s in transaction.base_spaces()):
             raise TaskCorrupted("store has data, but no committed offset", store=self._name)
+
+    def _other_layout(self, found: str) -> FormatUnsupported:
+        # The layout of a segmented store is `<type>/<version>/<segment interval>`.
+        found_type, _, found_interval = found.rpartition("/")
+        types = {layout.rpartition("/")[0] for layout in (self.layout, *self.reads_layouts)}
+        if "/" in found_type and found_type in types:
+            return FormatUnsupported(
+                "the store's segment interval has changed; by default it is derived from the retention",
+                store=self._name,
+                found_ms=found_interval,
+                configured_ms=self.layout.rpartition("/")[2],
+                hint=f"pass segment_interval={found_interval} to keep the local store with the new retention, "
+                "or delete the task's state folder to restore it from the changelog",
+            )
+        return FormatUnsupported(
+            "the store on disk has another store type",
+            store=self._name,
+            found=found,
+            expected=self.layout,
+            hint="use the previous type, or give the new store another name",
+        )
 
     def _read_version(self) -> None:
         self._committed = self.context.version(self._name, persistent=self._persistent) or StoreVersion()
@@ -259,6 +285,13 @@ class Kind(StateStore):
         reach("restore.ended")
         self._committed, self._position = version, self._position.merged(position)
 
+    def restore_stream_time(self, time_ms: int) -> None:
+        """Advance stream time to that of the last commit: compaction may have removed the record that set it.
+
+        The next `restore` or `loaded` writes it.
+        """
+        self._observe(time_ms)
+
     def load(self, records: Columns) -> Mapping[str, Entries]:
         """`restore` of many, into a database that is not this store's yet: what they change, per space, in order.
 
@@ -385,6 +418,28 @@ class Kind(StateStore):
                 headers = (*headers, *changelog_headers(self._position))
             self.context.log(ChangelogRecord(self._name, key, value, timestamp_ms, headers))
 
+    def _log_timestamped(self, key: bytes, stored: bytes | None) -> None:
+        """`_log` for a value that starts with its timestamp."""
+        if stored is None:
+            self._log(key, None, self._record_time_ms())
+            return
+        value, timestamp_ms = unpack(stored)
+        self._log(key, value, timestamp_ms, () if timestamp_ms > 0 else time_header(timestamp_ms))
+
+    def _require_value(self, value: bytes | None) -> None:
+        """Reject a value that the changelog could not give back, before anything is written."""
+        if value is None:
+            return
+        if not isinstance(value, (bytes, bytearray)):
+            raise TypeError(f"a value must be bytes or None, not {type(value).__name__}")
+        if self.timestamped and len(value) < SIZE:
+            raise ValueError(f"a value of a timestamped store must start with an 8-byte timestamp: {value!r}")
+
+    def _require_values(self, values: Sequence[bytes | None]) -> None:
+        if self.timestamped or set(map(type, values)) - {bytes, type(None)}:
+            for value in values:
+                self._require_value(value)
+
     def _iterate(self, pieces: Iterator[list[tuple[K, V]]], *, ends_with_store: bool = False) -> StoreIterator[K, V]:
         """Pieces of entries as what a read gives: it fails, or ends, once this store is closed."""
         iterator = StoreIterator(pieces, ends_with_store=ends_with_store)
@@ -395,14 +450,28 @@ class Kind(StateStore):
         return iterator
 
 
+def logged_time(record: ChangelogRecord) -> int:
+    """The exact timestamp that the store gave the changelog record."""
+    exact = header_time(record.headers) if record.headers else None
+    return record.timestamp_ms if exact is None else exact
+
+
+def require_time(what: str, time_ms: int) -> None:
+    """Raises `TypeError` or `ValueError` unless the time is an integer from 0 to `MAX_TIME_MS`."""
+    if operator.index(time_ms) < 0:
+        raise ValueError(f"{what} must not be negative: {time_ms} ms")
+    if time_ms > MAX_TIME_MS:
+        raise ValueError(f"{what} must not exceed {MAX_TIME_MS} ms: {time_ms} ms")
+
+
 def require_key(key: bytes) -> None:
     """Raises `TypeError` for anything but bytes."""
     if not isinstance(key, bytes):
-        raise TypeError(f"a key is bytes, not {type(key).__name__}")
+        raise TypeError(f"a key must be bytes, not {type(key).__name__}")
 
 
 def require_keys(keys: Iterable[object]) -> None:
     """`require_key` of many: their types are looked at all at once."""
     for other in set(map(type, keys)) - {bytes}:
         if not issubclass(other, bytes):
-            raise TypeError(f"a key is bytes, not {other.__name__}")
+            raise TypeError(f"a key must be bytes, not {other.__name__}")

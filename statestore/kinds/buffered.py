@@ -36,7 +36,7 @@ _SAME_AS_PRIOR = -2
 
 @dataclass(frozen=True)
 class Change:
-    """A key's new and old value upstream; None is no value."""
+    """The new and the old value of a key. None means no value."""
 
     new: bytes | None
     old: bytes | None = None
@@ -101,7 +101,9 @@ class _Reader:
 
     def take(self, size: int) -> bytes:
         if not 0 <= size <= len(self._raw) - self._at:
-            raise DataCorrupted("a buffered change is cut off", bytes=len(self._raw), at=self._at, wanted=size)
+            raise DataCorrupted(
+                "a suppression buffer record is truncated", bytes=len(self._raw), at=self._at, wanted=size
+            )
         self._at += size
         return self._raw[self._at - size : self._at]
 
@@ -118,18 +120,18 @@ class _Reader:
     def required(self) -> bytes:
         value = self.sized()
         if value is None:
-            raise DataCorrupted("a buffered change lacks a field", bytes=len(self._raw), at=self._at)
+            raise DataCorrupted("a suppression buffer record lacks a field", bytes=len(self._raw), at=self._at)
         return value
 
     def text(self) -> str:
         try:
             return self.required().decode()
         except UnicodeDecodeError as error:
-            raise DataCorrupted("a buffered change has a text that is none", error=error) from error
+            raise DataCorrupted("a suppression buffer record has invalid UTF-8", error=error) from error
 
     def end(self) -> None:
         if self._at != len(self._raw):
-            raise DataCorrupted("a buffered change has bytes left over", bytes=len(self._raw), at=self._at)
+            raise DataCorrupted("a suppression buffer record has trailing bytes", bytes=len(self._raw), at=self._at)
 
     def context(self) -> RecordContext:
         time, offset, topic, partition = self.long_integer(), self.long_integer(), self.text(), self.integer()
@@ -167,7 +169,9 @@ def restored(
             return _format_3(_Reader(value))
     if version == b"\x03":
         return _format_3(reader)
-    raise FormatUnsupported("a buffered change has an unknown format", found=version, supported="none, 1, 2, 3")
+    raise FormatUnsupported(
+        "a suppression buffer record has an unknown format", found=version, supported="none, 1, 2, 3"
+    )
 
 
 def _prior(change: Change, buffered: Buffered | None) -> bytes | None:

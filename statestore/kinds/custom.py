@@ -50,7 +50,7 @@ class Custom(Kind):
     ) -> None:
         self.store = make()
         if not isinstance(self.store, StateStore):
-            raise TypeError(f"a store is a StateStore, not {type(self.store).__name__}")
+            raise TypeError(f"a custom store must be a StateStore, not {type(self.store).__name__}")
         if self.store.name != name:
             raise ValueError(f"the store made for {name} has another name: {self.store.name}")
         super().__init__(name, mechanism=None, persistent=self.store.persistent(), logged=logged)
@@ -71,7 +71,7 @@ class Custom(Kind):
             self.store.init(_Around(context, self))
             if self._logged and self._callback is None:
                 raise ValueError(
-                    f"store {self._name} has a changelog, but has registered nothing that restores from it"
+                    f"store {self._name} has a changelog, but its init did not pass a restore callback to context.register"
                 )
             if self.transactional():
                 at = self.store.recover(self._committed.offset)
@@ -179,7 +179,7 @@ class _Around(StoreContext):
     def _refuse(self) -> NoReturn:
         """A store inside a store would outlive the wipe of the outer one."""
         raise InvalidStateStore(
-            "a store of the program's own keeps its data in files of its own",
+            "a custom store cannot open another store inside itself",
             store=self._kind.name,
-            hint="use folder_of, or give the task the other store as well",
+            hint="keep its data in context.folder_of(name), or pass the other store to the task",
         )

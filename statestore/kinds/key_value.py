@@ -42,6 +42,7 @@ class KeyValue(Kind, KeyValueStore):
 
     def put(self, key: bytes, value: bytes | None) -> None:
         require_key(key)
+        self._require_value(value)
         self._write(key, value)
         self._advance_position()
         self._log_change(key, value)
@@ -49,6 +50,7 @@ class KeyValue(Kind, KeyValueStore):
     def put_all(self, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
         changes = ChangeColumns.of(entries)
         require_keys(changes.keys)
+        self._require_values(changes.values)
         self._write_all(changes)
         self._advance_position()
         if self._logged:

@@ -38,7 +38,7 @@ def unpack_values(raw: bytes) -> list[bytes]:
             values.append(raw[at + _INT.size : at + _INT.size + size])
             at += _INT.size + size
     except struct.error as error:
-        raise DataCorrupted("a list of values is cut off", bytes=len(raw)) from error
+        raise DataCorrupted("a list of values is truncated", bytes=len(raw)) from error
     if at != len(raw):
         raise DataCorrupted("a list of values has the wrong length", bytes=len(raw), expected=at)
     return values

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from threading import RLock
 
 from statestore.context import ChangelogRecord
+from statestore.kinds.base import require_key
 from statestore.kinds.key_value import KeyValue
 from statestore.spaces.base import Changes
 from statestore.store import Isolation, KeyValueStore, TransactionalMechanism
@@ -55,6 +56,8 @@ class LruMap(KeyValue):
         return KeyValueStore.get_many(self, keys, isolation)
 
     def put(self, key: bytes, value: bytes | None) -> None:
+        require_key(key)
+        self._require_value(value)
         while value is not None and (evicted := self._in_the_way_of(key)) is not None:
             self.put(evicted, None)
         super().put(key, value)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from statestore import changelog_topic
 from statestore.iterator import StoreIterator
-from statestore.kinds.base import require_key
+from statestore.kinds.base import require_key, require_time
 from statestore.kinds.segmented import Placed, Segmented
 from statestore.layouts import session as layout
 from statestore.layouts.bounds import within
@@ -47,13 +47,19 @@ class Session(Segmented):
         all the same, as Kafka Streams writes it, and a restore drops it again.
         """
         key, start_ms, end_ms = session
-        require_key(key)
-        if not 0 <= start_ms <= end_ms:
-            raise ValueError(f"a session must start at 0 ms or later and not after its end: {start_ms} to {end_ms} ms")
+        self._require_entry(session, value)
         stored_key = layout.pack(key, start_ms, end_ms)
         self._advance_position()
         self._write(stored_key, value, end_ms)
         self._log(stored_key, value, self._record_time_ms())
+
+    def _require_entry(self, session: Windowed[bytes], value: bytes | None) -> None:
+        key, start_ms, end_ms = session
+        require_key(key)
+        self._require_value(value)
+        if not 0 <= start_ms <= end_ms:
+            raise ValueError(f"a session must start at 0 ms or later and not after its end: {start_ms} to {end_ms} ms")
+        require_time("a session's end", end_ms)
 
     def remove(self, session: Windowed[bytes]) -> None:
         """Remove one session. Harmless if there is none."""

@@ -42,7 +42,10 @@ class PriorValue:
 
 
 class SuppressionBuffer(Kind):
-    """Changes by buffer time. In memory unless told otherwise: the changelog brings it back."""
+    """The store behind a `Suppression`; pass it to the task.
+
+    It is kept in memory by default and restored from its changelog.
+    """
 
     layout: ClassVar[str] = "suppression/3"
 
@@ -95,7 +98,7 @@ class SuppressionBuffer(Kind):
     def put(self, buffer_time_ms: int, key: bytes, change: Change, context: RecordContext) -> None:
         """Hold a change back. A key that is there already keeps its buffer time and its prior value."""
         if change is None or context is None:
-            raise TypeError("a change and its record are needed")
+            raise TypeError("change and context must not be None")
         buffered = self._buffered(key)
         prior = change.old if buffered is None else buffered.prior
         self._hold(buffer_time_ms, key, Buffered(change, prior, context))
@@ -154,7 +157,11 @@ class SuppressionBuffer(Kind):
         own_context = RecordContext(self._name, -1, -1, record.timestamp_ms, record.headers)
         buffered = self._buffered(record.key)
         time, change = restored(value, record.headers, own_context=own_context, buffered=buffered)
-        self._place(record.key, self._times.get(record.key, time), change)
+        known = self._times.get(record.key)
+        if known is not None:
+            # The key may have been evicted and buffered again between two commits, with a new buffer time.
+            self._forget(known, record.key)
+        self._place(record.key, time, change)
 
     def _buffered(self, key: bytes) -> Buffered | None:
         time = self._times.get(key)

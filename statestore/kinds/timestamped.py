@@ -15,8 +15,9 @@ from threading import RLock
 
 from statestore.columns import Columns, Entries, column
 from statestore.context import ChangelogRecord
+from statestore.kinds.base import logged_time
 from statestore.kinds.key_value import KeyValue
-from statestore.layouts.timestamped import UNKNOWN, pack, unpack
+from statestore.layouts.timestamped import UNKNOWN, pack
 from statestore.overlay import merge
 from statestore.spaces.base import ChangeColumns, Changes
 from statestore.store import Isolation, KeyValueStore
@@ -27,6 +28,7 @@ class TimestampedKeyValue(KeyValue):
 
     layout = "timestamped-key-value/1"
     reads_layouts = frozenset({"key-value/1"})
+    timestamped = True
 
     @cached_property
     def _space(self) -> str:
@@ -114,10 +116,7 @@ class TimestampedKeyValue(KeyValue):
         return super().approximate_num_entries() + plain
 
     def _log_change(self, key: bytes, value: bytes | None) -> None:
-        if value is None:
-            self._log(key, None, self._record_time_ms())
-        else:
-            self._log(key, *unpack(value))
+        self._log_timestamped(key, value)
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
         changes = {self._space: Entries(records.keys, records.stamped())}
@@ -127,7 +126,7 @@ class TimestampedKeyValue(KeyValue):
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
         changes = [
-            (record.key, None if record.value is None else pack(record.value, record.timestamp_ms))
+            (record.key, None if record.value is None else pack(record.value, logged_time(record)))
             for record in records
         ]
         if not self._upgrading:

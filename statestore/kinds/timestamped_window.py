@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from statestore.columns import Columns
 from statestore.context import ChangelogRecord
+from statestore.kinds.base import logged_time
 from statestore.kinds.window import Window
 from statestore.layouts import timestamped
 from statestore.layouts.segments import Segments
@@ -30,6 +31,7 @@ class TimestampedWindow(Window):
 
     layout: ClassVar[str] = "timestamped-window/1"
     reads_layouts: ClassVar[frozenset[str]] = frozenset({Window.layout})
+    timestamped: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -56,16 +58,13 @@ class TimestampedWindow(Window):
         )
 
     def _log_write(self, stored_key: bytes, value: bytes | None) -> None:
-        if value is None:
-            self._log(stored_key, None, self._record_time_ms())
-        else:
-            self._log(stored_key, *timestamped.unpack(value))
+        self._log_timestamped(stored_key, value)
 
     def _loaded_values(self, records: Columns) -> pa.LargeBinaryArray:
         return records.stamped()
 
     def _restored_value(self, record: ChangelogRecord) -> bytes | None:
-        return None if record.value is None else timestamped.pack(record.value, record.timestamp_ms)
+        return None if record.value is None else timestamped.pack(record.value, logged_time(record))
 
     def _opened(self) -> None:
         plain = Segments(self.name, self._segments.retention_ms, self._segments.interval_ms)

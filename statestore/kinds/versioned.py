@@ -1,8 +1,12 @@
 """A key-value store that keeps the versions of a key (KIP-889, KIP-914; range over versions: KIP-968).
 
-`layouts.timelines` says where versions are. The history retention doubles as grace: an older record is not put. The
-changelog has every record, the late ones too, as key, value, time; a restore judges each record by the stream time at
-its own place in the log.
+`layouts.timelines` says where versions are. The history retention is also the grace period: an older record is dropped.
+
+The changelog has key, value and timestamp of each accepted put. Compaction keeps the last record of a key, so after an
+out-of-order put the key's newest version is logged again. Older versions survive compaction in `version_log`.
+
+Kafka Streams also logs the puts that it drops, so a restore drops a record that is late at its place in the log. A
+record with the timestamp header is exempt: it was accepted, perhaps under a longer history retention.
 """
 
 from __future__ import annotations
@@ -16,21 +20,24 @@ import structlog
 
 from statestore import changelog_topic
 from statestore.context import ChangelogRecord
-from statestore.kinds.base import Kind, require_key
+from statestore.kinds.base import Kind, logged_time, require_key, require_time
+from statestore.kinds.version_log import LoggedVersion, VersionLog
+from statestore.layouts.history import History
 from statestore.layouts.segments import Segments
 from statestore.layouts.timelines import Cells, Timelines, VersionedRecord
+from statestore.layouts.timestamped import header_time, time_header
 from statestore.spaces.base import Base, Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.base import Transaction
 
 NOT_PUT: Final = -(2**63)
-"""What `put` gives for a record that is older than the grace allows."""
+"""What `put` of a versioned store returns for a record that is older than the history retention."""
 
 _log = structlog.get_logger(__name__)
 
 
 class ResultOrder(Enum):
-    """The order of versions in time. ANY is newest first, the cheapest."""
+    """The order of query results. For versions, `ANY` is newest first."""
 
     ANY = "any"
     ASCENDING = "ascending"
@@ -68,6 +75,7 @@ class Versioned(Kind):
         self.layout = f"{type(self).layout}/{segment_interval_ms}"  # type: ignore[misc]
         self._segments = Segments(name, history_retention_ms, segment_interval_ms)
         self._timelines = Timelines(self._segments)
+        self._version_log: VersionLog | None = None
 
     def _opened(self) -> None:
         self._timelines.known = tuple(self._segments.numbers(self.transaction.spaces()))
@@ -81,19 +89,32 @@ class Versioned(Kind):
         history retention.
         """
         require_key(key)
+        self._require_value(value)
+        require_time("a version's timestamp", timestamp_ms)
         transaction = self.transaction
         if self._is_late(timestamp_ms):
             self._count_late(timestamp_ms)
-            valid_to: int | None = NOT_PUT
-        else:
-            self._observe(timestamp_ms)
-            valid_to = self._insert(transaction, key, value, timestamp_ms)
-            self._advance_position()
-        self._log(key, value, timestamp_ms)
+            return NOT_PUT
+        self._observe(timestamp_ms)
+        history = self._version_log if self._version_log is not None and self._version_log.is_open() else None
+        if history is not None:
+            self._log_expired(history)
+        before = None if history is None else self._timelines.valid_at(transaction, key, timestamp_ms)
+        valid_to = self._insert(transaction, key, value, timestamp_ms)
+        self._advance_position()
+        self._log_version(key, value, timestamp_ms)
+        if valid_to is not None and (newest := self._timelines.newest(transaction, key)) is not None:
+            self._log_version(key, newest[1], newest[0])
+        if history is not None:
+            if before is not None and before.valid_from_ms < timestamp_ms:
+                history.append(LoggedVersion(key, before.valid_from_ms, before.value, timestamp_ms))
+            if value is None or valid_to is not None:
+                history.append(LoggedVersion(key, timestamp_ms, value, valid_to))
         return valid_to
 
     def delete(self, key: bytes, timestamp_ms: int) -> VersionedRecord[bytes] | None:
         """Put a tombstone. Returns the version that was valid then; None if there was none or it is too late."""
+        require_time("a version's timestamp", timestamp_ms)
         late = self._is_late(timestamp_ms)
         existing = None if late else self.get(key, timestamp_ms)
         self.put(key, None, timestamp_ms)
@@ -145,7 +166,8 @@ class Versioned(Kind):
     ) -> Iterator[VersionedRecord[bytes]]:
         """The versions that were valid at some time between two, both included; None is an open end.
 
-        If the whole interval is older than the history retention, only the newest version can be among them.
+        Versions that were superseded before the history retention began are left out. If the whole interval is older
+        than the history retention, only the newest version can be among them.
         """
         require_key(key)
         found = [
@@ -168,6 +190,8 @@ class Versioned(Kind):
         if to_ms is not None and to_ms < stream_time_ms - self.history_retention_ms:
             return
         for record in self._timelines.superseded(view, self._segment_numbers(isolation), key):
+            if record.valid_to_ms is not None and record.valid_to_ms <= stream_time_ms - self.history_retention_ms:
+                return
             # A put between two reads, seen without isolation, may have moved a version that was given already.
             if newer_ms is None or record.valid_from_ms < newer_ms:
                 newer_ms = record.valid_from_ms
@@ -184,19 +208,76 @@ class Versioned(Kind):
         """Topic settings of the changelog."""
         return changelog_topic.versioned(self.history_retention_ms)
 
+    def _log_version(self, key: bytes, value: bytes | None, time_ms: int) -> None:
+        needs_header = time_ms == 0 or time_ms < self._stream_time_ms
+        self._log(key, value, time_ms, time_header(time_ms) if needs_header else ())
+
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
         batch = _RestoreBatch(self.transaction.base)
         for record in records:
-            # Late records are in the changelog although they were never put; no metric counts them again.
-            if not self._is_late(record.timestamp_ms):
-                self._observe(record.timestamp_ms)
-                self._insert(batch, record.key, record.value, record.timestamp_ms)
+            time_ms = logged_time(record)
+            if not self._is_late(time_ms) or header_time(record.headers) is not None:
+                self._observe(time_ms)
+                self._insert(batch, record.key, record.value, time_ms)
         self._dead = batch.dropped
         return {space: changes.items() for space, changes in batch.changes.items()}
 
     def _restore_ended(self) -> None:
         for space in self._dead:
             self.transaction.base.drop(space)
+        self._opened()
+
+    # The history changelog.
+
+    def version_log(self) -> VersionLog:
+        """The companion store that logs this store's history while it is open. Restore it after this store."""
+        if self._version_log is None:
+            self._version_log = VersionLog(self, self._restored_versions)
+        return self._version_log
+
+    def _log_expired(self, history: VersionLog) -> None:
+        """Log a tombstone for each version in the segments that the next insert drops."""
+        oldest = self._segments.oldest_live(self._stream_time_ms)
+        for segment in self._timelines.known:
+            if segment >= oldest:
+                return
+            for key, raw in self.transaction.scan(self._segments.space(segment)):
+                row = History.from_bytes(raw)
+                for time_ms in sorted({row.next_ms, *(valid_from for valid_from, _ in row.versions)}):
+                    # A version that starts at the end of the row may outlive it.
+                    found = self._timelines.valid_at(self.transaction, key, time_ms) if time_ms == row.next_ms else None
+                    if found is None:
+                        history.append(LoggedVersion(key, time_ms, expired=True))
+
+    def _restored_versions(self, versions: Sequence[LoggedVersion]) -> Mapping[str, Changes]:
+        batch = _RestoreBatch(self.transaction.base)
+        for version in versions:
+            self._restore_version(batch, version)
+        oldest = self._segments.oldest_live(self._stream_time_ms)
+        for segment in self._timelines.known:
+            if segment < oldest:
+                batch.changes.pop(self._segments.space(segment), None)
+        self._timelines.known = tuple(self._segments.numbers([*{*self.transaction.spaces(), *batch.changes}]))
+        return {space: changes.items() for space, changes in batch.changes.items()}
+
+    def _restore_version(self, cells: Cells, version: LoggedVersion) -> None:
+        """Put one version into the key's history. The newest value is never changed."""
+        key, from_ms, value, to_ms, expired = version
+        timelines = self._timelines
+        latest = timelines.latest(cells, key)
+        if latest is not None and (latest.valid_from_ms <= from_ms or latest.valid_from_ms < (to_ms or 0)):
+            return
+        if to_ms is None and not expired and not self._is_late(from_ms):
+            timelines.insert(cells, key, None, from_ms)
+        elif to_ms is None or self._is_late(to_ms - 1):
+            # No read can ask for this version, but an older one must not appear to outlast it.
+            if timelines.valid_at(cells, key, from_ms) is not None:
+                timelines.insert(cells, key, None, from_ms)
+        else:
+            successor = timelines.valid_at(cells, key, to_ms)
+            if successor is None or successor.valid_from_ms != to_ms:
+                timelines.insert(cells, key, None, to_ms)
+            timelines.insert(cells, key, value, from_ms)
 
 
 class _RestoreBatch:

@@ -15,7 +15,7 @@ from statestore import changelog_topic
 from statestore.columns import Columns, Entries
 from statestore.context import ChangelogRecord
 from statestore.iterator import StoreIterator
-from statestore.kinds.base import require_key, require_keys
+from statestore.kinds.base import require_key, require_keys, require_time
 from statestore.kinds.segmented import Segmented
 from statestore.layouts import window as layout
 from statestore.layouts.bounds import within
@@ -92,15 +92,17 @@ class Window(Segmented):
         super().commit(offset)
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        changes = super()._restored(records)
         if not self.retain_duplicates or not records:
-            return changes
+            return super()._restored(records)
+        # `put` ignored these deletions, so they must not advance stream time here either.
+        changes = super()._restored([record for record in records if record.value is not None])
         self._sequence = layout.unpack(records[-1].key)[2]
         return {**changes, self.name: self._sequence_entries()}
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
         if self.retain_duplicates and len(records):
             self._sequence = layout.unpack(records.keys[-1].as_py())[2]
+            records = records.only(records.values.is_valid())
         return super()._loaded(records)
 
     def loaded(self, *, offset: int, topic_id: str) -> Mapping[str, Changes]:
@@ -115,9 +117,7 @@ class Window(Segmented):
         A write that comes after the window's expiry is counted in `dropped-records-total`. A store that retains
         duplicates ignores None.
         """
-        require_key(key)
-        if start_ms < 0:
-            raise ValueError(f"a window's start must not be negative: {start_ms} ms")
+        self._require_entry(key, value, start_ms)
         stored_key = self._stored_key(key, start_ms)
         self._advance_position()
         if value is not None or not self.retain_duplicates:
@@ -130,8 +130,9 @@ class Window(Segmented):
         keys, values = [key for key, _, _ in wanted], [value for _, value, _ in wanted]
         starts_ms = [start_ms for _, _, start_ms in wanted]
         require_keys(keys)
-        if min(starts_ms, default=0) < 0:
-            raise ValueError("a window's start must not be negative")
+        self._require_values(values)
+        for start_ms in set(starts_ms):
+            require_time("a window's start", start_ms)
         writes = ChangeColumns(self._stored_keys(keys, starts_ms), values)
         self._advance_position()
         if self.retain_duplicates and None in values:
@@ -142,6 +143,11 @@ class Window(Segmented):
         if self._logged:
             for stored_key, value in writes:
                 self._log_write(stored_key, value)
+
+    def _require_entry(self, key: bytes, value: bytes | None, start_ms: int) -> None:
+        require_key(key)
+        self._require_value(value)
+        require_time("a window's start", start_ms)
 
     def _stored_keys(self, keys: list[bytes], starts_ms: list[int]) -> list[bytes]:
         if self.retain_duplicates:

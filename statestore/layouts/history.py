@@ -108,7 +108,7 @@ class History:
                 end -= max(size, 0)
                 versions.append((time, None if size == _TOMBSTONE else raw[end : end + size]))
         except struct.error as error:
-            raise DataCorrupted("a row of versions is cut off", bytes=len(raw)) from error
+            raise DataCorrupted("a version history is truncated", bytes=len(raw)) from error
         if at != end:
-            raise DataCorrupted("a row of versions has the wrong length", bytes=len(raw), surplus=end - at)
+            raise DataCorrupted("a version history has the wrong length", bytes=len(raw), surplus=end - at)
         return cls(next_ms, tuple(versions))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
-from statestore.layouts.history import History
+from statestore.layouts.history import History, Version
 from statestore.layouts.segments import Segments
 from statestore.layouts.timestamped import pack, unpack
 
@@ -21,7 +21,7 @@ V = TypeVar("V")
 
 @dataclass(frozen=True)
 class VersionedRecord(Generic[V]):
-    """A value and its validity: from `valid_from_ms`, inclusive, to `valid_to_ms`, exclusive; None for the newest."""
+    """A value that is valid from `valid_from_ms` (inclusive) to `valid_to_ms` (exclusive; None for the newest version)."""
 
     value: V
     valid_from_ms: int
@@ -80,6 +80,21 @@ class Timelines:
                 if record is not None:
                     yield record
 
+    def valid_at(self, cells: Readable, key: bytes, time_ms: int) -> VersionedRecord[bytes] | None:
+        """The version that is valid at a time, as the writer sees it."""
+        latest = self.latest(cells, key)
+        if latest is not None and latest.valid_from_ms <= time_ms:
+            return latest
+        return self.superseded_at(cells, self.known, key, time_ms)
+
+    def newest(self, cells: Readable, key: bytes) -> Version | None:
+        """Timestamp and value of the key's newest version, which may be a deletion; None if nothing is known."""
+        latest = self.latest(cells, key)
+        if latest is not None:
+            return latest.valid_from_ms, latest.value
+        rows = (self._row(cells, segment, key) for segment in reversed(self.known))
+        return next(((row.next_ms, None) for row in rows if row is not None), None)
+
     def _row(self, cells: Readable, segment: int, key: bytes) -> History | None:
         raw = cells.get(self._segments.space(segment), key)
         return None if raw is None else History.from_bytes(raw)
@@ -102,6 +117,9 @@ class Timelines:
         if latest is not None and latest.valid_from_ms <= time_ms:
             if latest.valid_from_ms < time_ms:
                 self._archive(cells, key, latest.value, latest.valid_from_ms, time_ms)
+            elif value is None:
+                # Without a trace of the deletion, an older put that arrives later would become the newest version.
+                self._mark_deleted(cells, key, time_ms)
             self._put_latest(cells, key, value, time_ms)
             return None
         valid_to = None if latest is None else latest.valid_from_ms

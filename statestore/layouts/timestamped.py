@@ -1,22 +1,43 @@
 """A value with its time: 8 bytes big-endian, ms since the epoch, then the value; as Kafka Streams stores it.
 
 The changelog has the value alone, and its time as the record's. Values from before a store had times get `UNKNOWN`.
+
+A Kafka record cannot carry a negative timestamp, and librdkafka cannot send 0. Such a timestamp travels in the header
+`rollforward.timestamp` (8 bytes, big-endian), which Kafka Streams ignores.
 """
 
 from __future__ import annotations
 
-from struct import Struct
+from collections.abc import Iterable
+from struct import Struct, error
 
 UNKNOWN = -1
 _TIME = Struct(">q")
 SIZE = _TIME.size
+_HEADER = "rollforward.timestamp"
 
 
 def pack(value: bytes, timestamp_ms: int) -> bytes:
     """The stored value."""
-    return _TIME.pack(timestamp_ms) + value
+    try:
+        return _TIME.pack(timestamp_ms) + value
+    except error:
+        raise ValueError(f"a timestamp must be a 64-bit integer of milliseconds: {timestamp_ms!r}") from None
 
 
 def unpack(stored: bytes) -> tuple[bytes, int]:
     """Value and time."""
     return stored[SIZE:], _TIME.unpack_from(stored)[0]
+
+
+def time_header(timestamp_ms: int) -> tuple[tuple[str, bytes], ...]:
+    """The changelog header that holds the exact timestamp."""
+    return ((_HEADER, _TIME.pack(timestamp_ms)),)
+
+
+def header_time(headers: Iterable[tuple[str, bytes | None]]) -> int | None:
+    """The timestamp in a changelog record's headers; None if there is none."""
+    for name, value in headers:
+        if name == _HEADER and value is not None and len(value) == SIZE:
+            return unpack(value)[1]
+    return None

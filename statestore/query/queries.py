@@ -30,18 +30,18 @@ R = TypeVar("R")
 
 
 class Query(ABC, Generic[R]):
-    """One question to one store."""
+    """The base class of queries. Ranges include both bounds; a bound of None is open."""
 
     kinds: ClassVar[tuple[type, ...]]
 
     def answered_by(self, store: Any) -> bool:
-        """Whether the store knows this query."""
+        """Whether the store supports this query."""
         beneath = store.store if isinstance(store, TypedStore) else store
         return isinstance(beneath, self.kinds)
 
     @abstractmethod
     def ask(self, store: Any, isolation: Isolation) -> R:
-        """The answer of a store that knows the query."""
+        """Run the query on a store that supports it."""
 
 
 def _plain(value: Any) -> Any:
@@ -50,7 +50,7 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class KeyQuery(Query[V | None], Generic[K, V]):
-    """The value of one key; of a typed timestamped store without its time."""
+    """The value of one key in a key-value store, without its timestamp."""
 
     key: K
     kinds: ClassVar[tuple[type, ...]] = (KeyValue,)
@@ -65,7 +65,7 @@ class KeyQuery(Query[V | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
-    """The value of one key with its time. Typed timestamped stores answer it (KIP-992)."""
+    """The value and timestamp of one key in a typed timestamped store."""
 
     key: K
     kinds: ClassVar[tuple[type, ...]] = (TimestampedKeyValue,)
@@ -83,7 +83,7 @@ class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
-    """Entries between two keys. `prefix` asks for keys that begin with these bytes, instead."""
+    """The entries of a key-value store between two keys, or with a key prefix."""
 
     lower: K | None = None
     upper: K | None = None
@@ -93,22 +93,22 @@ class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
 
     @classmethod
     def with_range(cls, lower: K | None, upper: K | None) -> Self:
-        """Between two keys."""
+        """The keys from `lower` to `upper`."""
         return cls(lower, upper)
 
     @classmethod
     def with_lower_bound(cls, lower: K) -> Self:
-        """From a key on."""
+        """The keys from `lower` upwards."""
         return cls(lower, None)
 
     @classmethod
     def with_upper_bound(cls, upper: K) -> Self:
-        """Up to a key."""
+        """The keys up to `upper`."""
         return cls(None, upper)
 
     @classmethod
     def with_no_bounds(cls) -> Self:
-        """Everything."""
+        """All keys."""
         return cls()
 
     @classmethod
@@ -150,7 +150,7 @@ class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class TimestampedRangeQuery(RangeQuery[K, ValueAndTimestamp[V]], Generic[K, V]):
-    """Entries between two keys, values with their times. Typed timestamped stores answer it (KIP-992)."""
+    """A `RangeQuery` that returns values with their timestamps, from a typed timestamped store."""
 
     def answered_by(self, store: Any) -> bool:
         return isinstance(store, TypedTimestampedKeyValueStore)
@@ -161,7 +161,7 @@ class TimestampedRangeQuery(RangeQuery[K, ValueAndTimestamp[V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
-    """(start, value) of one key's windows that begin between two times."""
+    """(window start, value) of one key's windows that start from `from_ms` to `to_ms`."""
 
     key: K
     from_ms: int
@@ -178,7 +178,7 @@ class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
-    """Windows of every key that begin between two times; or every session of one key (KIP-763, KIP-796)."""
+    """The windows of all keys in a time range, or all sessions of one key."""
 
     key: K | None = None
     from_ms: int | None = None
@@ -187,12 +187,12 @@ class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
 
     @classmethod
     def with_key(cls, key: K) -> Self:
-        """The sessions of a key: session stores answer it."""
+        """All sessions of this key, from a session store."""
         return cls(_require(key))
 
     @classmethod
     def with_window_start_range(cls, from_ms: int, to_ms: int) -> Self:
-        """Windows of every key: window stores answer it."""
+        """The windows that start from `from_ms` to `to_ms`, from a window store."""
         return cls(None, from_ms, to_ms)
 
     def answered_by(self, store: Any) -> bool:
@@ -225,7 +225,7 @@ class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
         return cls(key)
 
     def as_of(self, as_of_ms: int) -> Self:
-        """The version valid then."""
+        """The version that was valid at this time."""
         return replace(self, as_of_ms=as_of_ms)
 
     def ask(self, store: Any, isolation: Isolation) -> VersionedRecord[V] | None:
@@ -235,7 +235,7 @@ class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V]):
-    """The versions of a key that were valid at some time between two (KIP-968)."""
+    """The versions of a key that were valid at any time in a range."""
 
     key: K
     from_ms: int | None = None
@@ -252,11 +252,11 @@ class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V])
         return cls(key)
 
     def from_time(self, from_ms: int | None) -> Self:
-        """Not those that ceased to be valid by then."""
+        """Leave out the versions that had ended by this time."""
         return replace(self, from_ms=from_ms)
 
     def to_time(self, to_ms: int | None) -> Self:
-        """Not those that became valid later."""
+        """Leave out the versions that start after this time."""
         return replace(self, to_ms=to_ms)
 
     def with_ascending_timestamps(self) -> Self:

@@ -19,7 +19,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class StateQueryRequest(Generic[R]):
-    """One query to one store. `partitions` of None are all; an `isolation` of None is the default of who answers."""
+    """A query for one store: `StateQueryRequest.in_store(name).with_query(query)`. Each method returns a copy."""
 
     store_name: str
     query: Query[R]
@@ -31,51 +31,51 @@ class StateQueryRequest(Generic[R]):
 
     @staticmethod
     def in_store(name: str) -> InStore:
-        """The store to ask; `with_query` completes the request."""
+        """Start a request for this store."""
         return InStore(name)
 
     def with_position_bound(self, bound: Position) -> Self:
-        """Answer only when the store is at least as far as `bound`; of it, each partition has to reach its own offsets."""
+        """Fail with `NOT_UP_TO_BOUND` on each partition that has not reached its offsets in `bound`."""
         return replace(self, position_bound=bound)
 
     def with_partitions(self, partitions: Iterable[int]) -> Self:
-        """Ask these partitions."""
+        """Query only these partitions."""
         return replace(self, partitions=frozenset(partitions))
 
     def with_all_partitions(self) -> Self:
-        """Ask every partition that is open here."""
+        """Query every registered partition. This is the default."""
         return replace(self, partitions=None)
 
     def enable_read_committed(self) -> Self:
-        """See the last commit only. A store without transactions answers with its newest data all the same."""
+        """Read the last commit only. A non-transactional store still returns its newest data."""
         return self.with_isolation_level(Isolation.READ_COMMITTED)
 
     def with_isolation_level(self, isolation: Isolation) -> Self:
-        """See the store at this isolation, whatever the default."""
+        """Read at this isolation level instead of the default."""
         return replace(self, isolation=isolation)
 
     def with_require_active(self) -> Self:
-        """Do not take an answer from a standby."""
+        """Fail with `NOT_ACTIVE` on a standby replica."""
         return replace(self, require_active=True)
 
     def enable_execution_info(self) -> Self:
-        """Have the answer say how it was found."""
+        """Add a description of how the query ran, and how long it took, to the result."""
         return replace(self, execution_info=True)
 
 
 @dataclass(frozen=True)
 class InStore:
-    """A request that lacks its query."""
+    """A request that has a store name but no query yet."""
 
     store_name: str
 
     def with_query(self, query: Query[R]) -> StateQueryRequest[R]:
-        """The request."""
+        """Complete the request."""
         return StateQueryRequest(self.store_name, query)
 
 
 class QueryableStoreType(Enum):
-    """What kind of store a reader expects, and the reads it may use."""
+    """The store type that a reader expects."""
 
     KEY_VALUE = "key-value"
     TIMESTAMPED_KEY_VALUE = "timestamped key-value"
@@ -87,7 +87,7 @@ class QueryableStoreType(Enum):
 
 @dataclass(frozen=True)
 class StoreQueryParameters:
-    """Which store a reader wants to hold in hand, for reads of its own. A `partition` of None is the only one here."""
+    """Selects a store for `QueryableStores.store`. Each method returns a copy."""
 
     store_name: str
     store_type: QueryableStoreType
@@ -97,21 +97,21 @@ class StoreQueryParameters:
 
     @classmethod
     def from_name_and_type(cls, store_name: str, store_type: QueryableStoreType) -> Self:
-        """A store by its name."""
+        """Select the store with this name and type."""
         return cls(store_name, store_type)
 
     def with_partition(self, partition: int) -> Self:
-        """One partition only."""
+        """Select this partition. Required if the process has several."""
         return replace(self, partition=partition)
 
     def enable_stale_stores(self) -> Self:
-        """Take standbys and stores that are being restored, too."""
+        """Also read standby replicas and stores that are being restored."""
         return replace(self, stale_stores=True)
 
     def enable_read_committed(self) -> Self:
-        """See the last commit only (KIP-844)."""
+        """Read the last commit only."""
         return self.with_isolation_level(Isolation.READ_COMMITTED)
 
     def with_isolation_level(self, isolation: Isolation) -> Self:
-        """See the store at this isolation, whatever the default."""
+        """Read at this isolation level instead of the default."""
         return replace(self, isolation=isolation)

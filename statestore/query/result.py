@@ -13,7 +13,11 @@ R = TypeVar("R")
 
 
 class FailureReason(Enum):
-    """Why a partition did not answer."""
+    """Why a partition has no result.
+
+    After `NOT_ACTIVE` (being restored, or a standby) and `NOT_UP_TO_BOUND`, retry later. `NOT_PRESENT` means that the
+    partition is not open in this process, and `DOES_NOT_EXIST` that the store has no such partition.
+    """
 
     UNKNOWN_QUERY_TYPE = "unknown_query_type"  # the store does not know this query: ask another
     NOT_ACTIVE = "not_active"  # being restored, or a standby where an active one was asked for: ask elsewhere or later
@@ -25,7 +29,7 @@ class FailureReason(Enum):
 
 @dataclass(frozen=True)
 class QueryResult(Generic[R]):
-    """One partition's. `position` is how far the store was when it was asked; the answer is at least as new."""
+    """The result of one partition. The answer is at least as recent as `position`."""
 
     answer: R | None = None
     failure_reason: FailureReason | None = None
@@ -35,7 +39,7 @@ class QueryResult(Generic[R]):
 
     @property
     def is_success(self) -> bool:
-        """Whether there is an answer, which may be None."""
+        """Whether the query succeeded. The answer may still be None."""
         return self.failure_reason is None
 
     @property
@@ -54,7 +58,7 @@ class StateQueryResult(Generic[R]):
 
     @property
     def only_partition_result(self) -> QueryResult[R] | None:
-        """The one that has an answer; None if none has. Raises `ValueError` if several have."""
+        """The one result whose answer is not None, or None if there is none. Raises `ValueError` if there are several."""
         found = [result for result in self.partition_results.values() if result.answer is not None]
         if len(found) > 1:
             raise ValueError(f"{len(found)} partitions have an answer, not one")
@@ -62,7 +66,7 @@ class StateQueryResult(Generic[R]):
 
     @property
     def position(self) -> Position:
-        """The positions of all partitions together: as a bound of the next request it never goes back in time."""
+        """The merged position of all partitions. Use it as the bound of the next request for monotonic reads."""
         merged = Position()
         for result in self.partition_results.values():
             merged = merged.merged(result.position)

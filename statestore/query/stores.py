@@ -79,19 +79,23 @@ class ReadOnlyStore:
 
     def __getattr__(self, name: str) -> Any:
         if name not in _READS:
-            raise AttributeError(f"not a read of a store: {name}")
+            raise AttributeError(f"a read-only store has no method {name}")
         return partial(self._read, getattr(self._store, name))
 
     def _read(self, read: Callable[..., R], *args: Any, **options: Any) -> R:
         before = _restored_in(self._store)
         found = read(*args, isolation=self._isolation, **options)
         if not self._stale and (before is None or _restored_in(self._store) is not before):
-            raise InvalidStateStore("store is being restored", store=self._store.name, hint="ask again later")
+            raise InvalidStateStore("store is being restored", store=self._store.name, hint="retry later")
         return found
 
 
 class QueryableStores:
-    """Stores by name and partition. `partitions` is how many each store has; None if that is not known."""
+    """A registry of this process's stores that answers interactive queries from any thread.
+
+    partitions: the number of partitions of each store, if it is known.
+    default_isolation: the isolation level of requests that set none.
+    """
 
     def __init__(
         self, *, partitions: int | None = None, default_isolation: Isolation = Isolation.READ_UNCOMMITTED
@@ -102,36 +106,36 @@ class QueryableStores:
         self._lock = Lock()
 
     def add(self, store: Any, partition: int = 0, *, active: bool = True) -> None:
-        """Let a store be asked; a standby is not active."""
+        """Register a store as this partition. Pass `active=False` for a standby replica."""
         with self._lock:
             known = self._stores.get(store.name, {})
             self._stores = {**self._stores, store.name: {**known, partition: (store, active)}}
 
     def remove(self, store: Any, partition: int = 0) -> None:
-        """Let a store no longer be asked. Its name stays known."""
+        """Unregister a partition of a store. Queries for it then fail with `NOT_PRESENT`."""
         with self._lock:
             kept = {number: entry for number, entry in self._stores.get(store.name, {}).items() if number != partition}
             self._stores = {**self._stores, store.name: kept}
 
     def query(self, request: StateQueryRequest[R]) -> StateQueryResult[R]:
-        """Ask every partition that the request names. Raises `InvalidStateStore` for a name that no store has."""
+        """Run the query on each requested partition. Raises `InvalidStateStore` for an unknown store name."""
         stores = self._named(request.store_name)
         wanted = sorted(stores) if request.partitions is None else sorted(request.partitions)
         return StateQueryResult({number: self._ask(request, number, stores.get(number)) for number in wanted})
 
     def store(self, parameters: StoreQueryParameters) -> ReadOnlyStore:
-        """A store to read from.
+        """A view of one store that has its read methods only, bound to one isolation level.
 
-        Raises `InvalidStateStore` if it is unknown, not open here, being restored, or of another kind; and if it has several
-        partitions here of which none is named: one would answer for all.
+        Raises `InvalidStateStore` if the store is unknown, closed, being restored or of another type, or if it has
+        several partitions here and `parameters` names none.
         """
         stores = self._named(parameters.store_name)
         if parameters.partition is None and len(stores) > 1:
             raise InvalidStateStore(
-                "store has several partitions here",
+                "the store has several partitions in this process",
                 store=parameters.store_name,
                 partitions=", ".join(map(str, sorted(stores))),
-                hint="name one, or ask all of them with a query",
+                hint="choose one with with_partition, or use query() to read all of them",
             )
         numbers = sorted(stores) if parameters.partition is None else [parameters.partition]
         for number in numbers:
@@ -143,14 +147,16 @@ class QueryableStores:
             kind = _KINDS[parameters.store_type]
             if not isinstance(_beneath(store), kind):
                 raise InvalidStateStore(
-                    "store is of another kind", store=parameters.store_name, wanted=parameters.store_type.value
+                    "the store has another type than the requested one",
+                    store=parameters.store_name,
+                    wanted=parameters.store_type.value,
                 )
             return ReadOnlyStore(store, self._isolation(store, parameters.isolation), stale=parameters.stale_stores)
         raise InvalidStateStore(
             "store is not open here, or being restored",
             store=parameters.store_name,
             partition=parameters.partition,
-            hint="ask again later",
+            hint="retry later",
         )
 
     def _named(self, name: str) -> dict[int, tuple[Any, bool]]:
@@ -184,7 +190,7 @@ class QueryableStores:
         except Exception as error:
             return _failed(FailureReason.STORE_EXCEPTION, str(error))
         if _restored_in(store) is not restored_in:
-            return _failed(FailureReason.NOT_ACTIVE, "the partition was opened again meanwhile")
+            return _failed(FailureReason.NOT_ACTIVE, "the partition was reopened during the query")
         return result
 
     def _answer(self, request: StateQueryRequest[R], store: Any, partition: int) -> QueryResult[R]:

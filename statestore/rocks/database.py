@@ -124,7 +124,7 @@ class Database(Base):
             if isinstance(told, LockHeld):
                 raise told from error
         if problem := files.problem(self.folder):
-            raise TaskCorrupted("rocksdb's files do not fit together", folder=self.folder, problem=problem)
+            raise TaskCorrupted("the RocksDB files are inconsistent", folder=self.folder, problem=problem)
 
     # The list of spaces.
 
@@ -133,7 +133,7 @@ class Database(Base):
         raw = self._db.get(_SPACES)
         listed = found if raw is None else set(json.loads(raw))
         if missing := listed - found:
-            raise TaskCorrupted("spaces are missing", folder=self.folder, spaces=", ".join(sorted(missing)))
+            raise TaskCorrupted("column families are missing", folder=self.folder, spaces=", ".join(sorted(missing)))
         for space in found - listed:
             del self._families[space], self._handles[space]
             self._db.drop_column_family(space)
@@ -478,7 +478,7 @@ class Database(Base):
                 self._db.close()
             except Exception as error:
                 raise Unavailable(
-                    "store was closed without what was in memory", folder=self.folder, error=error
+                    "could not flush the store's memtables while closing it", folder=self.folder, error=error
                 ) from error
 
 

@@ -67,7 +67,7 @@ class Transaction(ABC):
         """Raises `Unavailable` if a write has failed."""
         if self.failed:
             raise Unavailable(
-                "a write of the transaction has failed, so it cannot be committed",
+                "the transaction cannot be committed because one of its writes failed",
                 store=self.store,
                 hint="roll back, or open the store again",
             )

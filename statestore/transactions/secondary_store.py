@@ -300,9 +300,9 @@ class SecondaryStoreTransaction(Transaction):
             self._discard()
             return
         if self._temporary is None and not self._folder.exists():
-            raise TaskCorrupted("commit file without its temporary store", path=self._commit_file.path)
+            raise TaskCorrupted("the commit file's temporary store is missing", path=self._commit_file.path)
         if self._opened().get(_RANGES, _COMMIT) != metadata.to_bytes():
-            raise TaskCorrupted("temporary store is not the one its commit file is for", path=self._commit_file.path)
+            raise TaskCorrupted("the temporary store does not match its commit file", path=self._commit_file.path)
         reach("secondary.roll-forward")
         self._read_ranges()
         self._finish(metadata)

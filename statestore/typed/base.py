@@ -27,9 +27,10 @@ INVERTED_RANGE = (
 
 
 class TypedStore(StateStore, Generic[S, K, V]):
-    """Serialises, checks, counts; everything else is the store beneath.
+    """The base class of the stores that builders return. It adds serdes and metrics to the byte store `store`.
 
-    A missing key raises `TypeError`. `metrics` of the task get `put`, `get`, `delete`, … with Kafka Streams' names.
+    It has the methods of `StateStore`; a `StreamTask` calls those for you. A key of None raises `TypeError`, and a
+    closed store raises `InvalidStateStore`.
     """
 
     def __init__(self, store: S, keys: Serde[K], values: Serde[V]) -> None:
@@ -58,7 +59,7 @@ class TypedStore(StateStore, Generic[S, K, V]):
             self.store.commit(offset)
 
     def rollback(self) -> None:
-        """Forget the open transaction."""
+        """Drop the writes since the last commit. This has no effect on a non-transactional store."""
         self.store.rollback()
 
     def recover(self, offset: int | None) -> int | None:
@@ -66,11 +67,11 @@ class TypedStore(StateStore, Generic[S, K, V]):
             return self.store.recover(offset)
 
     def flush_cache(self) -> bool:
-        """Bring what is only cached to the store and its changelog; gives whether there was anything."""
+        """Write cached entries to the store and its changelog. Returns whether there were any."""
         return self.store.flush_cache()
 
     def flush(self) -> None:
-        """Deprecated: KIP-844 puts `commit(offset)` in its place. Never commits."""
+        """Deprecated in favour of `commit(offset)`. Writes committed data to disk and never commits."""
         warnings.warn("flush is deprecated: use commit(offset)", DeprecationWarning, stacklevel=2)
         with self._timed("flush"):
             self.store.flush()
@@ -79,11 +80,11 @@ class TypedStore(StateStore, Generic[S, K, V]):
         self.store.close()
 
     def position(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> Position:
-        """Which input is in the store at that isolation."""
+        """The input offsets that the store reflects at this isolation level."""
         return self.store.position(isolation)
 
     def approximate_num_uncommitted_bytes(self) -> int:
-        """Keys and values written since the last commit, overwrites counted again; 0 if not transactional."""
+        """The size of all keys and values written since the last commit; 0 for a non-transactional store."""
         return self.store.approximate_num_uncommitted_bytes()
 
     # For subclasses.

@@ -22,7 +22,7 @@ class _KeyValueKind(Kind, KeyValueStore):
 
 
 class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
-    """A sorted map; the order is that of the keys' bytes. Ranges include both ends; None is an open end."""
+    """A key-value store, sorted by the bytes of the keys. Ranges include both bounds; a bound of None is open."""
 
     store: _KeyValueKind
 
@@ -32,18 +32,18 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
             return self.values.deserialize(self.store.get(self._key(key), isolation))
 
     def get_many(self, keys: Iterable[K], isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[V | None]:
-        """`get` of each key, in their order: faster than one after the other."""
+        """The values of the keys, in the same order. Faster than calling `get` for each."""
         with self._timed("get"):
             found = self.store.get_many([self._key(key) for key in keys], isolation)
             return list(map(self.values.deserialize, found))
 
     def put(self, key: K, value: V | None) -> None:
-        """Set `key`. None deletes it, and so does a value that its serde turns into None."""
+        """Set the value of `key`. None deletes the key, as does a value that is serialized to None."""
         with self._timed("put"):
             self.store.put(self._key(key), self.values.serialize(value))
 
     def put_if_absent(self, key: K, value: V | None) -> V | None:
-        """Set `key` if it has no value. Returns the value it had, None if it was set."""
+        """Set `key` if it has no value. Returns the existing value, or None if there was none."""
         with self._timed("put-if-absent"):
             return self.values.deserialize(self.store.put_if_absent(self._key(key), self.values.serialize(value)))
 
@@ -53,20 +53,23 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
             self.store.put_all([(self._key(key), self.values.serialize(value)) for key, value in entries])
 
     def delete(self, key: K) -> V | None:
-        """Delete `key` and return the value it had."""
+        """Delete `key` and return its previous value."""
         with self._timed("delete"):
             return self.values.deserialize(self.store.delete(self._key(key)))
 
     def range(
         self, lower: K | None, upper: K | None, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> StoreIterator[K, V]:
-        """Entries between two keys, ascending. An inverted range is empty and warned of."""
+        """The entries between two keys, in ascending order.
+
+        If `lower` sorts after `upper`, logs a warning and returns none.
+        """
         return self._range(lower, upper, reverse=False, isolation=isolation)
 
     def reverse_range(
         self, lower: K | None, upper: K | None, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> StoreIterator[K, V]:
-        """`range`, descending; `lower` is still the smaller end."""
+        """`range` in descending order. `lower` is still the smaller key."""
         return self._range(lower, upper, reverse=True, isolation=isolation)
 
     def all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[K, V]:
@@ -82,14 +85,14 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
     def prefix_scan(
         self, prefix: Any, serde: Serde[Any], isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> StoreIterator[K, V]:
-        """Entries whose key's bytes begin with the bytes that `serde` makes of `prefix`."""
+        """The entries whose serialized key starts with `prefix`, serialized by `serde`."""
         if prefix is None or serde is None:
             raise TypeError("a prefix and its serde must not be None")
         with self._timed("prefix-scan"):
             return self._typed(self.store.prefix_scan(serde.serialize(prefix) or b"", isolation))
 
     def approximate_num_entries(self) -> int:
-        """An estimate of the number of keys, uncommitted writes left out."""
+        """An estimate of the number of committed keys."""
         return self.store.approximate_num_entries()
 
     def _range(self, lower: K | None, upper: K | None, *, reverse: bool, isolation: Isolation) -> StoreIterator[K, V]:
@@ -104,16 +107,16 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
 
 
 class TypedTimestampedKeyValueStore(TypedKeyValueStore[K, ValueAndTimestamp[V]], Generic[K, V]):
-    """Values are `ValueAndTimestamp`. Over a plain store times are not kept: what is read has the time -1."""
+    """A `TypedKeyValueStore` whose values are `ValueAndTimestamp`."""
 
     def __init__(self, store: KeyValue, keys: Serde[K], values: Serde[V]) -> None:
         kept = isinstance(store, TimestampedKeyValue)
         super().__init__(store, keys, timestamped(values) if kept else without_time(values))
 
     def put_if_different(self, key: K, value: ValueAndTimestamp[V], old: bytes | None) -> bool:
-        """Set `key` unless it has the same value already, not younger. `old` is what `get_raw` gave.
+        """Put the value, unless `old` has the same value with the same or an earlier timestamp.
 
-        True if it was set. An older time is set although the value is the same: it came out of order.
+        Returns whether it was put. `old` is the result of `get_raw`.
         """
         new = self.values.serialize(value)
         if new is not None and old is not None and new[8:] == old[8:] and new[:8] >= old[:8]:
@@ -123,5 +126,5 @@ class TypedTimestampedKeyValueStore(TypedKeyValueStore[K, ValueAndTimestamp[V]],
         return True
 
     def get_raw(self, key: K) -> bytes | None:
-        """The value's bytes with its time in front."""
+        """The stored bytes of `key`: an 8-byte timestamp, then the value."""
         return self.store.get(self._key(key))

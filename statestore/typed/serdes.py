@@ -20,26 +20,28 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Serde(Generic[T]):
-    """A pair of functions. `name` appears in errors."""
+    """Converts values to bytes and back. None is never converted. `name` appears in errors."""
 
     name: str
     encode: Callable[[T], bytes | None]
     decode: Callable[[bytes], T]
 
     def serialize(self, value: T | None) -> bytes | None:
-        """Bytes of a value. Raises `TypeError` or `ValueError` for one that is not of the type."""
+        """The bytes of a value. Raises `TypeError` or `ValueError` if the value does not fit the serde."""
         return None if value is None else self.encode(value)
 
     def deserialize(self, raw: bytes | None) -> T | None:
-        """The value of bytes. Raises `InvalidInput` for bytes that are not of the format."""
+        """The value of the bytes. Raises `InvalidInput` if they have another format."""
         return None if raw is None else self.read(raw)
 
     def read(self, raw: bytes) -> T:
-        """`deserialize` of bytes that are there."""
+        """`deserialize` for bytes that are not None."""
         try:
             return self.decode(raw)
         except (ValueError, struct.error) as error:
-            raise InvalidInput("bytes are not of the serde's format", serde=self.name, bytes=raw.hex()) from error
+            raise InvalidInput(
+                "cannot deserialize the bytes with this serde", serde=self.name, bytes=raw.hex()
+            ) from error
 
 
 def _packed(name: str, form: str, accepts: tuple[type, ...]) -> Serde[Any]:
@@ -69,16 +71,22 @@ def _text(value: str) -> bytes:
 
 
 INTEGER: Serde[int] = _packed("integer", ">i", (int,))
+"""A 4-byte big-endian integer. Negative keys sort after positive ones."""
 LONG: Serde[int] = _packed("long", ">q", (int,))
+"""An 8-byte big-endian integer. Negative keys sort after positive ones."""
 DOUBLE: Serde[float] = _packed("double", ">d", (int, float))
+"""An 8-byte IEEE 754 number."""
 STRING: Serde[str] = Serde("string", _text, lambda raw: raw.decode())
+"""A UTF-8 string."""
 BYTES: Serde[bytes] = Serde("bytes", _bytes, lambda raw: raw)
+"""Bytes, unchanged."""
 JSON: Serde[Any] = Serde("json", lambda value: json.dumps(value, separators=(",", ":")).encode(), json.loads)
+"""Any JSON value, as UTF-8 text."""
 
 
 @dataclass(frozen=True)
 class ValueAndTimestamp(Generic[T]):
-    """A value and the time in ms of the record it came with; -1 when that is not known."""
+    """A value and its timestamp; -1 means that the timestamp is unknown."""
 
     value: T
     timestamp_ms: int

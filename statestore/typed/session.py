@@ -17,15 +17,18 @@ _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
 class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
-    """Values by key, first and last time of a session, in ms. Ranges include both ends; a key of None is open."""
+    """A store of values by key, session start and session end. Ranges include both bounds; a key bound of None is open.
+
+    Sessions that ended before the retention are not returned.
+    """
 
     def put(self, session: Windowed[K], value: V | None) -> None:
-        """Set the value of one session. None removes it."""
+        """Set the value of a session. None removes it. Raises `ValueError` unless 0 <= start <= end."""
         with self._timed("put"):
             self.store.put(self._session(session), self.values.serialize(value))
 
     def remove(self, session: Windowed[K]) -> None:
-        """Remove one session. Harmless if there is none."""
+        """Remove a session if it exists."""
         with self._timed("remove"):
             self.store.remove(self._session(session))
 
@@ -57,7 +60,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> StoreIterator[Windowed[K], V]:
-        """`find_sessions` for all keys between two. An inverted key range is empty and warned of."""
+        """`find_sessions` for the keys from `lower` to `upper`."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(self.store.find_sessions_range(*bounds, earliest_end_ms, latest_start_ms, isolation))
@@ -70,7 +73,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> StoreIterator[Windowed[K], V]:
-        """`find_sessions_range` in the opposite order; `lower` is still the smaller end."""
+        """`find_sessions_range` in reverse order. `lower` is still the smaller key."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(
@@ -80,7 +83,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
     def find_ended(
         self, earliest_end_ms: int, latest_end_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """Sessions of every key that end between the two."""
+        """The sessions of all keys that end from `earliest_end_ms` to `latest_end_ms`."""
         with self._timed("fetch"):
             return self._typed(self.store.find_ended(earliest_end_ms, latest_end_ms, isolation))
 
@@ -97,7 +100,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
     def fetch_range(
         self, lower: K | None, upper: K | None, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """Every session of all keys between two."""
+        """All sessions of the keys from `lower` to `upper`."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(self.store.fetch_range(*bounds, isolation))

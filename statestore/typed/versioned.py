@@ -17,22 +17,26 @@ _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
 class TypedVersionedStore(TypedStore[Versioned, K, V], Generic[K, V]):
-    """Histories of values. Times are record times in ms; a version is valid from its time up to the next one's."""
+    """A store of value histories. A version is valid from its timestamp until the timestamp of the next one."""
 
     def put(self, key: K, value: V | None, timestamp_ms: int) -> int | None:
-        """Add a version; None deletes from its time on. Gives until when it is valid: see `Versioned.put`."""
+        """Add a version, or replace the one with the same timestamp. None deletes the key from that time on.
+
+        Returns the time until which the version is valid, None if it is the newest, or `NOT_PUT` if it is older than
+        the history retention and was dropped. Raises `ValueError` for a negative timestamp.
+        """
         with self._timed("put"):
             return self.store.put(self._key(key), self.values.serialize(value), timestamp_ms)
 
     def delete(self, key: K, timestamp_ms: int) -> VersionedRecord[V] | None:
-        """Delete from a time on. Gives the version that was valid then."""
+        """Delete the key from this time on. Returns the version that was valid at that time, or None."""
         with self._timed("delete"):
             return self._typed(self.store.delete(self._key(key), timestamp_ms))
 
     def get(
         self, key: K, as_of_ms: int | None = None, isolation: Isolation = _UNCOMMITTED
     ) -> VersionedRecord[V] | None:
-        """The newest version, or the one valid at `as_of_ms`; None if there was none or it has expired."""
+        """The newest version, or the one that was valid at `as_of_ms`. None if there was none or it has expired."""
         with self._timed("get"):
             return self._typed(self.store.get(self._key(key), as_of_ms, isolation))
 
@@ -44,7 +48,10 @@ class TypedVersionedStore(TypedStore[Versioned, K, V], Generic[K, V]):
         order: ResultOrder = ResultOrder.ANY,
         isolation: Isolation = _UNCOMMITTED,
     ) -> Iterator[VersionedRecord[V]]:
-        """The versions that were valid at some time between two, both included; None is an open end."""
+        """The unexpired versions that were valid at any time from `from_ms` to `to_ms`, inclusive.
+
+        A bound of None is open.
+        """
         with self._timed("get"):
             found = self.store.versions(self._key(key), from_ms, to_ms, order, isolation)
         return (VersionedRecord(self.values.read(r.value), r.valid_from_ms, r.valid_to_ms) for r in found)

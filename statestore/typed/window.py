@@ -19,10 +19,17 @@ _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
 class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
-    """Values by key and start of window, in ms. Intervals and key ranges include both ends; a key of None is open."""
+    """A store of values by key and window start. Ranges include both bounds; a key bound of None is open.
+
+    Windows that are older than the retention are not returned.
+    """
 
     def put(self, key: K, value: V | None, start_ms: int) -> None:
-        """Set the value of a key in the window that begins at `start_ms`. None deletes it."""
+        """Set the value of `key` in the window that starts at `start_ms`. None deletes it.
+
+        A write to an expired window has no effect. A store that retains duplicates adds the value, and ignores None.
+        Raises `ValueError` for a negative start.
+        """
         with self._timed("put"):
             self.store.put(self._key(key), self.values.serialize(value), start_ms)
 
@@ -32,7 +39,7 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
             return self.values.deserialize(self.store.fetch_one(self._key(key), start_ms, isolation))
 
     def fetch(self, key: K, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> StoreIterator[int, V]:
-        """(start, value) of one key for starts between the two, ascending."""
+        """(window start, value) of the key's windows that start from `from_ms` to `to_ms`, in ascending order."""
         with self._timed("fetch"):
             return self._of_key(self.store.fetch(self._key(key), from_ms, to_ms, isolation))
 
@@ -46,7 +53,7 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
     def fetch_range(
         self, lower: K | None, upper: K | None, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """Entries of all keys between two, for starts between two. An inverted key range is empty and warned of."""
+        """The windows of the keys from `lower` to `upper` that start from `from_ms` to `to_ms`."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._windowed(self.store.fetch_range(*bounds, from_ms, to_ms, isolation))
@@ -54,13 +61,13 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
     def backward_fetch_range(
         self, lower: K | None, upper: K | None, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """`fetch_range` in the opposite order; `lower` is still the smaller end."""
+        """`fetch_range` in reverse order. `lower` is still the smaller key."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._windowed(self.store.backward_fetch_range(*bounds, from_ms, to_ms, isolation))
 
     def fetch_all(self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> StoreIterator[Windowed[K], V]:
-        """Entries of every key for starts between the two."""
+        """The windows of all keys that start from `from_ms` to `to_ms`."""
         with self._timed("fetch"):
             return self._windowed(self.store.fetch_all(from_ms, to_ms, isolation))
 
@@ -91,7 +98,7 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
 
 
 class TypedTimestampedWindowStore(TypedWindowStore[K, ValueAndTimestamp[V]], Generic[K, V]):
-    """Values are `ValueAndTimestamp`. Over a plain store times are not kept: what is read has the time -1."""
+    """A `TypedWindowStore` whose values are `ValueAndTimestamp`."""
 
     def __init__(self, store: Window, keys: Serde[K], values: Serde[V]) -> None:
         kept = isinstance(store, TimestampedWindow)

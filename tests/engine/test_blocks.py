@@ -169,7 +169,7 @@ def test_records_that_are_gone_are_told_and_the_next_range_is_read(config: Kafka
 def test_a_log_that_ends_before_the_range_is_an_error(config: KafkaConfig, topic: str) -> None:
     send(config, topic, 10)
     for start in (0, 11):
-        with pytest.raises(Unavailable, match="log ends too early"):
+        with pytest.raises(Unavailable, match="ends before the requested offset"):
             read(config, topic, start, 12)
     assert numbered(10) == read(config, topic, 0, 11)
 

@@ -105,7 +105,7 @@ def test_a_spill_that_fails_leaves_nothing_for_later_transactions(
         broken.setattr(transaction._large, "put_all", put_all)
         transaction.put_all("s.other", [(b"o%d" % number, b"x" * 100) for number in range(100)])
     assert copied
-    with pytest.raises(Unavailable, match="a write of the transaction has failed"):
+    with pytest.raises(Unavailable, match="one of its writes failed"):
         transaction.commit("checkpoint", [(b"version", b"2")])
     getattr(transaction, end)()
     assert not transaction.failed
@@ -132,7 +132,7 @@ def test_where_a_failed_spill_cannot_be_undone_the_store_does_not_go_on(
         for act in (lambda: transaction.put("s", b"k", b"v"), transaction.rollback):
             with pytest.raises(Unavailable, match="disk is full"):
                 act()
-    with pytest.raises(Unavailable, match="a write of the transaction has failed"):
+    with pytest.raises(Unavailable, match="one of its writes failed"):
         transaction.commit("checkpoint", [(b"version", b"2")])
     transaction.close()
     transaction.base.close()

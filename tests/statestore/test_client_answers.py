@@ -82,7 +82,7 @@ def test_a_log_that_ends_too_early_is_not_read_as_if_it_were_whole(config: Kafka
     reader = Reader(config)
     _, end = reader.begin_and_end(topic, 0)
     assert [] != list(reader.read(topic, 0, start=0, end=end))
-    with pytest.raises(Unavailable, match="log ends too early"):
+    with pytest.raises(Unavailable, match="ends before the requested offset"):
         list(reader.read(topic, 0, start=0, end=end + 1))
 
 
@@ -98,7 +98,7 @@ def test_an_offset_that_no_broker_says_is_an_error_in_the_end(config: KafkaConfi
             return real.list_topics(*topic, timeout=timeout)
 
     reader._admin = Never()  # type: ignore[assignment]
-    with pytest.raises(Unavailable, match="no broker has said the offset"):
+    with pytest.raises(Unavailable, match="no broker returned the offset"):
         reader.begin_and_end(topic, 0)
 
 
@@ -155,7 +155,7 @@ def test_a_reader_whose_place_the_client_gave_up_reads_on(
     assert len(made[0].assigned) == 2
     # Where they really are gone it is told.
     Admin(config).trim(topic, 0, before=8)
-    with pytest.raises(OffsetsGone, match="records are gone"):
+    with pytest.raises(OffsetsGone, match="records were deleted"):
         values(reader, topic)
 
 

@@ -124,7 +124,7 @@ def test_writing_is_refused(owner: tuple[Path, str]) -> None:
             write()
     with pytest.raises(InvalidInput, match="no such store"):
         KeyValue("other", logged=False).init(stores)
-    with pytest.raises(InvalidConfig, match="memory of its own process"):
+    with pytest.raises(InvalidConfig, match="in-memory store"):
         KeyValue("memory", persistent=False, logged=False).init(stores)
     stores.close()
 
@@ -140,7 +140,7 @@ def test_a_store_without_transactions_has_no_commit_to_read(tmp_path: Path) -> N
     written = KeyValue("s", mechanism=None)
     written.init(task)
     written.put(b"k", b"v")
-    with pytest.raises(TaskCorrupted, match="belongs to no commit"):
+    with pytest.raises(TaskCorrupted, match="not closed cleanly"):
         KeyValue("s", mechanism=None).init(CommittedStores(tmp_path))
     written.commit(1)
     task.close()

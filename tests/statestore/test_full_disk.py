@@ -19,7 +19,7 @@ def test_a_store_that_cannot_be_written_when_it_is_closed_is_let_go(kafka: str, 
         # It is committed in Kafka, and the store does not get it.
         world.commit(large)
         assert task.state is TaskState.BROKEN
-        with pytest.raises(Unavailable, match="without what was in memory"):
+        with pytest.raises(Unavailable, match="could not flush"):
             task.close()
     world.task = Task(task.spec, task.epoch, task._kafka, task._rocks, transactions=True)
     try:

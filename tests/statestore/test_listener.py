@@ -82,7 +82,7 @@ def test_a_long_restore_is_told_in_the_log_every_few_seconds() -> None:
         {"task": "q-0", "unit": "bytes", "amount": 600, "percent": 60, "per_second": 50, "left_s": 8.0},
         {"task": "q-0", "unit": "bytes", "amount": 900, "percent": 90, "per_second": 50, "left_s": 2.0},
         {"task": "q-0", "unit": "records", "amount": 1_000, "percent": 50, "per_second": 200, "left_s": 5.0},
-    ] == lines(logged, "restore goes on")
+    ] == lines(logged, "restore in progress")
 
 
 def test_a_short_restore_has_no_line_of_its_progress() -> None:
@@ -98,8 +98,8 @@ def test_the_log_of_a_program_s_restore_has_its_progress_too() -> None:
     with capture_logs() as logged, told(RestoreLog(clock), RESTORING) as on_batch:
         clock.now += 5
         on_batch(2_000, 1_000)
-    assert ["restore started", "restore goes on", "restore ended"] == [line["event"] for line in logged]
-    [told_] = lines(logged, "restore goes on")
+    assert ["restore started", "restore in progress", "restore ended"] == [line["event"] for line in logged]
+    [told_] = lines(logged, "restore in progress")
     assert ("s", "s-changelog", 50, 200) == (told_["store"], told_["topic"], told_["percent"], told_["per_second"])
 
 

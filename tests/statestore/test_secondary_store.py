@@ -128,7 +128,7 @@ def test_a_commit_file_without_its_store_or_damaged_is_corruption(tmp_path: Path
     file = CommitFile(tmp_path / "s.commit")
     file.write(Metadata("checkpoint", METADATA))
     transaction = opened(tmp_path)
-    with pytest.raises(TaskCorrupted, match="without its temporary store"):
+    with pytest.raises(TaskCorrupted, match="temporary store is missing"):
         transaction.recover()
     raw = file.path.read_bytes()
     for damaged in (raw[:-4], raw[:20] + b"?" + raw[21:], b""):

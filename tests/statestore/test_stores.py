@@ -200,7 +200,7 @@ class TestBuilders:
         on = made.with_caching_enabled()
         assert isinstance(on.build(cache=RecordCache(10)).store, cached)
         assert supplier.kind is type(on.with_caching_disabled().build(cache=RecordCache(10)).store)
-        with pytest.raises(ValueError, match="no cache"):
+        with pytest.raises(ValueError, match="no RecordCache"):
             on.build()
 
     @pytest.mark.case("W-36b")
@@ -342,7 +342,7 @@ class TestMaterialized:
     def test_a_builder_needs_a_store_and_serdes(self) -> None:
         serdes = Materialized[str, int]().with_key_serde(STRING).with_value_serde(LONG)
         for lacking in (serdes, Materialized[str, int].named("s").with_key_serde(STRING)):
-            with pytest.raises(TypeError, match="a builder needs"):
+            with pytest.raises(TypeError, match="builder needs"):
                 lacking.store_builder(stores.key_value_store_builder)
 
     def test_a_joins_stores_are_transactional_alike(self) -> None:
@@ -386,7 +386,7 @@ class TestDefaultsOfATask:
         builder = stores.key_value_store_builder(stores.persistent_key_value_store("s"), STRING, STRING)
         cached = builder.with_caching_enabled().with_logging_enabled({"segment.bytes": "9", "segment.ms": "8"})
         config = StreamConfig("a", KafkaConfig("unused:1"), ("in",), 0, tmp_path)
-        with pytest.raises(ValueError, match="no cache"):
+        with pytest.raises(ValueError, match="no RecordCache"):
             StreamTask(config, [cached])
         task = StreamTask(config, [cached], cache=RecordCache(1_000))
         assert CachedKeyValue is type(task.store("s").store)

@@ -216,7 +216,7 @@ class TestCrashes:
     def test_exactly_once_wipes_a_store_without_transactions_and_restores_it(self, tmp_path: Path) -> None:
         self.written(tmp_path, None)
         self.die()
-        with pytest.raises(TaskCorrupted, match="belongs to no commit"):
+        with pytest.raises(TaskCorrupted, match="not closed cleanly"):
             self.opened(tmp_path, mechanism=None)
         self.stores.wipe("s")
         store = KeyValue("s", mechanism=None)
@@ -453,7 +453,7 @@ class TestCheckpoints:
 
     def test_another_format_is_refused(self, stores: TaskStores) -> None:
         stores.database.write({"checkpoint": [(b"s", b'{"format":2}')]})
-        with pytest.raises(FormatUnsupported, match="another format"):
+        with pytest.raises(FormatUnsupported, match="unsupported format"):
             KeyValue("s").init(stores)
         stores.database.close()
 

@@ -31,7 +31,7 @@ LENGTHS: dict[str, Any] = {"retention_ms": 120_000, "window_size_ms": 3}
 def refused(*reads: Callable[[], object]) -> None:
     """Each finds bytes that its serde does not read."""
     for read in reads:
-        with pytest.raises(InvalidInput, match="not of the serde's format"):
+        with pytest.raises(InvalidInput, match="cannot deserialize"):
             read()
 
 

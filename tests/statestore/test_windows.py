@@ -86,7 +86,7 @@ class TestRetention:
         windows = TimeWindows(size_ms=10, advance_ms=10, grace_ms=90)
         for supplier, message in (
             (stores.persistent_window_store("s", 99, 10), "100 ms or more: 99 ms"),
-            (stores.persistent_key_value_store("s"), "no windows"),
+            (stores.persistent_key_value_store("s"), "not a window or session store"),
         ):
             said = Materialized[str, str].with_supplier(supplier).with_key_serde(STRING).with_value_serde(STRING)
             with pytest.raises(ValueError, match=message):

@@ -276,5 +276,5 @@ class TestUpgrade:
         self, store: TimestampedKeyValue, task: TaskUnderTest
     ) -> None:
         store.commit(8)
-        with pytest.raises(FormatUnsupported, match="another kind"):
+        with pytest.raises(FormatUnsupported, match="another store type"):
             task.restart(KeyValue("s", **task.setup.options))

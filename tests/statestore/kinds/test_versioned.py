@@ -438,8 +438,10 @@ class TestChangelog:
         expected = [
             ("6b", "76", RETENTION + 10),
             ("6b", "", RETENTION + 5),
+            # The newest version again, so that compaction keeps it. The late put is not logged.
+            ("6b", "76", RETENTION + 10),
             ("6b", None, RETENTION + 7),
-            ("6b", "6c617465", 9),
+            ("6b", "76", RETENTION + 10),
         ]
         actual = [(r.key.hex(), None if r.value is None else r.value.hex(), r.timestamp_ms) for r in task.logged]
         assert expected == actual

@@ -241,7 +241,7 @@ def test_an_idle_task_s_commit_does_not_stand_for_asking_for_the_next_offset(sta
     now[0] = 3_660.0
     program.task.commit_if_due()
     assert program.task._sent_at_s == now[0]
-    with pytest.raises(InvariantBroken, match="nobody has asked"):
+    with pytest.raises(InvariantBroken, match="call next_offset"):
         program.task.take(RecordContext(program.input, 0, 1, 0))
     program.run()
     # Who had asked need not ask again.

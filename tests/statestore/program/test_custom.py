@@ -150,7 +150,7 @@ class TestRefusals:
 
         stores = TaskStores(tmp_path)
         store = custom_store_builder("memory", Silent).build()
-        with pytest.raises(ValueError, match="registered nothing"):
+        with pytest.raises(ValueError, match="did not pass a restore callback"):
             store.init(stores)
         assert not store.is_open()
         stores.close()
@@ -180,7 +180,7 @@ class TestRefusals:
         store.commit(1)
         stores.close()
         reading = CommittedStores(tmp_path)
-        with pytest.raises(InvalidInput, match="program's own"):
+        with pytest.raises(InvalidInput, match="custom store"):
             custom_store_builder("replaced", Replaced).build().init(reading)
         reading.close()
 

@@ -177,7 +177,7 @@ class TestAge:
         # The local store was an hour old.
         age_s = DAY / 1000 - (3_500 if way is Way.ROLL_FORWARD else 0)
         listener = Asking(lambda: monkeypatch.setattr(Moment, "age_s", lambda _: age_s))
-        with pytest.raises(Unavailable, match="longer than the changelog keeps deletions"):
+        with pytest.raises(Unavailable, match="longer than the changelog keeps tombstones"):
             restore_store(store, RestorePlan(way, "", 40, 50), CHANGELOG, reader, listener, Moment())
         assert (41, b"40") == (store.committed_offset(), store.get(b"new"))
 
@@ -187,7 +187,7 @@ class TestAge:
         monkeypatch.setattr(Moment, "age_s", lambda _: DAY / 1000)
         nothing: Any = SimpleNamespace(read=lambda *_, **__: iter(()))
         plan = RestorePlan(Way.ROLL_FORWARD, "", 40, 50)
-        with pytest.raises(Unavailable, match="keeps deletions"):
+        with pytest.raises(Unavailable, match="keeps tombstones"):
             restore_store(store, plan, CHANGELOG, nothing, RestoreListener(), Moment())
         assert 40 == store.committed_offset()
 
@@ -206,7 +206,7 @@ class TestAge:
         monkeypatch.setattr(restore, "load", load)
         database: Any = SimpleNamespace(spaces=list, write=lambda changes, **_: written.append(changes))
         nobody: Any = None
-        with pytest.raises(Unavailable, match="keeps deletions") if is_late else nullcontext():
+        with pytest.raises(Unavailable, match="keeps tombstones") if is_late else nullcontext():
             plan, told = RestorePlan(Way.FULL_REPLAY, "", 0, 50), RestoreListener()
             load_store(store, plan, CHANGELOG, database, nobody, told, asked=asked, piece_bytes=1)
         expected = replace(store.committed_version, offset=50, topic_id="id", written_at_ms=asked.at_ms)
@@ -479,7 +479,7 @@ class TestRefusals:
     ) -> None:
         def refused(store: str, local: StoreVersion, *facts: Any) -> RestorePlan:
             assert StoreVersion() == local
-            raise Unrecoverable("changelog does not give the store")
+            raise Unrecoverable("the store cannot be restored from it")
 
         def corrupted(*_: object, **__: object) -> None:
             raise TaskCorrupted("made by the test")
@@ -492,7 +492,7 @@ class TestRefusals:
         with monkeypatch.context() as kept:
             kept.setattr(tasksession, "wipe_task", lambda _: pytest.fail("the task is deleted"))
             kept.setattr(TaskStores, "wipe", lambda *_: pytest.fail("the store is deleted"))
-            with pytest.raises(Unrecoverable, match="does not give"):
+            with pytest.raises(Unrecoverable, match="cannot be restored from it"):
                 start(of=("indexed",))
         assert not restoring_file(config.task_folder).exists()
 
@@ -527,7 +527,7 @@ class TestRefusals:
             topic = f"{ended}-{store}-changelog"
             admin.configure(topic, {"cleanup.policy": "compact,delete"})
             admin.trim(topic, 0, before=reader.begin_and_end(topic, 0)[1])
-        with pytest.raises(Unrecoverable, match="or had some"):
+        with pytest.raises(Unrecoverable, match="changelog is not new"):
             start(of=("indexed",))
 
     def test_an_input_topic_that_does_not_exist(self, start: Start) -> None:

@@ -126,6 +126,6 @@ def test_what_a_flush_listener_puts_is_part_of_the_commit_whatever_the_order_of_
         last.set_flush_listener(lambda key, change, _: last.put(key, change.new))
         task.take(RecordContext(topic, 0, 1, 1))
         last.put(b"k", b"w")
-        with pytest.raises(InvariantBroken, match="however often"):
+        with pytest.raises(InvariantBroken, match="repeated flushes"):
             task.commit()
         last.set_flush_listener(lambda *_: None)

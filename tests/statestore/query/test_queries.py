@@ -294,7 +294,7 @@ class TestStoreInHand:
         assert "one" == view.get(1)
         with pytest.raises(AttributeError):
             view.put(1, "uno")
-        with pytest.raises(InvalidStateStore, match="another kind"):
+        with pytest.raises(InvalidStateStore, match="another type"):
             stores.store(StoreQueryParameters("numbers", QueryableStoreType.WINDOW, stale_stores=True))
         with pytest.raises(InvalidStateStore, match="not open here"):
             stores.store(parameters.enable_stale_stores().with_partition(7))

@@ -1,0 +1,143 @@
+"""The restore rule of `test_restore_equality.py` through a real task and broker, and the model of compaction against it."""
+
+from __future__ import annotations
+
+import random
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from statestore import restore
+from statestore.config import StreamConfig
+from statestore.context import RecordContext
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader, Record
+from statestore.kinds.base import Kind
+from statestore.kinds.timestamped import TimestampedKeyValue
+from statestore.kinds.versioned import Versioned
+from statestore.kinds.window import Window
+from statestore.layouts.timestamped import pack
+from statestore.streamtask import StreamTask
+from statestore.windows import MAX_TIME_MS
+from tests.support.counting import Input
+from tests.support.store_calls import RETENTION_MS, TYPES, Calls, compacted, reads
+
+# The calls use timestamps of 1970, which a broker would delete by time.
+KEPT = {"retention.ms": "-1"}
+
+
+def task_of(config: StreamConfig) -> tuple[StreamTask, list[Kind]]:
+    stores = [make(name, {}) for name, make in TYPES.items()]
+    return StreamTask(config, stores, topic_configs=dict.fromkeys(TYPES, KEPT)), stores
+
+
+def work(config: StreamConfig, seed: int) -> dict[str, tuple[list[int], object]]:
+    """Random calls on every store type; gives the times to read at and the answers of each live store."""
+    task, stores = task_of(config)
+    calls = {store.name: Calls(random.Random(f"{seed} {store.name}")) for store in stores}
+    with task:
+        task.next_offset(config.inputs[0])
+        for offset in range(60):
+            task.take(RecordContext(config.inputs[0], 0, offset, 1_000))
+            for store in stores:
+                calls[store.name].make(store)
+            if offset % 15 == 0:
+                task.commit()
+        task.store("timestamped").put(b"a", pack(b"before 1970", -5))
+        task.store("timestamped").put(b"b", pack(b"end of time", MAX_TIME_MS))
+        task.store("timestamped").put(b"", pack(b"", 0))
+        # Only a tombstone knows the stream time by which the first window has expired.
+        windows = task.store("window")
+        newest = min(windows.stream_time_ms + 2 * RETENTION_MS, MAX_TIME_MS)
+        windows.put(b"a", None, newest)
+        task.commit()
+        return {store.name: (times := calls[store.name].probes(), reads(store, times)) for store in stores}
+
+
+def assert_restored(config: StreamConfig, folder: Path, live: dict[str, tuple[list[int], object]]) -> None:
+    task, stores = task_of(replace(config, folder=folder))
+    with task:
+        for store in stores:
+            times, expected = live[store.name]
+            assert expected == reads(store, times), store.name
+
+
+@pytest.mark.full
+@pytest.mark.timeout(400)
+def test_a_broker_compacts_as_the_model_does_and_every_store_is_restored(
+    config: StreamConfig, feed: Input, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live = work(config, seed=3)
+    admin, reader = Admin(config.kafka), Reader(config.kafka)
+
+    def records(topic: str) -> list[Record]:
+        return [record for chunk in reader.read(topic, 0, start=0) for record in chunk]
+
+    topics = [t for t in admin.topics() if t.startswith(config.application) and admin.is_compacted(t)]
+    before = {topic: records(topic) for topic in topics}
+    assert len(TYPES) + 1 == len(topics), "two history changelogs more, and duplicates are not compacted"
+    # Closes the active segments without another record, and lets the cleaner drop tombstones on its second pass.
+    eager = {"min.cleanable.dirty.ratio": "0", "min.compaction.lag.ms": "0", "delete.retention.ms": "1"}
+    with StreamTask(replace(config, application=f"{config.application}-roller"), []) as roller:
+        for topic in topics:
+            admin.configure(topic, {**eager, "segment.ms": "1"})
+        deadline, waiting = time.monotonic() + 300, set(topics)
+        while waiting:
+            assert time.monotonic() < deadline, f"not compacted: {waiting}"
+            for topic in sorted(waiting):
+                # A tombstone of a key that no store has. It lies after the offset that the task has committed.
+                roller.send(topic, key=b"roll", value=None, partition=0, timestamp_ms=time.time_ns() // 1_000_000)
+                found = [record for record in records(topic) if record.key != b"roll"]
+                if found == compacted(before[topic], len(before[topic]), drop_tombstone=lambda: True):
+                    waiting.remove(topic)
+            roller.commit()
+    for topic in topics:
+        admin.configure(topic, {"delete.retention.ms": "86400000"})
+    assert_restored(config, tmp_path / "replayed", live)
+    monkeypatch.setattr(restore, "LOAD_RECORDS_MIN", 1)
+    assert_restored(config, tmp_path / "loaded", live)
+
+
+def test_timestamps_that_kafka_cannot_carry_are_restored(
+    config: StreamConfig, feed: Input, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries = [(b"%d" % number, pack(b"v", at)) for number, at in enumerate([0, 1, -1, -(2**63), MAX_TIME_MS, 5])]
+    with StreamTask(config, [TimestampedKeyValue("s")]) as task:
+        task.store("s").put_all(entries)
+    for way, least in (("replayed", 1_000), ("loaded", 1)):
+        monkeypatch.setattr(restore, "LOAD_RECORDS_MIN", least)
+        with StreamTask(replace(config, folder=tmp_path / way), [TimestampedKeyValue("s")]) as task:
+            assert entries == list(task.store("s").all()), way
+
+
+def test_stream_time_and_history_are_restored_without_the_records_that_compaction_removes(
+    config: StreamConfig, feed: Input, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def task_in(folder: str) -> StreamTask:
+        stores = [Versioned("v", history_retention_ms=60_000), Window("w", retention_ms=60_000, window_size_ms=1)]
+        return StreamTask(replace(config, folder=tmp_path / folder), stores, topic_configs={"w": KEPT})
+
+    with task_in("live") as task:
+        for key, value, at in (
+            (b"a", b"new", 100_000),
+            (b"a", b"old", 99_000),
+            (b"b", b"new", 100_000),
+            (b"b", b"late", 1),
+        ):
+            task.store("v").put(key, value, at)
+        task.store("w").put(b"k", b"expired", 1_000)
+        task.store("w").put(b"k", None, 70_000)
+    read = Reader.read
+
+    def read_compacted(reader: Reader, *where: object, **span: int) -> list[list[Record]]:
+        log = [record for chunk in read(reader, *where, **span) for record in chunk]
+        return [compacted(log, len(log), drop_tombstone=lambda: True)]
+
+    monkeypatch.setattr(Reader, "read", read_compacted)
+    with task_in("restored") as task:
+        versions = task.store("v")
+        assert [b"new", b"old"] == [found.value for found in versions.versions(b"a")]
+        assert [b"new"] == [found.value for found in versions.versions(b"b")]
+        assert [] == list(task.store("w").all())
