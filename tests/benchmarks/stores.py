@@ -3,6 +3,7 @@
 Systems take turns; of each system's rounds the one with the least CPU counts, and every ratio is of CPU times of one run
 of this program. With `--large` all of it is done once more with so many keys, each system in one round and in a process
 of its own, which is killed at its end: its store is then opened. The tables go to `docs/stores.md`, between their marks.
+`--small-commits` measures only the cost of a commit of one key, which takes about a minute.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ import os
 import re
 import sys
 import tempfile
+import time
 from pathlib import Path
 
+from statestore.kinds.key_value import KeyValue
+from statestore.taskstores import TaskStores
 from tests.benchmarks.replay import replayed
 from tests.benchmarks.storekilled import ALL, COPIED, PUT, in_copy, lived
 from tests.benchmarks.storework import PLAIN, SYSTEMS, Keys, Meter, done_by, make
@@ -100,9 +104,35 @@ def report(best: Best, count: int) -> list[Row]:
     return rows
 
 
-def write_table(page: Path, text: str) -> None:
+def small_commit_ms(system: str, commits: int) -> float:
+    """CPU of the process, all threads, for one put and its commit to the local store: the mean of so many."""
+    with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder:
+        context, store = TaskStores(Path(folder)), KeyValue("s", mechanism=SYSTEMS[system], logged=False)
+        store.init(context)
+        began = 0.0
+        # The first ten create files and column families.
+        for number in range(-10, commits):
+            if number == 0:
+                began = time.process_time()
+            store.put(b"%016d" % (number + 10), bytes(100))
+            store.commit(number + 10)
+        spent = time.process_time() - began
+        context.close()
+    return 1000 * spent / commits
+
+
+def small_commits(rounds: int, commits: int = 200) -> str:
+    """A table of `small_commit_ms`, of each mechanism's cheapest round."""
+    found = [{system: small_commit_ms(system, commits) for system in SYSTEMS} for _ in range(rounds)]
+    lines = [f"| {system} | {min(one[system] for one in found):.2f} ms |" for system in SYSTEMS]
+    command = f"make bench-stores BENCH='--small-commits --rounds {rounds}'"
+    note = f"`{command}`, {os.cpu_count()} cores, mean of {commits} commits in the cheapest round:"
+    return "\n".join([note, "", "| Mechanism | CPU per commit of one key |", "|---|---|", *lines])
+
+
+def write_table(page: Path, text: str, mark: str = "mechanisms") -> None:
     """Put the table between its marks."""
-    marked = re.compile(r"(<!-- measured: mechanisms -->\n).*?(<!-- /measured: mechanisms -->)", re.DOTALL)
+    marked = re.compile(rf"(<!-- measured: {mark} -->\n).*?(<!-- /measured: {mark} -->)", re.DOTALL)
     page.write_text(marked.sub(lambda found: f"{found[1]}{text}\n{found[2]}", page.read_text()))
 
 
@@ -113,7 +143,7 @@ def section(rows: list[Row], note: str) -> str:
         [
             note,
             table([row for row in rows if row["system"] != REPLAY]),
-            f"Full replay of as many records of a changelog in Kafka: {rate / 1000:,.0f} k/s.",
+            f"Full restore from a changelog in Kafka with one record per key: {rate / 1000:,.0f} k/s.",
         ]
     )
 
@@ -130,18 +160,24 @@ def main() -> None:
     parser.add_argument("--large", type=int, default=0, help="do all of it with so many keys, too, in one round")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--docs", type=Path, default=Path("docs"))
+    parser.add_argument("--small-commits", action="store_true", help="measure only the cost of a commit of one key")
     arguments = parser.parse_args()
+    small = small_commits(arguments.rounds)
+    write_table(arguments.docs / "stores.md", small, "small commits")
+    print(small)
+    if arguments.small_commits:
+        return
     keys = Keys(arguments.keys)
     rows = [*rows_of(keys, arguments.rounds), replay_row(keys, arguments.rounds)]
     command = "make bench-stores BENCH='" + " ".join(sys.argv[1:]) + "'"
     result: dict[str, object] = {"command": command, "keys": arguments.keys, "cores": os.cpu_count(), "rows": rows}
-    note = f"`{command}`, {arguments.keys:,} keys; per second of CPU, and the CPU as a multiple of plain rocksdict's:"
+    note = f"`{command}`, {arguments.keys:,} keys; operations per CPU second, and CPU time relative to plain rocksdict:"
     text = section(rows, note)
     write(arguments.docs, result, text)
     if arguments.large:
         many = [*large_rows(arguments.large), replay_row(Keys(arguments.large), 1)]
         result |= {"large": {"keys": arguments.large, "rows": many}}
-        text += "\n\n" + section(many, f"{arguments.large:,} keys, one round, each system in a process of its own:")
+        text += "\n\n" + section(many, f"{arguments.large:,} keys, one round, each row in its own process:")
         write(arguments.docs, result, text)
     print(text)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks.storekilled import ALL, in_copy, lived
-from tests.benchmarks.stores import report, table
+from tests.benchmarks.stores import report, small_commits, table
 from tests.benchmarks.storework import PLAIN, SYSTEMS, Keys, Meter, done_by, make
 
 COUNT = 20_000
@@ -53,6 +53,12 @@ def test_a_killed_process_tells_what_its_work_took_and_leaves_a_store_that_opens
     assert set(done_by(COUNT)) == {row["work"] for row in rows}
     assert float(str(opened["wall_ms"])) > 0
     assert "| INDEXED_BATCH |" in table(rows)
+
+
+def test_a_small_commit_is_measured_for_every_mechanism() -> None:
+    rows = [line.split(" | ") for line in small_commits(1, commits=3).splitlines()[4:]]
+    assert [f"| {system}" for system in SYSTEMS] == [system for system, _ in rows]
+    assert all(float(cost.split()[0]) > 0 for _, cost in rows)
 
 
 def test_a_store_killed_in_a_copy_has_all_of_the_commit() -> None:
