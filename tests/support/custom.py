@@ -57,7 +57,8 @@ class Counts(StateStore):
         """Set a count and log it."""
         assert self.context is not None
         self._set(key, count)
-        self.context.log(ChangelogRecord(self.name, key.encode(), str(count).encode(), 0))
+        # Sent with the current time. A record of 1970 rolls the segment, and the broker may then compact it mid-test.
+        self.context.log(ChangelogRecord(self.name, key.encode(), str(count).encode(), -1))
 
     def _set(self, key: str, count: int) -> None:
         self.counts[key] = count
