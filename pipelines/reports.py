@@ -28,7 +28,11 @@ class Reports:
             self._waiting.put_nowait(report)
         except queue.Full:
             self._dropped += 1
-            log.warning("report is dropped: the registry is slow", pipeline=self._pipeline, dropped=self._dropped)
+            log.warning(
+                "dropped a progress report because the database is too slow",
+                pipeline=self._pipeline,
+                dropped=self._dropped,
+            )
 
     def close(self, patience_s: float) -> None:
         """Return when all have been made, or after that time."""
@@ -44,4 +48,6 @@ class Reports:
                 report()
             except Exception as error:
                 # The next one may be made all the same.
-                log.warning("report was not made", pipeline=self._pipeline, error=str(error)[:300])
+                log.warning(
+                    "could not write a progress report to the database", pipeline=self._pipeline, error=str(error)[:300]
+                )

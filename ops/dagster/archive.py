@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import dagster as dg
 
+from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.keys import result_keys, source_keys
@@ -36,7 +37,7 @@ def archive_assets(
     if not assets:
         return [], []
     job = dg.define_asset_job(JOB, [asset.key for asset in assets], executor_def=dg.in_process_executor, tags=_TAGS)
-    return assets, [scheduled(job, "30 * * * *", "Archive the source topics.")]
+    return assets, [scheduled(job, "30 * * * *", "Archives the source topics.")]
 
 
 def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings) -> dg.AssetsDefinition:
@@ -47,7 +48,8 @@ def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings
         kinds={"parquet"},
         freshness_policy=dg.FreshnessPolicy.time_window(fail_window=_FAIL, warn_window=_WARN),
         description=(
-            f"Records of Kafka topic `{topic}` as Parquet, for backfills and new pipelines when Kafka has deleted them."
+            f"Parquet archive of topic {markdown.code(topic)}.\n\nBackfills and new pipelines read it for records that Kafka "
+            "has deleted. Materializing it archives the records that are new."
         ),
         metadata={"topic": topic, "archive": settings.archive_url},
     )
@@ -57,7 +59,7 @@ def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings
 
         with told_to_dagster():
             done = archive_all([topic], settings_now())
-        context.log.info("\n".join(str(one.to_json()) for one in done))
+        context.log.info("\n".join(f"Partition {one.partition}: archived {one.records} records" for one in done))
         figures = {"records": sum(one.records for one in done), "files": sum(one.files for one in done)}
         ends = dg.MetadataValue.json({str(one.partition): [one.first, one.end] for one in done})
         return dg.MaterializeResult(metadata={**figures, "offsets": ends})

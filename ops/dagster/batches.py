@@ -15,7 +15,6 @@ higher one, and would be jumped over.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
@@ -23,8 +22,9 @@ from typing import Any
 
 import dagster as dg
 
-from ops.dagster.deployed import newest_batch_id, opened
+from ops.dagster.deployed import newest_batch_id, opened, showable
 from ops.dagster.keys import PipelineKeys, pipeline_keys
+from ops.dagster.reported import version_tags
 from ops.environment import settings_now
 from pipelines.registry import BatchRow, Registry
 from pipelines.settings import Settings
@@ -42,7 +42,7 @@ _LOOK_BACK = 50
     name="observe_batches",
     minimum_interval_seconds=5,
     default_status=dg.DefaultSensorStatus.RUNNING,
-    description="Shows finished batches, one in observe_every_s, on its table and store: records, lag, state, seconds.",
+    description="Records metrics of finished batches on tables and stores, for one batch per query every `observe_every_s` seconds.",
 )
 def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One tick: up to `BATCHES_PER_TICK_MAX` observed batches, oldest first."""
@@ -52,9 +52,9 @@ def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         rows = registry.batches(after=after, limit=ROWS_PER_TICK_MAX)
         settled = takewhile(lambda row: row.finished_at <= time.time() - SETTLE_S, rows)
         kept, last = _sampled(settled, registry, settings.observe_every_s)
-        keys = _keys(registry, settings)
+        keys = {pipeline.name: pipeline.outline.keys for pipeline in showable(registry)} if kept else {}
     if last is None:
-        return dg.SensorResult(cursor=str(after), skip_reason=dg.SkipReason("no new batch"))
+        return dg.SensorResult(cursor=str(after), skip_reason=dg.SkipReason("No new batch"))
     return dg.SensorResult(asset_events=observations(kept, keys, context.instance), cursor=str(last))
 
 
@@ -98,26 +98,31 @@ def _events(row: BatchRow, keys: Mapping[str, PipelineKeys]) -> Iterable[dg.Asse
         ROW: dg.MetadataValue.text(str(row.id)),
         FINISHED: dg.MetadataValue.timestamp(row.finished_at),
     }
-    rate = row.records / row.seconds if row.seconds > 0 else 0.0
-    yield dg.AssetObservation(
-        known.tables[row.query],
-        metadata={
-            **identity,
-            "records": row.records,
-            "dead letters": row.dead_letters,
-            "late records": row.late_records,
-            "changed keys": row.changed_keys,
-            "seconds": round(row.seconds, 3),
-            "commit seconds": round(row.commit_seconds, 3),
-            "records per second": round(rate, 1),
-            "lag": row.lag,
-            "offsets": dg.MetadataValue.json(row.offsets),
-        },
-    )
-    yield dg.AssetObservation(
-        known.stores[row.query],
-        metadata={**identity, "state keys": row.state_keys, "state bytes": row.state_bytes},
-    )
+    tags = version_tags(row.batch)
+    yield dg.AssetObservation(known.tables[row.query], metadata={**identity, **result_metrics(row)}, tags=tags)
+    # A batch has only totals over its query's stores, which say something about a query's one store alone.
+    if row.query in known.stores:
+        yield dg.AssetObservation(known.stores[row.query], metadata={**identity, **store_metrics(row)}, tags=tags)
+
+
+def result_metrics(row: BatchRow) -> dict[str, Any]:
+    """A batch's metrics as metadata of its table or stream."""
+    return {
+        "records": row.records,
+        "dead letters": row.dead_letters,
+        "late records": row.late_records,
+        "changed keys": row.changed_keys,
+        "seconds": round(row.seconds, 3),
+        "commit seconds": round(row.commit_seconds, 3),
+        "records per second": round(row.records / row.seconds if row.seconds > 0 else 0.0, 1),
+        "lag": row.lag,
+        "offsets": dg.MetadataValue.json(row.offsets),
+    }
+
+
+def store_metrics(row: BatchRow) -> dict[str, Any]:
+    """A batch's metrics as metadata of its store."""
+    return {"state keys": row.state_keys, "state bytes": row.state_bytes}
 
 
 def _newest_stored(key: dg.AssetKey, rows: Sequence[BatchRow], instance: dg.DagsterInstance) -> int:
@@ -138,18 +143,6 @@ def _identity(row: str, finished_at: float) -> str:
 
 def _row_id(event: dg.AssetObservation) -> int:
     return int(str(event.metadata[ROW].value))
-
-
-def _keys(registry: Registry, settings: Settings) -> dict[str, PipelineKeys]:
-    """Keys of what is deployed. Only names are read, so that a broken row or plan takes nothing from the others."""
-    found = {}
-    for name in registry.pipeline_names():
-        try:
-            queries = [str(json.loads(query["plan"])["name"]) for query in registry.pipeline(name).queries]
-        except (ValueError, KeyError, TypeError):
-            continue
-        found[name] = pipeline_keys(name, queries)
-    return found
 
 
 def _after(cursor: str | None, settings: Settings) -> int:

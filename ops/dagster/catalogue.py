@@ -1,159 +1,188 @@
-"""The assets: source topic → result topic → store, and dead letters, one group for each pipeline.
+"""The external assets of each pipeline: source topics, results, stores and dead letters.
 
-All are external assets: Dagster shows and observes them, and nothing in Dagster makes them.
+    source topics ─┬─► result ─► store ─► snapshots          `job` and `snapshots` can be materialized, and are defined
+              job ─┘                                         in `job_assets.py` and `snapshots.py`
+    source topics ───► dead letters
+
+The pipeline's driver writes these; sensors report what it wrote.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import dagster as dg
 
+from ops.dagster import markdown
 from ops.dagster.deployed import Broken, Deployed
-from ops.dagster.keys import PipelineKeys, key_part, pipeline_keys, result_keys, source_keys
+from ops.dagster.keys import key_part, source_keys
+from ops.dagster.outline import Column, Program, Result, Store
 from pipelines import names
-from pipelines.plan import Aggregate, Query, Source, plan_hash
 
 SHARED = "shared_topics"
-_QUOTED = re.compile(r"`([^`]*)`")
+_Edges = Mapping[dg.AssetKey, Sequence[dg.AssetKey]]
 
 
 def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()) -> list[dg.AssetSpec]:
-    """Every asset of the given pipelines; a broken one is a single asset that tells its error."""
-    results = result_keys({pipeline.name: pipeline.queries for pipeline in pipelines})
-    sources = source_keys((topic for pipeline in pipelines for _, topic in pipeline.sources), results)
-    reads = _reads(pipelines, sources)
-    specs = [_source_asset(topic, sources[topic], pipelines) for topic in sorted(sources) if topic not in results]
+    """The external assets of the pipelines; a broken pipeline is a single asset that shows its error."""
+    writers: dict[str, list[dg.AssetKey]] = defaultdict(list)
+    readers: dict[str, dict[str, Deployed]] = defaultdict(dict)
     for pipeline in pipelines:
-        keys = pipeline_keys(pipeline.name, [query.name for query in pipeline.queries])
-        for query in pipeline.queries:
-            specs.append(_table_asset(pipeline, query, keys, sources, reads))
-            specs.append(_store_asset(pipeline, query, keys))
-        specs.append(_dead_letters_asset(pipeline, keys, sources))
-    return specs + [_broken_asset(pipeline) for pipeline in broken]
-
-
-def _reads(pipelines: Sequence[Deployed], sources: Mapping[str, dg.AssetKey]) -> dict[dg.AssetKey, dg.AssetKey]:
-    """What each table depends on.
-
-    INSERT INTO lets queries read each other in a loop, and Dagster sorts assets by what they depend on: a table whose
-    source comes from the table itself is left out.
-    """
-    reads: dict[dg.AssetKey, dg.AssetKey] = {}
+        for result in pipeline.outline.results:
+            writers[result.topic].append(pipeline.outline.keys.tables[result.name])
+        for topic in _topics(pipeline):
+            readers[topic][pipeline.name] = pipeline
+    sources = source_keys(readers, {topic: keys[-1] for topic, keys in writers.items()})
+    upstream = {topic: writers.get(topic) or [key] for topic, key in sources.items()}
+    drawn = _without_cycles(pipelines, upstream)
+    specs = [_source(t, sources[t], list(readers[t].values())) for t in sorted(sources) if t not in writers]
     for pipeline in pipelines:
-        tables = pipeline_keys(pipeline.name, [query.name for query in pipeline.queries]).tables
-        for query in pipeline.queries:
-            table, source = tables[query.name], sources.get(query.source.topic)
-            origin = source
-            while origin is not None and origin != table:
-                origin = reads.get(origin)
-            if source is not None and origin is None:
-                reads[table] = source
-    return reads
+        for result in pipeline.outline.results:
+            specs.append(_result(pipeline, result, _inputs(result, upstream), drawn))
+            specs += [_store(pipeline, result, store) for store in result.stores]
+        specs.append(_dead_letters(pipeline, {key for topic in _topics(pipeline) for key in upstream[topic]}))
+    return specs + [_broken(pipeline) for pipeline in broken]
 
 
-def _source_asset(topic: str, key: dg.AssetKey, pipelines: Sequence[Deployed]) -> dg.AssetSpec:
-    readers = [pipeline for pipeline in pipelines if topic in {t for _, t in pipeline.sources}]
-    streams = [f"`{name}` of {p.name}" for p in readers for name, t in p.sources if t == topic]
-    known = [query.source for p in readers for query in p.queries if query.source.topic == topic]
-    metadata: dict[str, Any] = {"topic": topic, "read by": ", ".join(p.name for p in readers)}
-    if known:
-        metadata["value format"] = known[0].value_format
-        metadata["dagster/column_schema"] = _source_schema(known[0])
+def table_schema(columns: Iterable[Column]) -> dg.TableSchema:
+    """Columns as Dagster shows them."""
+    return dg.TableSchema([dg.TableColumn(c.name, c.type, description=markdown.text(c.note) or None) for c in columns])
+
+
+def program_metadata(program: Program) -> dg.MetadataValue[Any]:
+    """Source code with syntax highlighting."""
+    return dg.MetadataValue.md(markdown.block(program.text, program.language))
+
+
+def _topics(pipeline: Deployed) -> set[str]:
+    read = {source.topic for result in pipeline.outline.results for source in result.sources}
+    return read | {topic for _, topic in pipeline.sources}
+
+
+def _inputs(result: Result, upstream: Mapping[str, Sequence[dg.AssetKey]]) -> list[dg.AssetKey]:
+    return list(dict.fromkeys(key for source in result.sources for key in upstream[source.topic]))
+
+
+def _without_cycles(pipelines: Sequence[Deployed], upstream: Mapping[str, Sequence[dg.AssetKey]]) -> _Edges:
+    """Each result's inputs, except those that close a cycle: INSERT INTO allows cycles and Dagster does not."""
+    edges: dict[dg.AssetKey, list[dg.AssetKey]] = {}
+    for pipeline in pipelines:
+        for result in pipeline.outline.results:
+            key = pipeline.outline.keys.tables[result.name]
+            edges[key] = [source for source in _inputs(result, upstream) if not _reaches(edges, source, key)]
+    return edges
+
+
+def _reaches(edges: _Edges, start: dg.AssetKey, target: dg.AssetKey) -> bool:
+    seen, waiting = {start}, [start]
+    while waiting:
+        found = set(edges.get(waiting.pop(), ())) - seen
+        seen |= found
+        waiting += found
+    return target in seen
+
+
+def _source(topic: str, key: dg.AssetKey, readers: Sequence[Deployed]) -> dg.AssetSpec:
+    metadata: dict[str, Any] = {"topic": topic, "read by": ", ".join(reader.name for reader in readers)}
+    read = (source for reader in readers for result in reader.outline.results for source in result.sources)
+    known = next((source for source in read if source.topic == topic and source.columns), None)
+    if known is not None:
+        metadata |= {"value format": known.value_format, "dagster/column_schema": table_schema(known.columns)}
     return dg.AssetSpec(
         key,
-        description=f"Kafka topic `{topic}`, read as stream {', '.join(streams)}.",
+        description=f"Source topic {markdown.code(topic)} in Kafka.",
         group_name=readers[0].name if len(readers) == 1 else SHARED,
         kinds={"kafka"},
         metadata=metadata,
     )
 
 
-def _table_asset(
-    pipeline: Deployed,
-    query: Query,
-    keys: PipelineKeys,
-    sources: Mapping[str, dg.AssetKey],
-    reads: Mapping[dg.AssetKey, dg.AssetKey],
-) -> dg.AssetSpec:
-    group = ", ".join(f"`{key.name}`" for key in query.group_by)
-    table, source = keys.tables[query.name], sources.get(query.source.topic)
-    loop = (
-        f"\n\n`{query.source.topic}` is computed from this table in turn: Dagster has no loops, so that it depends on "
-        f"{source.to_user_string()} is not drawn."
-        if source is not None and table not in reads
-        else ""
-    )
-    return dg.AssetSpec(
-        table,
-        deps=[reads[table]] if table in reads else [],
-        description=(
-            f"Table `{query.name}`: one row for each {group}, kept up to date from topic `{query.source.topic}`.\n\n"
-            f"Every batch writes the rows that it changed to Kafka topic `{query.output_topic}`, exactly once: read it "
-            f"with `isolation.level=read_committed`.{loop}"
+def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], drawn: _Edges) -> dg.AssetSpec:
+    outline = pipeline.outline
+    key, language = outline.keys.tables[result.name], result.program.language
+    topics = [source.topic for source in result.sources]
+    paragraphs = [
+        f"{'Table' if result.is_table else 'Stream'} computed from {', '.join(map(markdown.code, topics))}.",
+        f"Each batch writes its {'changed' if result.is_table else 'new'} rows to Kafka topic "
+        f"{markdown.code(result.topic)}. Read it with `isolation.level=read_committed` to see each of them exactly once.",
+        "The running pipeline materializes this asset; the data version is the last committed batch. To start or stop "
+        f"it, open [the job asset](/assets/{outline.keys.job.to_user_string()}).",
+        *(
+            f"This asset also depends on {markdown.code(source.to_user_string())}. That edge is not drawn, because it "
+            "would close a cycle."
+            for source in inputs
+            if source not in drawn[key]
         ),
+    ]
+    return dg.AssetSpec(
+        key,
+        deps=[*drawn[key], outline.keys.job],
+        description="\n\n".join(paragraphs),
         group_name=pipeline.name,
-        kinds={"kafka", "sql"},
-        code_version=plan_hash(query)[:12],
+        kinds={"kafka", language},
+        code_version=result.version,
         metadata={
-            "SQL": dg.MetadataValue.md(f"```sql\n{query.sql}\n```"),
-            "pipeline's file": dg.MetadataValue.md(f"```sql\n{pipeline.sql}\n```"),
-            "source topic": query.source.topic,
-            "result topic": query.output_topic,
-            "result partitions": query.output_partitions,
-            "key format": query.key_format,
-            "tasks": query.tasks,
+            "SQL" if language == "sql" else "code": program_metadata(result.program),
+            "pipeline's file": program_metadata(outline.program),
+            "source topic": ", ".join(topics),
+            "result topic": result.topic,
+            **result.details,
+            "tasks": result.tasks,
             "deployed at": dg.MetadataValue.timestamp(pipeline.deployed_at),
-            "dagster/column_schema": _table_schema(query),
+            "dagster/column_schema": table_schema(result.columns),
         },
     )
 
 
-def _store_asset(pipeline: Deployed, query: Query, keys: PipelineKeys) -> dg.AssetSpec:
-    changelog = names.changelog_topic(pipeline.name, query.store)
+def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
+    keys, name = pipeline.outline.keys, markdown.code(result.name)
+    what = f"State store of {name}." if store.columns else f"Task positions of {name}, which keeps no other state."
     return dg.AssetSpec(
-        keys.stores[query.name],
-        deps=[keys.tables[query.name]],
+        keys.stores[store.name],
+        deps=[keys.tables[result.name]],
         description=(
-            f"State of table `{query.name}`: a transactional store in {query.tasks} tasks, on local disk.\n\n"
-            f"Its truth is the changelog topic `{changelog}`: a store that is lost or behind is recovered from it, and "
-            "how that went is observed here."
+            f"{what}\n\nEach task keeps its part in RocksDB on local disk. A part that is lost or out of date is restored "
+            f"from a snapshot and the changelog topic {markdown.code(store.changelog_topic)}. The Events tab lists "
+            "recoveries."
         ),
         group_name=pipeline.name,
         kinds={"rocksdb"},
-        code_version=plan_hash(query)[:12],
+        code_version=result.version,
         metadata={
-            "store": query.store,
-            "changelog topic": changelog,
-            "batches topic": names.batches_topic(pipeline.name, query.name),
-            "tasks": query.tasks,
-            "dagster/column_schema": _store_schema(query),
+            "store": store.name,
+            "changelog topic": store.changelog_topic,
+            "batches topic": names.batches_topic(pipeline.name, result.name),
+            "tasks": result.tasks,
+            **({"dagster/column_schema": table_schema(store.columns)} if store.columns else {}),
         },
     )
 
 
-def _dead_letters_asset(pipeline: Deployed, keys: PipelineKeys, sources: Mapping[str, dg.AssetKey]) -> dg.AssetSpec:
+def _dead_letters(pipeline: Deployed, inputs: Iterable[dg.AssetKey]) -> dg.AssetSpec:
     topic = names.dead_letter_topic(pipeline.name)
     return dg.AssetSpec(
-        keys.dead_letters,
-        deps=sorted({sources[source] for _, source in pipeline.sources}),
-        description=f"Records that pipeline {pipeline.name} could not use, each with the reason, in Kafka topic `{topic}`.",
+        pipeline.outline.keys.dead_letters,
+        deps=sorted(inputs),
+        description=(
+            f"Records that could not be processed.\n\nKafka topic {markdown.code(topic)} holds each with its original key "
+            "and value. Its headers give the reason and the source topic, partition and offset."
+        ),
         group_name=pipeline.name,
         kinds={"kafka"},
         metadata={"topic": topic},
     )
 
 
-def _broken_asset(pipeline: Broken) -> dg.AssetSpec:
+def _broken(pipeline: Broken) -> dg.AssetSpec:
     part = key_part(pipeline.name)
     return dg.AssetSpec(
         dg.AssetKey([part, "broken_definition"]),
         description=(
-            f"**The definition of pipeline `{pipeline.name}` in the metastore cannot be read**, so neither its assets "
-            f"nor its driver are looked after.\n\n`{pipeline.error}`\n\nDeploy the pipeline again, or restore the "
-            "metastore. Records, results and state in Kafka are not touched by this."
+            f"The definition of pipeline {markdown.code(pipeline.name)} cannot be loaded.\n\n"
+            f"{markdown.block(pipeline.error)}\n\nIts assets are not shown, and Dagster may be unable to start or recover "
+            "it. Deploy the pipeline again or restore the metastore. Its data in Kafka is not affected."
         ),
         group_name=part,
         metadata={"error": pipeline.error},
@@ -161,55 +190,12 @@ def _broken_asset(pipeline: Broken) -> dg.AssetSpec:
 
 
 def unreachable_metastore(error: str) -> dg.AssetSpec:
-    """What is shown in place of everything when there is no reading the metastore."""
+    """The only asset when the metastore cannot be read."""
     return dg.AssetSpec(
         dg.AssetKey(["metastore_unreachable"]),
         description=(
-            "**The metastore cannot be read**, so no pipeline is shown. Drivers go on without it until they end.\n\n"
-            f"`{error}`\n\nCorrect `metastore_url`, or bring the database back, then reload the definitions."
+            f"The metastore cannot be read, so no pipeline is shown.\n\n{markdown.block(error)}\n\nRunning pipelines "
+            "continue. Correct `metastore_url` or bring the database back, then reload the definitions."
         ),
         metadata={"error": error},
     )
-
-
-def _source_schema(source: Source) -> dg.TableSchema:
-    return dg.TableSchema(
-        [
-            dg.TableColumn(column.name, column.type, description="the record's key" if column.key else None)
-            for column in source.columns
-        ]
-    )
-
-
-def _table_schema(query: Query) -> dg.TableSchema:
-    known = {f"`{aggregate.name}`": aggregate for aggregate in query.aggregates}
-    keys = [dg.TableColumn(key.name, key.type, description="key") for key in query.group_by]
-    values = []
-    for output in query.outputs:
-        aggregate = known.get(output.expression)
-        kind = _result_type(aggregate) if aggregate else "computed"
-        text = _call(aggregate) if aggregate else _readable(output.expression, known)
-        values.append(dg.TableColumn(output.name, kind, description=text))
-    return dg.TableSchema(keys + values)
-
-
-def _readable(expression: str, known: Mapping[str, Aggregate]) -> str:
-    """An expression with the calls in the place of the plan's names for them."""
-    return _QUOTED.sub(lambda name: _call(known[name[0]]) if name[0] in known else name[1], expression)
-
-
-def _store_schema(query: Query) -> dg.TableSchema:
-    keys = [dg.TableColumn(key.name, key.type, description="key") for key in query.group_by]
-    return dg.TableSchema(keys + [dg.TableColumn(a.name, a.type, description=_call(a)) for a in query.aggregates])
-
-
-def _result_type(aggregate: Aggregate) -> str:
-    if aggregate.function != "avg":
-        return aggregate.type
-    return "computed" if aggregate.type.startswith("decimal") else "double"
-
-
-def _call(aggregate: Aggregate) -> str:
-    if aggregate.argument is None:
-        return "COUNT(*)"
-    return f"{aggregate.function.upper()}({aggregate.argument.replace('`', '')})"

@@ -18,36 +18,80 @@ from ops.dagster.backfill_partitions import backfill_partitions
 from ops.dagster.backfill_schedules import backfill_schedules, scheduled_backfill
 from ops.dagster.batches import observe_batches
 from ops.dagster.catalogue import pipeline_assets, unreachable_metastore
-from ops.dagster.deployed import opened, read_deployed
+from ops.dagster.dead_letters import observe_dead_letters
+from ops.dagster.deployed import Broken, Deployed, opened, read_deployed, with_outlines
 from ops.dagster.drift import drift_checks
 from ops.dagster.health import health_checks
+from ops.dagster.job_assets import job_assets
 from ops.dagster.jobs import JOBS
+from ops.dagster.live import observe_pipelines
 from ops.dagster.maintenance import SCHEDULES as WORK_SCHEDULES
 from ops.dagster.maintenance import WORK_JOBS
 from ops.dagster.reconcile import reconcile
 from ops.dagster.resetting import RESET_JOBS
+from ops.dagster.snapshots import observe_snapshots, snapshot_assets
+from ops.dagster.verification import verify_pipeline
 from ops.environment import settings_now
 from pipelines.data_starts import DataStarts
 from pipelines.settings import Settings
 
-ALL_JOBS = [*JOBS, *RESET_JOBS, *WORK_JOBS, old_runs.delete_old_runs, scheduled_backfill]
+ALL_JOBS = [*JOBS, *RESET_JOBS, *WORK_JOBS, verify_pipeline, old_runs.delete_old_runs, scheduled_backfill]
 SCHEDULES = [*WORK_SCHEDULES, old_runs.SCHEDULE]
-SENSORS = [reconcile, observe_batches, alerts, backfill_partitions]
+SENSORS = [
+    reconcile,
+    observe_pipelines,
+    observe_batches,
+    observe_snapshots,
+    observe_dead_letters,
+    alerts,
+    backfill_partitions,
+]
 
 
 def build_definitions(settings: Settings) -> dg.Definitions:
     """Definitions of what is deployed now. Raises for wrong settings only."""
     try:
-        pipelines, broken = read_deployed(settings)
-        with opened(settings) as registry:
-            starts, backfills = DataStarts(registry.engine), backfill_schedules(registry, pipelines)
+        return _of_sound_pipelines(settings)
     except (SQLAlchemyError, OSError) as error:
         unreachable = [unreachable_metastore(str(error))]
         return dg.Definitions(assets=unreachable, jobs=ALL_JOBS, sensors=SENSORS, schedules=SCHEDULES)
+
+
+def _of_sound_pipelines(settings: Settings) -> dg.Definitions:
+    """A pipeline whose definitions cannot be built is shown as one asset with its error."""
+    pipelines, broken = read_deployed(settings)
+    pipelines, unshown = with_outlines(pipelines)
+    try:
+        return _definitions(pipelines, [*broken, *unshown], settings)
+    except SQLAlchemyError:
+        raise
+    except Exception:
+        # Building each pipeline alone finds the ones at fault; an error that none of them causes is raised again below.
+        faulty = {one.name: one for pipeline in pipelines if (one := _fault(pipeline, settings)) is not None}
+    sound = [pipeline for pipeline in pipelines if pipeline.name not in faulty]
+    return _definitions(sound, [*broken, *unshown, *faulty.values()], settings)
+
+
+def _fault(pipeline: Deployed, settings: Settings) -> Broken | None:
+    try:
+        _definitions([pipeline], [], settings)
+    except Exception as error:
+        return Broken.of(pipeline.name, error)
+    return None
+
+
+def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Settings) -> dg.Definitions:
+    with opened(settings) as registry:
+        starts, backfills = DataStarts(registry.engine), backfill_schedules(registry, pipelines)
     drift, drift_schedules = drift_checks(pipelines)
     health, health_schedules = health_checks(pipelines)
     archive, archive_schedules = archive_assets(pipelines, settings)
-    worked = [*backfill_assets(pipelines, starts), *archive]
+    worked = [
+        *job_assets(pipelines),
+        *snapshot_assets(pipelines, settings),
+        *backfill_assets(pipelines, starts),
+        *archive,
+    ]
     return dg.Definitions(
         assets=[
             *(_described(spec, settings) for spec in pipeline_assets(pipelines, broken)),

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 
-from sqlalchemy import Connection, create_engine, func, select
+from sqlalchemy import func, select
 
+from ops.dagster.keys import key_part
+from ops.dagster.outline import Outline
+from ops.dagster.sql_outline import sql_outline
 from pipelines.metastore.embedded import refresh
 from pipelines.plan import Query, query_from_json
 from pipelines.registry import BatchRow, PipelineDefinition, Registry
@@ -24,6 +28,11 @@ class Deployed:
     sources: tuple[tuple[str, str], ...]
     queries: tuple[Query, ...]
 
+    @cached_property
+    def outline(self) -> Outline:
+        """What its assets are made from."""
+        return sql_outline(self.name, self.sql, self.queries)
+
 
 @dataclass(frozen=True)
 class Broken:
@@ -31,6 +40,11 @@ class Broken:
 
     name: str
     error: str
+
+    @classmethod
+    def of(cls, name: str, error: Exception) -> Broken:
+        """From the error that reading or showing it raised."""
+        return cls(name, f"{type(error).__name__}: {error}")
 
 
 @contextmanager
@@ -50,32 +64,48 @@ def current(settings: Settings) -> Iterator[Registry]:
 
 def read_deployed(settings: Settings) -> tuple[list[Deployed], list[Broken]]:
     """All pipelines, by name. An empty or missing metastore has none. Raises SQLAlchemyError if it cannot be opened."""
+    with current(settings) as registry:
+        return _read(registry)
+
+
+def showable(registry: Registry) -> list[Deployed]:
+    """The pipelines that have assets, as the database has them now."""
+    return with_outlines(_read(registry)[0])[0]
+
+
+def with_outlines(pipelines: Sequence[Deployed]) -> tuple[list[Deployed], list[Broken]]:
+    """The pipelines that have an outline and asset keys of their own, and the others."""
     good: list[Deployed] = []
     bad: list[Broken] = []
-    with current(settings) as registry:
-        for name in registry.pipeline_names():
-            try:
-                row = registry.pipeline(name)
-                good.append(deployed(row))
-            except Exception as error:  # Whatever a damaged row makes of itself is shown, never raised.
-                bad.append(Broken(name, f"{type(error).__name__}: {error}"))
+    for pipeline in pipelines:
+        try:
+            for name in (pipeline.name, *(result.name for result in pipeline.outline.results)):
+                if key_part(name) != name:
+                    raise ValueError(f"the name {name!r} cannot be part of an asset key")
+            keys = pipeline.outline.keys
+            if len(keys.tables) < len(pipeline.outline.results):
+                raise ValueError("two of its queries have the same name")
+            good.append(pipeline)
+        except Exception as error:
+            bad.append(Broken.of(pipeline.name, error))
+    return good, bad
+
+
+def _read(registry: Registry) -> tuple[list[Deployed], list[Broken]]:
+    good: list[Deployed] = []
+    bad: list[Broken] = []
+    for name in registry.pipeline_names():
+        try:
+            good.append(deployed(registry.pipeline(name)))
+        except Exception as error:  # Whatever a damaged row makes of itself is shown, never raised.
+            bad.append(Broken.of(name, error))
     return good, bad
 
 
 def newest_batch_id(settings: Settings) -> int:
     """The highest id of a finished batch; 0 if there is none."""
-    with _connected(settings) as connection:
+    with opened(settings) as registry, registry.engine.connect() as connection:
         return connection.scalar(select(func.max(BatchRow.id))) or 0
-
-
-@contextmanager
-def _connected(settings: Settings) -> Iterator[Connection]:
-    engine = create_engine(settings.metastore)
-    try:
-        with engine.connect() as connection:
-            yield connection
-    finally:
-        engine.dispose()
 
 
 def deployed(row: PipelineDefinition) -> Deployed:

@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 
 import dagster as dg
 
+from ops.dagster import markdown
+from ops.dagster.checks import kept_visible
 from ops.dagster.deployed import Deployed
 from ops.dagster.failure import told_to_dagster
-from ops.dagster.keys import pipeline_keys
 from ops.dagster.maintenance import scheduled
 from ops.environment import settings_now
 
@@ -23,14 +24,10 @@ def drift_checks(
     pipelines: Sequence[Deployed],
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
     """The checks of what is deployed, with the schedule that runs them; none without a pipeline."""
-    tables = {
-        key: pipeline.name
-        for pipeline in pipelines
-        for key in pipeline_keys(pipeline.name, [query.name for query in pipeline.queries]).tables.values()
-    }
+    tables = {key: pipeline.name for pipeline in pipelines for key in pipeline.outline.keys.tables.values()}
     if not tables:
         return [], []
-    description = "Topics, groups, driver and stores of the pipeline are as the metastore says."
+    description = "The pipeline's topics, consumer groups, driver and stores match the metastore."
     specs = [dg.AssetCheckSpec(CHECK, asset=key, description=description) for key in tables]
 
     @dg.multi_asset_check(name="compare_metastore_with_the_world", specs=specs, can_subset=True)
@@ -43,15 +40,20 @@ def drift_checks(
         for selected in sorted(context.selected_asset_check_keys):
             # What concerns the log concerns every pipeline.
             mine = [f for f in findings if f.pipeline in ("", tables[selected.asset_key])]
-            lines = [f"- {f.what}: {f.text}; {f'`--repair` would {f.repair}' if f.repair else f.hint}" for f in mine]
-            yield dg.AssetCheckResult(
+            lines = [
+                f"{f.what}: {f.text}; {f'rollforward drift --repair would {f.repair}' if f.repair else f.hint}"
+                for f in mine
+            ]
+            result = dg.AssetCheckResult(
                 passed=not mine,
                 asset_key=selected.asset_key,
                 check_name=CHECK,
                 severity=dg.AssetCheckSeverity.WARN,
-                metadata={"differences": dg.MetadataValue.md("\n".join(lines) or "none")},
+                metadata={"differences": dg.MetadataValue.md(markdown.bullets(lines) or "none")},
             )
+            yield kept_visible(context.instance, result)
 
+    about = "Checks topics, consumer groups, drivers and stores against the metastore."
     selection = dg.AssetSelection.checks(compare)
-    job = dg.define_asset_job(JOB, selection=selection, executor_def=dg.in_process_executor)
-    return [compare], [scheduled(job, EVERY_10_MINUTES, "Compares the metastore with the world.")]
+    job = dg.define_asset_job(JOB, selection=selection, executor_def=dg.in_process_executor, description=about)
+    return [compare], [scheduled(job, EVERY_10_MINUTES, about)]

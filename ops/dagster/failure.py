@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import dagster as dg
 
 from infra.errors import InfraError
-from ops.runbooks import page_of
+from ops.runbooks import page_of, pointer
 from statestore.errors import RollforwardError
 
 
@@ -19,9 +20,36 @@ def told_to_dagster() -> Iterator[None]:
         yield
     except RollforwardError as error:
         fields = {**error.fields, **({"hint": error.hint} if error.hint else {})}
-        raise _failure(error, {**fields, "runbook": page_of(error)}) from error
+        runbook = {"runbook": pointer(page)} if (page := page_of(error)) else {}
+        raise _failure(error, {**fields, **runbook}) from error
     except InfraError as error:
         raise _failure(error, {**error.facts, "hint": error.hint}) from error
+
+
+class Failures:
+    """Lets one run work on many pipelines: an error in one is logged, and fails the run after the others had their turn."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._errors: list[Exception] = []
+
+    @contextmanager
+    def of(self, pipeline: str) -> Iterator[None]:
+        """Catch what the work on one pipeline raises."""
+        try:
+            yield
+        except Exception as error:
+            self.add(pipeline, error)
+
+    def add(self, pipeline: str, error: Exception) -> None:
+        """Log an error and keep it for the end."""
+        self._log.error(f"{pipeline}: {error}")
+        self._errors.append(error)
+
+    def raise_first(self) -> None:
+        """Raise the first error, if there was one."""
+        if self._errors:
+            raise self._errors[0]
 
 
 def _failure(error: Exception, fields: dict[str, object]) -> dg.Failure:

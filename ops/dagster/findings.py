@@ -13,12 +13,22 @@ from typing import Any
 import psutil
 
 from ops import control
+from ops.dagster import markdown
 from pipelines.registry import BatchRow, DriverRow, Registry
 from pipelines.settings import Settings
 
 LOG_LINES = 20
 _LOG_BYTES_MAX = 16 * 1024
-_COLUMNS = ("task", "way", "reason", "batch", "offsets", "records", "seconds")
+# The fields of a recovery plan, with their headings.
+_COLUMNS = {
+    "task": "task",
+    "way": "strategy",
+    "reason": "reason",
+    "batch": "batch",
+    "offsets": "offsets",
+    "records": "records",
+    "seconds": "seconds",
+}
 
 
 @dataclass(frozen=True)
@@ -36,29 +46,29 @@ class Findings:
 
     def markdown(self) -> str:
         """As a page of the run."""
-        return "\n".join([f"- {line}" for line in self._facts()] + ["", "```text", self.log or "(no log)", "```"])
+        return f"{markdown.bullets(self._facts())}\n\n{markdown.block(self.log or '(no log)')}"
 
     def text(self) -> str:
         """As a log message."""
-        return "\n".join(["found:", *(f"  {line}" for line in self._facts()), "end of the driver's log:", self.log])
+        return "\n".join(["Diagnosis:", *(f"  {line}" for line in self._facts()), "End of the driver's log:", self.log])
 
     def _facts(self) -> list[str]:
-        lines = [f"desired {self.status.desired}, observed {self.status.state}"]
+        lines = [f"Desired state: {self.status.desired}. Observed state: {self.status.state}."]
         left = ", ".join(f"pid {process.pid}" for process in self.remains)
+        leftovers = [f"Store servers left by a dead driver: {left}."] if left else []
         if self.driver is None:
-            earlier = [f"still there of an earlier driver: {left}"] if left else []
-            return [*lines, "no driver was ever started", *earlier]
-        lines.append(f"driver pid {self.driver.pid} on {self.driver.host}, {'alive' if self.status.alive else 'dead'}")
-        lines.append(f"last heartbeat {_moment(self.driver.heartbeat_at)}, {self.status.heartbeat_age_s} s ago")
+            return [*lines, "No driver has been started yet.", *leftovers]
+        lines.append(
+            f"Driver pid {self.driver.pid} on {self.driver.host} is {'alive' if self.status.alive else 'dead'}."
+        )
+        lines.append(f"Last heartbeat: {_moment(self.driver.heartbeat_at)}, {self.status.heartbeat_age_s} s ago.")
         if self.driver.error:
-            lines.append(f"its error: {self.driver.error}")
+            lines.append(f"Last error: {self.driver.error}")
         lines += [
-            f"query {batch.query}: batch {batch.batch} was its last, finished {_moment(batch.finished_at)}"
+            f"Query {batch.query} finished batch {batch.batch} at {_moment(batch.finished_at)}."
             for batch in self.batches
-        ] or ["no batch was finished yet"]
-        if left:
-            lines.append(f"still there of it: {left}")
-        return lines
+        ] or ["No batch has finished yet."]
+        return lines + leftovers
 
 
 def look(settings: Settings, registry: Registry, name: str) -> Findings:
@@ -103,17 +113,13 @@ def _remains(driver: DriverRow) -> Iterable[psutil.Process]:
 def plans_markdown(plans: Sequence[Mapping[str, Any]]) -> str:
     """Recovery plans as a table, tasks in order; what a plan does not know stays empty."""
     rows = sorted(plans, key=lambda plan: _task_order(str(plan.get("task", ""))))
-    lines = ["| " + " | ".join(_COLUMNS) + " |", "|" + " --- |" * len(_COLUMNS)]
-    for plan in rows:
-        cells = (str(plan.get(column, "")).replace("|", "\\|").replace("\n", " ") for column in _COLUMNS)
-        lines.append("| " + " | ".join(cells) + " |")
-    return "\n".join(lines)
+    return markdown.table(list(_COLUMNS.values()), ([plan.get(field, "") for field in _COLUMNS] for plan in rows))
 
 
 def plan_text(plan: Mapping[str, Any]) -> str:
     """One plan as a line."""
-    took = f", {plan['records']} records in {plan['seconds']} s" if "seconds" in plan else ""
-    return f"{plan.get('task')}: {plan.get('way')}, as {plan.get('reason')}{took}"
+    took = f"; replayed {plan['records']} records in {plan['seconds']} s" if "seconds" in plan else ""
+    return f"{plan.get('task')}: {_strategy(str(plan.get('way')))} ({plan.get('reason')}){took}"
 
 
 def summary(
@@ -122,25 +128,23 @@ def summary(
     """The incident as a short page for the morning after."""
     ways = Counter(str(plan.get("way", "")) for plan in plans)
     slowest = max((float(plan.get("seconds", 0.0)) for plan in plans), default=0.0)
-    committed = "no batch was due yet" if output is None else f"first new committed batch after {output} s"
+    committed = "No new batch had finished yet" if output is None else f"First new batch after {output} s"
+    ended = f"Ended {len(findings.remains)} leftover store servers. " if findings.remains else ""
+    strategies = ", ".join(f"{_strategy(way)}: {count}" for way, count in sorted(ways.items()))
+    age = findings.status.heartbeat_age_s
     lines = [
-        f"- what happened: {reason or findings.status.needs_recovery or 'a person asked'}",
-        f"- what was found: {findings.status.state}, last heartbeat {findings.status.heartbeat_age_s} s before",
-        f"- what was done: {_ended(len(findings.remains))}a new driver started; "
-        + (", ".join(_recovered(way, count) for way, count in sorted(ways.items())) or "no task had to be opened"),
-        f"- how long it took: running after {seconds} s, the slowest task {slowest} s; {committed}",
-        f"- what it cost: {sum(int(plan.get('records', 0)) for plan in plans)} changelog records replayed; no record "
-        "lost or doubled, which the protocol sees to",
+        f"Cause: {reason or findings.status.needs_recovery or 'requested manually'}",
+        f"Driver state before: {findings.status.state}" + ("" if age is None else f", last heartbeat {age} s earlier"),
+        f"Action: {ended}Started a new driver.",
+        f"Tasks by recovery strategy: {strategies or 'none were opened'}",
+        f"Duration: running after {seconds} s; the slowest task took {slowest} s. {committed}.",
+        f"Changelog records replayed: {sum(int(plan.get('records', 0)) for plan in plans)}",
     ]
-    return "\n".join(lines)
+    return markdown.bullets(lines)
 
 
-def _ended(left: int) -> str:
-    return f"processes that the dead driver had left ended ({left}), " if left else ""
-
-
-def _recovered(way: str, count: int) -> str:
-    return f"{count} tasks stood where they should" if way == "nothing" else f"{count} tasks by {way}"
+def _strategy(way: str) -> str:
+    return "already up to date" if way == "nothing" else way
 
 
 def query_of(plan: Mapping[str, Any]) -> str:

@@ -5,6 +5,7 @@ ends a driver, and to run a job again is harmless.
 """
 
 # Annotations stay real here: Dagster reads an op's configuration from them.
+import logging
 from typing import Any
 
 import dagster as dg
@@ -14,91 +15,97 @@ from ops import control
 from ops.dagster.deployed import current
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.recovery import Watcher, recover, spark_page
-from ops.dagster.runs import take_run
+from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, take_run
 from ops.environment import settings_now
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, STOPPED
+from pipelines.registry import RUNNING, STOPPED, Registry
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}
+START_TIMEOUT = "Seconds to wait until the driver is running, including the recovery of its stores."
+_LINKED = "The pipeline's job asset links here with the configuration filled in."
 
 
 class PipelineConfig(dg.Config):
     """What every job is told."""
 
-    pipeline: str = Field(description="name of a deployed pipeline")
-    reason: str = Field(default="", description="why, for the log")
+    pipeline: str = Field(description="Name of a deployed pipeline.")
+    reason: str = Field(default="", description="A note for the run's log.")
     only_if_desired: bool = Field(
-        default=False, description="do nothing if people no longer want it; what runs that the sensor starts say"
+        default=False, description="Do nothing if the pipeline's desired state has changed since. Sensors set this."
     )
 
 
 class LaunchConfig(PipelineConfig):
     """Start."""
 
-    timeout_s: float = Field(default=900.0, description="how long to wait until the driver runs, its recovery included")
+    timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
 
 
 class StopConfig(PipelineConfig):
     """Stop."""
 
     timeout_s: float = Field(
-        default=60.0, description="how long to wait for the running batch; then the driver is killed"
+        default=60.0, description="Seconds to wait for the current batch before the driver is killed."
     )
 
 
 class RecoverConfig(PipelineConfig):
     """Recover."""
 
-    dry_run: bool = Field(default=False, description="only show what is found and what would be done")
-    timeout_s: float = Field(default=900.0, description="how long to wait until the driver runs, its recovery included")
+    dry_run: bool = Field(default=False, description="Only show the diagnosis and the recovery plan.")
+    timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
     restart_if_older_than: float = Field(
         default=0.0,
-        description="end a driver that looks well too, if it began before this time (seconds since 1970); 0: never",
+        description="Also restart a healthy driver that started before this Unix time. 0 never does.",
     )
-    detected_at: float = Field(default=0.0, description="when the incident was detected, in seconds since 1970; 0: now")
+    detected_at: float = Field(default=0.0, description="Unix time at which the failure was detected. 0 means now.")
 
 
-@dg.op(name=LAUNCH_OP, description="Starts the pipeline's detached driver and waits until it runs.")
+@dg.op(name=LAUNCH_OP, description="Starts the pipeline's driver as a separate process and waits until it is running.")
 def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, Any]:
     """A driver that runs already is left alone. Makes `running` the desired state."""
     take_run(context, config.pipeline)
     with told_to_dagster(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
         if config.only_if_desired and desired != RUNNING:
-            context.log.info(f"nothing done: {config.pipeline} is not desired to run any more")
+            context.log.info(f"Skipped: {config.pipeline} was stopped after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
-        context.log.info(f"starting {config.pipeline}: {config.reason or 'asked for by a person'}")
+        context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
             want(config.pipeline, RUNNING, settings_now(), registry)
-        watcher = Watcher(context.log.info, registry, config.pipeline)
-        pid = control.launch(settings_now(), registry, config.pipeline, timeout_s=config.timeout_s, on_progress=watcher)
-        watcher.poll()
-        context.log.info(f"driver {pid} runs")
+        pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
         context.add_output_metadata({"driver pid": pid, **spark_page(registry, config.pipeline)})
         return {"pipeline": config.pipeline, "pid": pid}
 
 
-@dg.op(name=STOP_OP, description="Stops the pipeline's driver between two batches.")
+def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, timeout_s: float) -> int:
+    """Start the driver unless it is running, and log its progress. Returns its pid."""
+    watcher = Watcher(log.info, registry, pipeline)
+    pid = control.launch(settings_now(), registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
+    watcher.poll()
+    log.info(f"{pipeline} is running; its driver has pid {pid}")
+    return pid
+
+
+@dg.op(name=STOP_OP, description="Stops the pipeline's driver after its current batch.")
 def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
     """Makes `stopped` the desired state. A driver that does not end in time is killed, which loses nothing."""
     take_run(context, config.pipeline)
     with told_to_dagster(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
         if config.only_if_desired and desired != STOPPED:
-            context.log.info(f"nothing done: {config.pipeline} is desired to run again")
+            context.log.info(f"Skipped: {config.pipeline} was started again after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
-        context.log.info(f"stopping {config.pipeline}: {config.reason or 'asked for by a person'}")
+        context.log.info(f"Stopping {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
             want(config.pipeline, STOPPED, settings_now(), registry)
         was_running = control.end_running(settings_now(), registry, config.pipeline, timeout_s=config.timeout_s)
-        context.log.info("stopped" if was_running else "no driver was running")
+        context.log.info("The driver has stopped" if was_running else "No driver was running")
         return {"pipeline": config.pipeline, "was_running": was_running}
 
 
-@dg.op(
-    name=RECOVER_OP, description="Finds what is left of a driver, starts it anew, and tells how every task recovered."
-)
+@dg.op(name=RECOVER_OP, description="Replaces a failed driver and reports how each task restored its store.")
 def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[str, Any]:
     """See `ops.dagster.recovery`."""
     take_run(context, config.pipeline)
@@ -115,19 +122,27 @@ def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[st
         )
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=_TAGS, description="Start a pipeline.")
+def _tags(job: str) -> dict[str, str]:
+    return {**_TAGS, "dagster/priority": str(PRIORITIES[job])}
+
+
+@dg.job(
+    executor_def=dg.in_process_executor,
+    tags=_tags(LAUNCH_JOB),
+    description="Starts a pipeline. Materializing the pipeline's job asset does the same without configuration.",
+)
 def launch_pipeline() -> None:
     """One step."""
     launch()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=_TAGS, description="Stop a pipeline.")
+@dg.job(executor_def=dg.in_process_executor, tags=_tags(STOP_JOB), description=f"Stops a pipeline. {_LINKED}")
 def stop_pipeline() -> None:
     """One step."""
     stop()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=_TAGS, description="Recover a pipeline; dry_run only shows.")
+@dg.job(executor_def=dg.in_process_executor, tags=_tags(RECOVER_JOB), description=f"Recovers a pipeline. {_LINKED}")
 def recover_pipeline() -> None:
     """One step."""
     recover_op()

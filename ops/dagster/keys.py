@@ -4,6 +4,8 @@
     [<pipeline>, <table>]            a result topic; also where another pipeline reads it as its source
     [<pipeline>, <store>_store]      a query's store
     [<pipeline>, dead_letters]       records that could not be used
+    [<pipeline>, job]                the streaming job itself
+    [<pipeline>, snapshots]          the snapshots of all its stores
 
 Parts are of `[A-Za-z0-9_]`. Two different things never get one key: a part that is taken is told apart by a suffix.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -29,15 +32,21 @@ def key_part(text: str) -> str:
 
 @dataclass(frozen=True)
 class PipelineKeys:
-    """Keys of one pipeline's assets; `tables` and `stores` by query name."""
+    """Keys of one pipeline's assets; `tables` by query name, `stores` by store name."""
 
     tables: Mapping[str, AssetKey]
     stores: Mapping[str, AssetKey]
     dead_letters: AssetKey
+    job: AssetKey
+    snapshots: AssetKey
+
+    def all(self) -> list[AssetKey]:
+        """Every key."""
+        return [*self.tables.values(), *self.stores.values(), self.dead_letters, self.job, self.snapshots]
 
 
-def pipeline_keys(pipeline: str, queries: Iterable[str]) -> PipelineKeys:
-    """Keys from a pipeline's name and its queries' names, in any order; tables keep their names whatever else there is."""
+def pipeline_keys(pipeline: str, queries: Iterable[str], stores: Iterable[str] | None = None) -> PipelineKeys:
+    """Keys from names in any order. Tables keep their names in a clash. By default each query has a store of its name."""
     names = sorted(queries)
     taken = set(names)
 
@@ -48,8 +57,8 @@ def pipeline_keys(pipeline: str, queries: Iterable[str]) -> PipelineKeys:
         return AssetKey([key_part(pipeline), part])
 
     tables = {name: AssetKey([key_part(pipeline), key_part(name)]) for name in names}
-    stores = {name: free(f"{key_part(name)}_store") for name in names}
-    return PipelineKeys(tables, stores, free("dead_letters"))
+    store_keys = {name: free(f"{key_part(name)}_store") for name in (names if stores is None else sorted(stores))}
+    return PipelineKeys(tables, store_keys, free("dead_letters"), free("job"), free("snapshots"))
 
 
 def result_keys(pipelines: Mapping[str, Iterable[Query]]) -> dict[str, AssetKey]:
@@ -69,10 +78,10 @@ def source_keys(topics: Iterable[str], results: Mapping[str, AssetKey]) -> dict[
     """
     names = sorted(set(topics))
     keys: dict[str, AssetKey] = {}
+    uses = Counter(map(key_part, names))
     for topic in names:
         part = key_part(topic)
-        rivals = [other for other in names if key_part(other) == part]
-        if len(rivals) > 1 and topic != part:
+        if uses[part] > 1 and topic != part:
             part = f"{part}_{hashlib.sha256(topic.encode()).hexdigest()[:6]}"
         keys[topic] = results.get(topic) or AssetKey([part])
     return keys

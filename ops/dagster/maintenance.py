@@ -17,15 +17,13 @@ from typing import Any
 import dagster as dg
 from pydantic import Field
 
-from ops.dagster.deployed import current, deployed
-from ops.dagster.failure import told_to_dagster
-from ops.dagster.findings import query_of
-from ops.dagster.keys import pipeline_keys
+from ops.dagster.deployed import current
+from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.runs import UNFINISHED
+from ops.dagster.snapshots import newest_snapshots, take
 from ops.environment import settings_now
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
-from statestore.errors import RollforwardError
 
 SNAPSHOT_OP, COLLECT_OP = "snapshot", "collect"
 CHECKPOINT_OP, BACKUP_OP = "checkpoint", "backup"
@@ -43,15 +41,15 @@ Work = Callable[[dg.OpExecutionContext, Settings, Registry, PipelineDefinition],
 class WorkConfig(dg.Config):
     """What is worked on."""
 
-    pipelines: list[str] = Field(default=[], description="names; empty: every pipeline that is deployed")
-    reason: str = Field(default="", description="why, for the log")
-    jitter_s: float = Field(default=0.0, description="wait up to so many seconds first")
+    pipelines: list[str] = Field(default=[], description="Pipeline names. Empty means all deployed pipelines.")
+    reason: str = Field(default="", description="A note for the run's log.")
+    jitter_s: float = Field(default=0.0, description="Wait up to this many seconds before starting.")
 
 
 class ClockConfig(dg.Config):
     """When the work of a whole service begins."""
 
-    jitter_s: float = Field(default=0.0, description="wait up to so many seconds first")
+    jitter_s: float = Field(default=0.0, description="Wait up to this many seconds before starting.")
 
 
 def wait_s(jitter_s: float, what: str) -> float:
@@ -66,54 +64,35 @@ def _each(context: dg.OpExecutionContext, config: WorkConfig, work: Work) -> dic
     if config.reason:
         context.log.info(config.reason)
     done: dict[str, Any] = {}
-    failed: list[RollforwardError] = []
+    failures = Failures(context.log)
     with told_to_dagster(), current(settings) as registry:
         for name in config.pipelines or registry.pipeline_names():
-            try:
+            with failures.of(name):
                 done[name] = work(context, settings, registry, registry.pipeline(name))
-                context.log.info(f"{name}: {done[name]}")
-            except RollforwardError as error:
-                context.log.error(f"{name}: {error}")
-                failed.append(error)
+                context.log.info(f"{name}: " + ", ".join(f"{label}: {value}" for label, value in done[name].items()))
         context.add_output_metadata({name: dg.MetadataValue.json(result) for name, result in done.items()})
-        if failed:
-            raise failed[0]
+        failures.raise_first()
     return done
 
 
-@dg.op(name=SNAPSHOT_OP, description="Snapshots every task of every pipeline that runs.")
+@dg.op(name=SNAPSHOT_OP, description="Takes a snapshot of every task of the running pipelines.")
 def snapshot_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, Any]:
     """A pipeline that does not run has nobody to ask, and took its snapshot when it stopped."""
-    from ops import control
-    from ops.snapshots import take_all
 
     def work(
-        context: dg.OpExecutionContext, _settings: Settings, registry: Registry, row: PipelineDefinition
+        context: dg.OpExecutionContext, settings: Settings, registry: Registry, row: PipelineDefinition
     ) -> dict[str, Any]:
-        if control.status(registry, row.name).state != "running":
+        taken = take(context, registry, row)
+        if taken is None:
             return {"skipped": "does not run"}
-        taken = take_all(registry, row.name, lambda _task, _detail: None)
-        _observe(context, row, taken)
+        if (found := newest_snapshots(settings, row)) is not None:
+            context.log_event(found)
         return {"tasks": len(taken), "uploaded bytes": sum(int(one.get("uploaded_bytes", 0)) for one in taken)}
 
     return _each(context, config, work)
 
 
-def _observe(context: dg.OpExecutionContext, row: PipelineDefinition, taken: list[dict[str, Any]]) -> None:
-    """Times and sizes on the stores' pages, where they are plotted."""
-    queries = [query.name for query in deployed(row).queries]
-    for query, key in pipeline_keys(row.name, queries).stores.items():
-        mine = [one for one in taken if query_of(one) == query]
-        if mine:
-            figures = {
-                "snapshot seconds": max(float(one.get("seconds", 0.0)) for one in mine),
-                "snapshot bytes": sum(int(one.get("referenced_bytes", 0)) for one in mine),
-                "snapshot uploaded bytes": sum(int(one.get("uploaded_bytes", 0)) for one in mine),
-            }
-            context.log_event(dg.AssetObservation(key, metadata=figures))
-
-
-@dg.op(name=COLLECT_OP, description="Deletes snapshots and files that nothing needs any more.")
+@dg.op(name=COLLECT_OP, description="Deletes expired snapshots and the files that no snapshot refers to.")
 def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, Any]:
     """Safe beside running pipelines, recoveries and other collections."""
     from ops.snapshots import collect_all
@@ -131,7 +110,10 @@ def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, 
     return _each(context, config, work)
 
 
-@dg.op(name=CHECKPOINT_OP, description="Makes the metastore's command log short.")
+@dg.op(
+    name=CHECKPOINT_OP,
+    description="Writes a checkpoint to the metastore's command log and deletes the commands that it replaces.",
+)
 def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
     """A checkpoint is one command; what it replaces is deleted."""
     from pipelines.metastore.embedded import metastore
@@ -139,10 +121,13 @@ def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))
     with told_to_dagster(), metastore(settings) as opened:
-        context.log.info(f"checkpoint: {opened.checkpoint()}")
+        context.log.info(f"Wrote a checkpoint: {opened.checkpoint()}")
 
 
-@dg.op(name=BACKUP_OP, description=f"Writes the metastore to a file in <home>/backups; the newest {BACKUPS_KEPT} stay.")
+@dg.op(
+    name=BACKUP_OP,
+    description=f"Writes the metastore to a file in `<home>/backups` and keeps the newest {BACKUPS_KEPT} files.",
+)
 def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
     """The file is what `rollforward metastore restore` takes. A damaged log fails the run, and no backup goes for it."""
     from ops.backups import back_up
@@ -155,25 +140,29 @@ def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
     return str(path)
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Snapshot pipelines.")
+@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Takes snapshots of running pipelines.")
 def snapshot_pipelines() -> None:
     """One step."""
     snapshot_op()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Collect snapshots.")
+@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Deletes expired snapshots.")
 def collect_snapshots() -> None:
     """One step."""
     collect_op()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Checkpoint of the metastore's log.")
+@dg.job(
+    executor_def=dg.in_process_executor,
+    tags=TAGS,
+    description="Shortens the metastore's command log with a checkpoint.",
+)
 def checkpoint_metastore() -> None:
     """One step."""
     checkpoint_op()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Backup of the metastore.")
+@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Backs up the metastore to a file.")
 def backup_metastore() -> None:
     """One step."""
     backup_op()
@@ -190,10 +179,10 @@ def scheduled(
     def tick(context: dg.ScheduleEvaluationContext) -> dg.RunRequest | dg.SkipReason:
         busy = context.instance.get_runs(dg.RunsFilter(job_name=job.name, statuses=UNFINISHED), limit=1)
         if busy:
-            return dg.SkipReason(f"run {busy[0].run_id[:8]} is still at it")
+            return dg.SkipReason(f"Run {busy[0].run_id[:8]} is still in progress")
         late = _later_run(context, job.name)
         if late is not None:
-            return dg.SkipReason(f"run {late[:8]} did the work after this tick was due")
+            return dg.SkipReason(f"Run {late[:8]} started after this tick was due and did its work")
         return dg.RunRequest(run_config=config or {}, tags={SCHEDULED_TAG: job.name, **RUNTIME_MAX})
 
     return dg.ScheduleDefinition(
@@ -202,7 +191,7 @@ def scheduled(
         cron_schedule=cron,
         execution_fn=tick,
         default_status=dg.DefaultScheduleStatus.RUNNING,
-        description=f"{text} Skipped while one runs; a downtime is made up for once.",
+        description=f"{text} A tick is skipped while a run is in progress. Missed ticks are caught up with one run.",
     )
 
 

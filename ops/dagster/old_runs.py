@@ -15,7 +15,9 @@ from dagster._core.storage.event_log import SqlEventLogStorage, SqliteEventLogSt
 from dagster._core.storage.event_log.schema import AssetCheckExecutionsTable
 
 from ops.dagster import drift, health
+from ops.dagster.deployed import opened, showable
 from ops.dagster.maintenance import SCHEDULED_TAG, TAGS, WORK_JOBS, ClockConfig, clocked, wait_s
+from ops.dagster.old_events import thin_events
 from ops.environment import settings_now
 
 DELETE_OP, DELETE_JOB = "delete_runs", "delete_old_runs"
@@ -23,6 +25,7 @@ KEPT_DAYS = 7
 # Of one run, which takes a quarter of an hour for so many: the backlog of years goes in some nights.
 DELETED_MAX = 10_000
 _AT_ONCE = 100
+_DELETES = f"Deletes scheduled maintenance runs after {KEPT_DAYS} days, and thins the old events of pipeline assets."
 _FINISHED = [dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED]
 JOBS = (health.LOOK_JOB, health.VERIFY_JOB, drift.JOB, DELETE_JOB, *(job.name for job in WORK_JOBS))
 
@@ -52,12 +55,15 @@ def _delete(instance: dg.DagsterInstance, run_ids: Sequence[str]) -> None:
                 Path(f"{events.path_for_shard(run_id)}{end}").unlink(missing_ok=True)
 
 
-@dg.op(name=DELETE_OP, description=f"Deletes finished runs of our schedules that are older than {KEPT_DAYS} days.")
+@dg.op(name=DELETE_OP, description=_DELETES)
 def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     """What is left is deleted at the next time."""
     time.sleep(wait_s(config.jitter_s, settings_now().service + context.op.name))
     count = delete_runs(context.instance, before=datetime.now(UTC) - timedelta(days=KEPT_DAYS))
-    context.log.info(f"{count} runs deleted")
+    with opened(settings_now()) as registry:
+        keys = [key for pipeline in showable(registry) for key in pipeline.outline.keys.all()]
+    events = thin_events(context.instance, keys, now=datetime.now(UTC))
+    context.log.info(f"Deleted {count} runs and {events} asset events")
     return count
 
 
@@ -65,7 +71,7 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     name=DELETE_JOB,
     executor_def=dg.in_process_executor,
     tags=TAGS,
-    description=f"Delete our schedules' runs of more than {KEPT_DAYS} days ago.",
+    description=_DELETES,
 )
 def delete_old_runs() -> None:
     """One step."""

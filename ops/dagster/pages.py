@@ -1,12 +1,16 @@
-"""Pages of the Dagster UI as a person uses them in a browser: the asset graph, figures over time, a backfill, a run.
+"""Drives the Dagster UI in a headless browser, for the screenshots and for the browser test.
 
-What is on a page is awaited by its words; what is true is asked of Dagster's own interface, since pixels are no witness.
+Pages are awaited by the text that they show. The outcome of runs is read from Dagster's GraphQL API.
 """
 
 from __future__ import annotations
 
 import json
+import re
+import shutil
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,11 +26,41 @@ _DRAWING_MS = 2_500
 _POLL_S = 1.0
 _ASSETS = "{ assetNodes { assetKey { path } groupName isPartitioned repository { name location { name } } } }"
 _BACKFILLS = "{ partitionBackfillsOrError(limit: 20) { ... on PartitionBackfills { results { id status } } } }"
-_RUNS = """query Runs($filter: RunsFilter!) { runsOrError(filter: $filter, limit: 1) {
-  ... on Runs { results { runId status } } } }"""
+_RUNS = """query Runs($filter: RunsFilter!) { runsOrError(filter: $filter, limit: 100) {
+  ... on Runs { results { runId status jobName } } } }"""
+_ARGUMENTS = (
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+)
+_TIMEOUT_MS = 120_000
+_WIDTH = 1400
 _STATES = "query State($path: [String!]!) { assetNodeOrError(assetKey: {path: $path}) { ... on AssetNode { %s } } }"
 _CHECKS = """assetChecksOrError { ... on AssetChecks { checks { name executionForLatestMaterialization {
   status evaluation { metadataEntries { label ... on IntMetadataEntry { intValue } } } } } } }"""
+
+
+@contextmanager
+def browser_page() -> Iterator[Page]:
+    """A page in the system's Chromium; no browser is downloaded. Raises `InfraError` without Chromium or Playwright."""
+    chromium = shutil.which("chromium")
+    if chromium is None:
+        raise InfraError("chromium is not on the PATH", hint="install it, on Debian with `apt-get install chromium`")
+    try:
+        from playwright.sync_api import sync_playwright
+    except ImportError:
+        raise InfraError("playwright is not installed", hint="install the development dependencies") from None
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=list(_ARGUMENTS))
+        try:
+            page = browser.new_page(viewport={"width": _WIDTH, "height": 1000}, reduced_motion="reduce")
+            page.set_default_timeout(_TIMEOUT_MS)
+            yield page
+        finally:
+            browser.close()
 
 
 @dataclass(frozen=True)
@@ -44,17 +78,21 @@ class Dagster:
         self.page = page
         self.url = url.rstrip("/")
         answer = self._ask(_ASSETS)
-        self.nodes: list[dict[str, Any]] = [n for n in answer["assetNodes"] if n["groupName"] == pipeline]
+        self.pipeline = pipeline
+        groups = (pipeline, f"{pipeline}_backfills")
+        self.nodes: list[dict[str, Any]] = [n for n in answer["assetNodes"] if n["groupName"] in groups]
         if not self.nodes:
             hint = "deploy it, and reload the definitions"
-            raise InfraError("dagster shows no such pipeline", pipeline=pipeline, url=url, hint=hint)
+            raise InfraError("Dagster does not show this pipeline", pipeline=pipeline, url=url, hint=hint)
 
     def _ask(self, query: str, **variables: Any) -> Any:
         body = {"query": query, "variables": variables}
         answer = self.page.request.post(f"{self.url}/graphql", data=body).json()
         if "data" not in answer:
             hint = "look at the webserver's log"
-            raise InfraError("dagster refuses a question", url=self.url, error=json.dumps(answer)[:300], hint=hint)
+            raise InfraError(
+                "Dagster rejected a GraphQL query", url=self.url, error=json.dumps(answer)[:300], hint=hint
+            )
         return answer["data"]
 
     # Looking.
@@ -63,10 +101,12 @@ class Dagster:
         """The asset graph of the pipeline's group, unfolded."""
         node = self.nodes[0]
         repository, location = node["repository"]["name"], node["repository"]["location"]["name"]
-        group = quote(f"{repository}@{location}:{node['groupName']}", safe="")
-        self.page.goto(f"{self.url}/asset-groups?expanded={group}")
+        self.page.goto(
+            f"{self.url}/locations/{quote(f'{repository}@{location}', safe='@')}/asset-groups/{self.pipeline}"
+        )
         for asset in self.nodes:
-            self.page.get_by_text(asset["assetKey"]["path"][-1], exact=True).first.wait_for()
+            if asset["groupName"] == self.pipeline:
+                self.page.get_by_text(asset["assetKey"]["path"][-1], exact=True).last.wait_for()
         self._settle()
 
     def plots(self, path: list[str], *figures: str) -> None:
@@ -85,6 +125,16 @@ class Dagster:
             self.page.get_by_text(word, exact=True).first.wait_for()
         self._settle()
 
+    def await_metadata(self, label: str, value: object) -> None:
+        """Wait, without reloading, until the open asset page shows this metadata value."""
+        row = self.page.locator("tr", has=self.page.get_by_text(label, exact=True))
+        row.filter(has=self.page.get_by_text(str(value), exact=True)).first.wait_for()
+
+    def runs(self, **wanted: Any) -> list[dict[str, str]]:
+        """The runs that match a GraphQL `RunsFilter`, newest first."""
+        found: list[dict[str, str]] = self._ask(_RUNS, filter=wanted)["runsOrError"]["results"]
+        return found
+
     def text_of_run(self, run: str, entry: str) -> Locator:
         """A text among the metadata of a run's events, opened as a person does to read it; gives what it is shown in."""
         self.page.goto(f"{self.url}/runs/{run}")
@@ -95,8 +145,7 @@ class Dagster:
 
     def picture(self, picture: Path, *, height: int) -> Path:
         """What the page shows now, in a window so high: what is below the fold is in panes that scroll by themselves."""
-        width = 1400
-        self.page.set_viewport_size({"width": width, "height": height})
+        self.page.set_viewport_size({"width": _WIDTH, "height": height})
         self.page.wait_for_timeout(_DRAWING_MS)
         self.page.screenshot(path=picture)
         return picture
@@ -112,20 +161,36 @@ class Dagster:
 
     def newest_run(self, job: str) -> str:
         """The id of a job's newest successful run."""
-        found = self._ask(_RUNS, filter={"pipelineName": job, "statuses": ["SUCCESS"]})["runsOrError"]["results"]
+        found = self.runs(pipelineName=job, statuses=["SUCCESS"])
         if not found:
-            raise InfraError("no such run has succeeded", job=job, url=self.url, hint="kill the driver, and wait")
+            raise InfraError("this job has no successful run", job=job, url=self.url, hint="kill the driver, and wait")
         return str(found[0]["runId"])
 
     # Doing.
+
+    def materialize(self, path: list[str]) -> None:
+        """Click Materialize on an asset's page, and stay there."""
+        self._asset(path)
+        self.page.get_by_role("button", name="Materialize").first.click()
+        self.page.get_by_text(re.compile("Launched run")).first.wait_for()
+
+    def operate(self, link: str) -> None:
+        """Click a link of the job asset, such as Stop, and then Launch Run. Ends on the page of the run."""
+        self._asset([self.pipeline, "job"])
+        self.page.get_by_role("link", name=link, exact=True).click()
+        self.page.get_by_role("button", name="Launch Run").click()
+        self.page.wait_for_url(re.compile("/runs/"))
 
     def choose_partitions(self, path: list[str], partitions: str) -> Locator:
         """Open the dialog that materializes partitions, and choose some; gives the button that launches."""
         self._asset(path)
         self.page.get_by_role("button", name="Materialize").first.click()
-        # Dagster begins with the newest partitions alone.
-        self.page.get_by_role("button", name="Show all partitions").click()
         box = self.page.get_by_placeholder("ex: ")
+        box.wait_for()
+        # Of many partitions, Dagster offers only the newest at first.
+        show_all = self.page.get_by_role("button", name="Show all partitions")
+        if show_all.is_visible():
+            show_all.click()
         box.fill(partitions)
         box.press("Enter")
         self._settle()
@@ -143,7 +208,7 @@ class Dagster:
                 return self._ended(path, new[0]["id"])
             if time.monotonic() > deadline or any("FAILED" in state or "CANCELED" in state for state in states):
                 hint = "look at its run in Dagster"
-                raise InfraError("backfill did not end well", asset="/".join(path), states=sorted(states), hint=hint)
+                raise InfraError("the backfill did not succeed", asset="/".join(path), states=sorted(states), hint=hint)
             time.sleep(_POLL_S)
 
     def _backfills(self) -> list[dict[str, str]]:
@@ -152,7 +217,7 @@ class Dagster:
 
     def _ended(self, path: list[str], backfill: str) -> Backfill:
         tags = [{"key": "dagster/backfill", "value": backfill}]
-        (run,) = self._ask(_RUNS, filter={"tags": tags})["runsOrError"]["results"]
+        (run,) = self.runs(tags=tags)
         (check,) = self._ask(_STATES % _CHECKS, path=path)["assetNodeOrError"]["assetChecksOrError"]["checks"]
         entries = check["executionForLatestMaterialization"]["evaluation"]["metadataEntries"]
         return Backfill(run["runId"], {e["label"]: e["intValue"] for e in entries if e.get("intValue") is not None})

@@ -28,7 +28,7 @@ INCIDENT_TAG = "rollforward/incident"
     jobs=JOBS,
     minimum_interval_seconds=5,
     default_status=dg.DefaultSensorStatus.RUNNING,
-    description="Starts, recovers and stops drivers until every pipeline is as desired.",
+    description="Starts, recovers and stops drivers to bring each pipeline to its desired state.",
 )
 def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One tick over all pipelines."""
@@ -52,7 +52,9 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     for name, decision in decisions.items():
         # A tick's log is a file that Dagster keeps: idle ticks write none.
         if decision.incident:
-            context.log.info(f"{name} {decision.text}: {decision.incident.action.value} as {decision.run_key}")
+            context.log.info(
+                f"{name} {decision.text}; requesting {decision.incident.action.value} with run key {decision.run_key}"
+            )
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:
         return dg.SensorResult(run_requests=requests, cursor=cursor)
@@ -62,8 +64,8 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 def _busy(settings: Settings, name: str, run: dg.DagsterRun | None) -> str:
     """What is at work on the pipeline; empty if nothing is."""
     if run is not None:
-        return f"has a run at work: {run.job_name} {run.run_id[:8]}"
-    return "is being started from outside of Dagster" if control.is_launching(settings, name) else ""
+        return f"has a run in progress: {run.job_name} {run.run_id[:8]}"
+    return "is being started" if control.is_launching(settings, name) else ""
 
 
 def _request(pipeline: str, incident: Incident, run_key: str, now: float) -> dg.RunRequest:

@@ -30,7 +30,6 @@ from ops.dagster.findings import (
     seconds_since,
     summary,
 )
-from ops.dagster.keys import pipeline_keys
 from ops.environment import settings_now
 from pipelines.metastore.embedded import refresh, want
 from pipelines.registry import RUNNING, Registry
@@ -94,9 +93,7 @@ def recover(
     detected = detected_at or time.time()
     with current(settings) as registry:
         findings = look(settings, registry, pipeline)
-        context.log.info(
-            f"recovering {pipeline}: {reason or findings.status.needs_recovery or 'asked for by a person'}"
-        )
+        context.log.info(f"Recovering {pipeline}: {reason or findings.status.needs_recovery or 'requested manually'}")
         context.log.info(findings.text())
         estimated = _estimate(context, settings, registry, pipeline)
         told = {"found": dg.MetadataValue.md(findings.markdown())}
@@ -104,23 +101,27 @@ def recover(
             context.add_output_metadata({**told, "plan": dg.MetadataValue.md(plans_markdown(estimated))})
             return {"pipeline": pipeline, "dry_run": True, "plans": estimated}
         if only_if_desired and not _is_desired(settings, registry, pipeline):
-            context.log.info(f"nothing done: {pipeline} is not desired to run any more")
+            context.log.info(f"Skipped: {pipeline} was stopped after this run was requested")
             return {"pipeline": pipeline, "skipped": True}
         _require_ways(estimated, pipeline)
         # Looked at again: the estimate takes seconds, in which another driver may have come up.
         fresh = look(settings, registry, pipeline)
         if outlived(fresh, restart_if_older_than):
-            context.log.info(f"driver {fresh.status.pid} lives and is ended: it began before the alert")
+            context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
             control.end_driver(registry, pipeline, timeout_s=_END_S)
         for pid in end_remains(findings):
-            context.log.info(f"ended what the dead driver left: pid {pid}")
+            context.log.info(f"Killed store server {pid}, which the dead driver left behind")
         watcher = Watcher(context.log.info, registry, pipeline)
         if not only_if_desired:
             want(pipeline, RUNNING, settings, registry)
         pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
         watcher.poll()
         seconds = seconds_since(detected)
-        context.log.info(f"driver {pid} runs, {seconds} s after the incident was detected")
+        if pid == fresh.status.pid and not watcher.plans:
+            context.log.info(f"Nothing to recover: driver {pid} was already running")
+            context.add_output_metadata(told)
+            return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": []}
+        context.log.info(f"Driver {pid} is running, {seconds} s after the failure was detected")
         told["summary"] = dg.MetadataValue.md(
             summary(
                 findings, reason, watcher.plans, seconds=seconds, output=_first_output(registry, pipeline, detected)
@@ -144,11 +145,11 @@ def _require_ways(plans: list[dict[str, Any]], pipeline: str) -> None:
     lost = {plan["task"]: plan["reason"] for plan in plans if plan["way"] == UNRECOVERABLE}
     if lost:
         raise Unrecoverable(
-            "nothing was started: no way leads to the committed version",
+            "the driver was not started: some stores cannot be restored to their committed batch",
             pipeline=pipeline,
             tasks=", ".join(lost),
             reason="; ".join(lost.values()),
-            hint=f"`rollforward recover {pipeline} --dry-run` shows every way and what refuses it",
+            hint=f"`rollforward recover {pipeline} --dry-run` shows why each recovery strategy is ruled out",
         )
 
 
@@ -182,9 +183,9 @@ def _estimate(
         asking = settings.model_copy(update={"request_timeout_s": _ESTIMATE_TIMEOUT_S})
         plans = plans_of(registry.pipeline(pipeline), asking, lambda _task, _detail: None)
     except RollforwardError as error:
-        context.log.warning(f"the plan cannot be estimated: {error}")
+        context.log.warning(f"Could not estimate the recovery plan: {error}")
         return []
-    context.log.info("\n".join(["plan, as estimated from outside:", *(f"  {plan_text(plan)}" for plan in plans)]))
+    context.log.info("\n".join(["Estimated recovery plan:", *(f"  {plan_text(plan)}" for plan in plans)]))
     return plans
 
 
@@ -201,11 +202,11 @@ def _report(
     """Step 5."""
     figures: dict[str, Any] = {"reason": reason, "seconds from detection to running": seconds}
     context.add_output_metadata({**told, **figures, **_work(plans), **spark_page(registry, pipeline)})
-    queries = [query.name for query in deployed(registry.pipeline(pipeline)).queries]
-    for query, key in pipeline_keys(pipeline, queries).stores.items():
-        mine = [plan for plan in plans if query_of(plan) == query]
-        if mine:
-            context.log_event(dg.AssetObservation(key, metadata={**figures, **_work(mine)}))
+    outline = deployed(registry.pipeline(pipeline)).outline
+    for result in outline.results:
+        mine = [plan for plan in plans if query_of(plan) == result.name]
+        for store in result.stores if mine else ():
+            context.log_event(dg.AssetObservation(outline.keys.stores[store.name], metadata={**figures, **_work(mine)}))
 
 
 def spark_page(registry: Registry, pipeline: str) -> dict[str, Any]:

@@ -24,30 +24,33 @@ if TYPE_CHECKING:
 
 RESET_OP, BOOTSTRAP_OP = "reset", "bootstrap"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "7200"}
-_CONFIRM = "the pipeline's name again; with anything else it is only shown what would be done"
+_CONFIRM = "Repeat the pipeline's name to apply the change. Otherwise the run is a dry run."
 
 
 class BootstrapConfig(dg.Config):
     """Begin with all history."""
 
-    pipeline: str = Field(description="name of a deployed pipeline that never ran")
+    pipeline: str = Field(description="Name of a deployed pipeline that has never run.")
     confirm: str = Field(default="", description=_CONFIRM)
 
 
 class ResetConfig(dg.Config):
     """Where to begin."""
 
-    pipeline: str = Field(description="name of a stopped pipeline")
+    pipeline: str = Field(description="Name of a stopped pipeline.")
     to: Literal["earliest", "latest", "history", "time", "offsets"] = Field(
-        description="an end of the topic, the archive's beginning, or the time `at_ms` or the `offsets`, which are to be given then"
+        description="Where to start reading. `history` is the start of the archive, `time` needs `at_ms`, and `offsets` needs `offsets`."
     )
-    at_ms: int = Field(default=0, description="with to=time: in ms since 1970")
-    offsets: dict[str, int] = Field(default={}, description="with to=offsets: by partition; others at the earliest")
-    query: str = Field(default="", description="only this query; empty: all")
+    at_ms: int = Field(default=0, description="For `to: time`: Unix time in milliseconds.")
+    offsets: dict[str, int] = Field(
+        default={},
+        description="For `to: offsets`: the offset of each partition. Other partitions start at their earliest offset.",
+    )
+    query: str = Field(default="", description="Reset only this query. Empty means all queries.")
     confirm: str = Field(default="", description=_CONFIRM)
 
 
-@dg.op(name=RESET_OP, description="Empties a stopped pipeline's stores and lets its input begin elsewhere.")
+@dg.op(name=RESET_OP, description="Empties a stopped pipeline's stores and moves its input offsets.")
 def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[str, Any]]:
     """See `pipelines/reset.py`."""
     # Kafka's and RocksDB's libraries are needed by this run alone.
@@ -68,16 +71,16 @@ def _target(config: ResetConfig) -> "Target":
 
     if config.to == "time":
         if config.at_ms <= 0:
-            raise InvalidInput("no time is given", to=config.to, hint="give at_ms, in ms since 1970; or to=earliest")
+            raise InvalidInput("at_ms is missing", to=config.to, hint="set at_ms to a Unix time in milliseconds")
         return Target(at_ms=config.at_ms)
     if config.to == "offsets":
         if not config.offsets:
-            raise InvalidInput("no offset is given", to=config.to, hint='give offsets, as {"0": 1200}; or to=earliest')
+            raise InvalidInput("offsets is missing", to=config.to, hint='set offsets, for example {"0": 1200}')
         return Target(offsets={int(partition): offset for partition, offset in config.offsets.items()})
     return Target(config.to)
 
 
-@dg.op(name=BOOTSTRAP_OP, description="Starts a pipeline that never ran with all history, the archive's first.")
+@dg.op(name=BOOTSTRAP_OP, description="Starts a new pipeline from the archive, followed by the source topic.")
 def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> list[dict[str, Any]]:
     """See `ops.reset.bootstrap_all`."""
     from ops.reset import bootstrap_all
@@ -90,7 +93,7 @@ def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> lis
         if not dry_run:
             want(config.pipeline, RUNNING, settings, registry)
             pid = control.launch(settings, registry, config.pipeline, timeout_s=900.0)
-            context.log.info(f"driver {pid} runs")
+            context.log.info(f"The pipeline is running; its driver has pid {pid}")
     return _told(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
 
 
@@ -98,7 +101,7 @@ def _told(
     context: dg.OpExecutionContext, pipeline: str, done: list[dict[str, Any]], *, dry_run: bool
 ) -> list[dict[str, Any]]:
     if dry_run:
-        context.log.info(f"nothing was changed: to do it, type {pipeline} into `confirm`")
+        context.log.info(f"Dry run: nothing was changed. To apply it, set confirm to {pipeline}")
     for one in done:
         context.log.info(f"{one}")
     metadata: dict[str, Any] = {str(one["query"]): dg.MetadataValue.json(one) for one in done}
@@ -106,13 +109,21 @@ def _told(
     return done
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=_TAGS, description="Reset a stopped pipeline to offsets or a time.")
+@dg.job(
+    executor_def=dg.in_process_executor,
+    tags=_TAGS,
+    description="Resets a stopped pipeline to given offsets or a given time.",
+)
 def reset_pipeline() -> None:
     """One step."""
     reset_op()
 
 
-@dg.job(executor_def=dg.in_process_executor, tags=_TAGS, description="Start a new pipeline with all history.")
+@dg.job(
+    executor_def=dg.in_process_executor,
+    tags=_TAGS,
+    description="Starts a new pipeline with all history, including the archive.",
+)
 def bootstrap_pipeline() -> None:
     """One step."""
     bootstrap_op()

@@ -18,6 +18,9 @@ from pipelines.processes import runs, started_of
 
 PIPELINE_TAG = "rollforward/pipeline"
 WORKER_TAG = "rollforward/worker"
+LAUNCH_JOB, STOP_JOB, RECOVER_JOB = "launch_pipeline", "stop_pipeline", "recover_pipeline"
+# In a Dagster with a run queue, these start before runs of the default priority, 0.
+PRIORITIES = {RECOVER_JOB: 10, LAUNCH_JOB: 5, STOP_JOB: 5}
 # A run that never got a worker, because whoever launched it died, is waited for no longer than this.
 UNSTARTED_MAX_S = 300.0
 UNFINISHED = [Status.NOT_STARTED, Status.QUEUED, Status.STARTING, Status.STARTED, Status.CANCELING]
@@ -35,10 +38,24 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
     for record in instance.get_run_records(wanted, limit=20):
         run, worker = record.dagster_run, record.dagster_run.tags.get(WORKER_TAG)
         if worker is not None and not _may_live(worker):
-            instance.report_run_failed(run, message=f"worker {worker} is gone; what it started may live on")
-        elif worker is not None or moment - record.create_timestamp.timestamp() < UNSTARTED_MAX_S:
+            instance.report_run_failed(
+                run, message=f"The run's process ({worker}) died. A driver that it started keeps running."
+            )
+        elif worker is not None or _is_waiting(record, moment):
             return run
     return None
+
+
+def _is_waiting(record: dg.RunRecord, now: float) -> bool:
+    """Whether a run without a worker is still expected to start.
+
+    A queued recovery is, however long the queue: another one would only queue behind it. A queued run of lower priority
+    must not hold a recovery back for ever.
+    """
+    run = record.dagster_run
+    if run.status is Status.QUEUED and run.job_name in PRIORITIES:
+        return True
+    return now - record.update_timestamp.timestamp() < UNSTARTED_MAX_S
 
 
 def runs_in_progress(instance: dg.DagsterInstance, *, now: float) -> dict[str, dg.DagsterRun]:

@@ -31,7 +31,7 @@ def test_reports_are_made_in_their_order_and_an_error_ends_none_behind_it() -> N
     with capture_logs() as logged:
         reports.close(10)
     assert list(range(100)) == made
-    assert {"report was not made"} == {line["event"] for line in logged}
+    assert {"could not write a progress report to the database"} == {line["event"] for line in logged}
 
 
 def test_a_registry_that_does_not_answer_holds_nobody_up() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 import dagster as dg
 import psutil
 import pytest
+from dagster._core.loader import LoadingContextForTest
 
 from ops.environment import settings_now
 from pipelines.metastore.embedded import metastore
@@ -142,3 +144,20 @@ def living_driver() -> Iterator[psutil.Process]:
     yield psutil.Process(child.pid)
     child.kill()
     child.communicate()
+
+
+def report(sensor, instance):
+    """One tick of a sensor, with its events stored as the daemon stores them; returns the events."""
+    events = list(sensor(dg.build_sensor_context(instance=instance)).asset_events)
+    for event in events:
+        instance.report_runless_asset_event(event)
+    return events
+
+
+def shown_check(instance, asset, name):
+    """The result of a check that the UI shows, by Dagster's own rule; None for "not evaluated"."""
+    key = dg.AssetCheckKey(asset, name)
+    record = instance.event_log_storage.get_latest_asset_check_execution_by_key([key]).get(key)
+    if record is None or not asyncio.run(record.targets_latest_materialization(LoadingContextForTest(instance))):
+        return None
+    return record.evaluation

@@ -56,14 +56,13 @@ def test_a_pipeline_that_cannot_be_verified_leaves_the_others_their_verification
     world: World, instance: dg.DagsterInstance, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = deployed(world, kafka, monkeypatch)
-    verify_all = verification.verify_all
 
     def failing(row: Any, *args: Any, **options: Any) -> Any:
         if row.name == "b":
             raise OSError("its disk is gone")
-        return verify_all(row, *args, **options)
+        return verification.Verification([], [])
 
-    monkeypatch.setattr(verification, "verify_all", failing)
+    monkeypatch.setattr(verification, "verify_pipeline", failing)
     success, found = run(repository, "verify_sample", instance)
     assert not success
-    assert {("c", "verification"): (True, "nothing was compared: no store of the table is on this machine")} == found
+    assert {("c", "verification"): (False, "Nothing was verified: no task has committed a batch yet.")} == found

@@ -10,6 +10,8 @@ import dagster as dg
 import psutil
 import pytest
 from dagster import AssetKey
+from dagster._core.remote_origin import RegisteredCodeLocationOrigin, RemoteJobOrigin, RemoteRepositoryOrigin
+from dagster._core.test_utils import create_run_for_test
 
 from ops import control
 from ops.dagster import jobs, recovery
@@ -57,7 +59,7 @@ def test_a_dry_run_shows_what_is_found_and_changes_nothing(world: World, instanc
     result = run(recover_pipeline, "recover", instance, pipeline="sales", dry_run=True)
     assert result.success
     told = logged(instance, result)
-    for expected in (f"driver pid {pid}", "dead", "last heartbeat", "batch 2 was its last", "last words"):
+    for expected in (f"Driver pid {pid}", "is dead", "Last heartbeat", "finished batch 2", "last words"):
         assert expected in told
     after = world.registry.driver("sales")
     assert before is not None and after is not None
@@ -77,9 +79,9 @@ def test_an_unknown_pipeline_fails_with_the_names_that_exist(world: World, insta
 @pytest.mark.parametrize(
     ("config", "why"),
     [
-        ({"to": "time"}, "no time is given"),
-        ({"to": "time", "at_ms": -1}, "no time is given"),
-        ({"to": "offsets"}, "no offset is given"),
+        ({"to": "time"}, "at_ms is missing"),
+        ({"to": "time", "at_ms": -1}, "at_ms is missing"),
+        ({"to": "offsets"}, "offsets is missing"),
     ],
 )
 def test_a_reset_whose_time_or_offsets_were_forgotten_does_not_begin_with_everything(
@@ -143,7 +145,7 @@ def test_a_stop_during_the_estimate_of_a_sensors_recovery_stands(
     assert [] == started
     assert STOPPED == world.registry.pipeline("sales").desired
     assert result.output_for_node("recover") == {"pipeline": "sales", "skipped": True}
-    assert "sales is not desired to run any more" in logged(instance, result)
+    assert "sales was stopped after this run was requested" in logged(instance, result)
 
 
 @pytest.mark.parametrize(
@@ -255,7 +257,7 @@ def test_a_pipeline_that_nothing_brings_back_is_not_started(
     started: list[str] = []
     monkeypatch.setattr(control, "launch", lambda *_, **__: started.append(unique))
     failed = failure(run(recover_pipeline, "recover", instance, pipeline=unique))
-    assert "nothing was started: no way leads to the committed version" in (failed.description or "")
+    assert "the driver was not started: some stores cannot be restored" in (failed.description or "")
     assert "Unrecoverable" == failed.metadata["error"].value
     assert "cities-0" in str(failed.metadata["tasks"].value)
     assert changelog in str(failed.metadata["reason"].value)
@@ -317,13 +319,35 @@ def test_the_summary_says_what_was_found_done_and_how_long_it_took(world: World)
     ]
     text = summary(look(settings_now(), world.registry, "sales"), "", plans, seconds=9.5, output=12.25)
     for expected in (
-        f"what happened: driver {pid} died",
-        "what was found: dead",
-        "1 tasks by full replay, 1 tasks stood where they should",
-        "running after 9.5 s, the slowest task 2.5 s; first new committed batch after 12.25 s",
-        "70 changelog records replayed",
+        f"Cause: driver {pid} died",
+        "Driver state before: dead",
+        "full replay: 1, already up to date: 1",
+        "running after 9.5 s; the slowest task took 2.5 s. First new batch after 12.25 s",
+        "Changelog records replayed: 70",
     ):
         assert expected in text
-    assert "no batch was due yet" in summary(
+    assert "No new batch had finished yet" in summary(
         look(settings_now(), world.registry, "sales"), "x", [], seconds=1, output=None
     )
+
+
+def test_recovering_a_healthy_pipeline_says_that_there_was_nothing_to_do(world, instance, living_driver):
+    world.deploy("sales")
+    world.driver_row("sales", living_driver)
+    result = run(recover_pipeline, "recover", instance, pipeline="sales")
+    assert result.success
+    assert f"Nothing to recover: driver {living_driver.pid} was already running" in logged(instance, result)
+
+
+def test_a_recovery_is_ahead_of_other_runs_in_a_queue():
+    priorities = {job.name: int(job.run_tags["dagster/priority"]) for job in JOBS}
+    assert priorities["recover_pipeline"] > priorities["launch_pipeline"] > 0 < priorities["stop_pipeline"]
+
+
+@pytest.mark.parametrize(("job", "blocks"), [("recover_pipeline", True), ("snapshot_pipelines", False)])
+def test_after_an_hour_in_the_queue_only_a_control_run_holds_back_a_recovery(instance, job, blocks):
+    origin = RemoteJobOrigin(RemoteRepositoryOrigin(RegisteredCodeLocationOrigin("location"), "repository"), job)
+    create_run_for_test(
+        instance, job, status=dg.DagsterRunStatus.QUEUED, tags={PIPELINE_TAG: "sales"}, remote_job_origin=origin
+    )
+    assert (run_in_progress(instance, "sales", now=time.time() + 3600) is not None) == blocks

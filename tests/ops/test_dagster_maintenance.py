@@ -64,7 +64,7 @@ def test_a_run_by_the_clock_that_was_killed_is_not_at_work_for_ever(world: World
 
 def test_a_run_at_work_keeps_the_next_away(instance: dg.DagsterInstance) -> None:
     at_work = run(instance, dg.DagsterRunStatus.STARTED)
-    assert f"run {at_work.run_id[:8]} is still at it" == tick(instance, NOW + timedelta(hours=1))
+    assert f"Run {at_work.run_id[:8]} is still in progress" == tick(instance, NOW + timedelta(hours=1))
     instance.report_run_failed(at_work)
     assert isinstance(tick(instance, NOW + timedelta(hours=1)), dg.RunRequest)
 
@@ -74,7 +74,7 @@ def test_a_downtime_is_made_up_for_once(instance: dg.DagsterInstance) -> None:
     assert isinstance(tick(instance, missed[0]), dg.RunRequest)
     done = run(instance, dg.DagsterRunStatus.SUCCESS)
     for due in missed[1:]:
-        assert f"run {done.run_id[:8]} did the work after this tick was due" == tick(instance, due)
+        assert f"Run {done.run_id[:8]} started after this tick was due and did its work" == tick(instance, due)
     assert isinstance(tick(instance, NOW + timedelta(hours=1)), dg.RunRequest)
 
 
@@ -95,7 +95,7 @@ def test_every_schedule_and_check_is_loaded(world: World) -> None:
     checked = ("check_health", "verify_sample", "compare_with_the_world")
     assert {f"{job}_by_the_clock" for job in (*jobs, *checked)} == names
     checks = {key.name for key in repository.asset_graph.asset_check_keys}
-    assert {"fresh", "lag", "driver", "snapshot_age", "dead_letters", "verification", "drift"} == checks
+    assert {"fresh", "lag", "driver", "snapshot_age", "dead_letters", "verification", "drift", "running"} == checks
 
 
 def test_pipelines_that_do_not_run_are_left_out(world: World, instance: dg.DagsterInstance) -> None:
@@ -110,7 +110,7 @@ def test_an_unknown_pipeline_fails_the_run_after_the_others(world: World, instan
     done = snapshot_pipelines.execute_in_process(config, instance=instance, raise_on_error=False)
     assert not done.success
     told = [entry.user_message for entry in instance.all_logs(done.run_id)]
-    assert any("sales: {'skipped'" in line for line in told)
+    assert any("sales: skipped" in line for line in told)
 
 
 def test_backups_are_written_and_the_oldest_go(

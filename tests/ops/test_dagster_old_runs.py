@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,6 +16,7 @@ from dagster._core.storage.event_log.schema import AssetCheckExecutionsTable
 from ops.dagster import old_runs
 from ops.dagster.definitions import build_definitions
 from ops.dagster.maintenance import snapshot_pipelines
+from ops.dagster.old_events import thin_events
 from ops.dagster.old_runs import delete_old_runs, delete_runs
 from ops.environment import settings_now
 from tests.ops.dagster_world import World, world
@@ -95,3 +97,28 @@ def test_the_daily_job_keeps_the_runs_of_some_days(
     assert [0, 0] == [deleted(), deleted()]
     monkeypatch.setattr(old_runs, "KEPT_DAYS", 0)
     assert 2 == deleted()
+
+
+def test_old_sensor_events_are_thinned_and_the_latest_and_foreign_ones_stay(instance, monkeypatch):
+    now = datetime.now(UTC).replace(minute=30)
+    busy, idle, foreign = dg.AssetKey("busy"), dg.AssetKey("idle"), dg.AssetKey("foreign")
+    day, minute = timedelta(days=1), timedelta(minutes=1)
+    ages = [100 * day, 3 * day + minute, 3 * day, day + minute, day]
+    for key, mine in ((busy, ages), (idle, [101 * day, 100 * day]), (foreign, ages)):
+        for number, age in enumerate(mine):
+            with monkeypatch.context() as patch:
+                patch.setattr(time, "time", (now - age).timestamp)
+                instance.report_runless_asset_event(dg.AssetMaterialization(key, metadata={"n": number}))
+                result = dg.AssetCheckEvaluation(key, "running", passed=True, description=str(number))
+                instance.report_runless_asset_event(result)
+
+    def left(key):
+        records = instance.fetch_materializations(key, limit=99, ascending=True).records
+        checks = instance.event_log_storage.get_asset_check_execution_history(dg.AssetCheckKey(key, "running"), 99)
+        numbers = [record.asset_materialization.metadata["n"].value for record in records]
+        assert [int(check.evaluation.description) for check in reversed(checks)] == numbers
+        return numbers
+
+    assert thin_events(instance, [busy, idle], now=now) == 6
+    assert [left(busy), left(idle), left(foreign)] == [[2, 3, 4], [1], [0, 1, 2, 3, 4]]
+    assert thin_events(instance, [busy, idle], now=now) == 0

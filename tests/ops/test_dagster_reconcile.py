@@ -157,7 +157,7 @@ def test_a_pipeline_that_is_being_started_elsewhere_is_left_alone(world: World, 
         flock(file, LOCK_EX)
         result = tick(instance)
     assert not result.run_requests
-    assert "from outside of Dagster" in str(result.skip_reason)
+    assert "sales is being started" in str(result.skip_reason)
 
 
 def test_a_broken_definition_is_named_and_the_others_are_looked_after(

@@ -1,0 +1,26 @@
+"""Keeps check results visible on assets that are materialized every few seconds.
+
+Dagster shows a check's result only if it is about the latest materialization, so a result from a scheduled run would
+vanish with the next batch. It treats all events without a run as belonging together, so a copy without a run stays
+visible until the check is evaluated again.
+"""
+
+from __future__ import annotations
+
+import dagster as dg
+
+
+def kept_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> dg.AssetCheckResult:
+    """Store a copy of the result without a run, and return the result. It must name its asset and check."""
+    assert result.asset_key is not None and result.check_name is not None
+    instance.report_runless_asset_event(
+        dg.AssetCheckEvaluation(
+            asset_key=result.asset_key,
+            check_name=result.check_name,
+            passed=result.passed,
+            metadata=result.metadata,
+            severity=result.severity,
+            description=result.description,
+        )
+    )
+    return result

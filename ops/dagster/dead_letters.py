@@ -1,0 +1,101 @@
+"""The sensor that counts dead letters by reason.
+
+It reads each pipeline's dead-letter topic from the offset in the asset's latest materialization and adds to the counts
+there. Only the part of a reason before its first colon is kept, because the rest may quote the record.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import dagster as dg
+
+from ops.dagster.deployed import Deployed, opened, showable
+from ops.dagster.lag import newest_batches
+from ops.dagster.reported import AssetEvent, Reported, latest, materialization, sweep, table, version_tags
+from ops.environment import settings_now
+from pipelines import names
+from pipelines.metastore.embedded import for_a_look
+
+if TYPE_CHECKING:
+    from statestore.kafka.reader import Reader, Record
+
+COUNT, NEW, REASONS, NEXT_OFFSET = "dead letters", "new dead letters", "reasons", "counted up to offset"
+REASONS_MAX = 20
+OTHER = "other reasons"
+_REASON_CHARS_MAX = 120
+# For one pipeline in one tick; the next tick continues.
+_READ_S_MAX = 5.0
+_COLUMNS = {"reason": "string", "count": "int", "latest source record": "string"}
+
+
+@dg.sensor(
+    name="observe_dead_letters",
+    minimum_interval_seconds=15,
+    default_status=dg.DefaultSensorStatus.RUNNING,
+    description="Counts each pipeline's dead letters by reason and reports them on its dead-letter asset.",
+)
+def observe_dead_letters(context: dg.SensorEvaluationContext) -> dg.SensorResult:
+    """One tick over the pipelines that have finished a batch."""
+    settings = settings_now()
+    with opened(settings) as registry:
+        pipelines = showable(registry)
+        started = {name for name, _ in newest_batches(registry, pipelines)}
+    pipelines = [pipeline for pipeline in pipelines if pipeline.name in started]
+    reported = latest(context.instance, [pipeline.outline.keys.dead_letters for pipeline in pipelines])
+
+    @cache
+    def reader() -> Reader:
+        # Loading the definitions must not load Kafka's library.
+        from statestore.kafka.reader import Reader
+
+        return Reader(for_a_look(settings).kafka_config())
+
+    def events_of(pipeline: Deployed) -> list[AssetEvent]:
+        return _events(reader(), pipeline, reported[pipeline.outline.keys.dead_letters].of(pipeline))
+
+    return sweep(context.cursor, pipelines, events_of)
+
+
+def _events(reader: Reader, pipeline: Deployed, last: Reported) -> list[AssetEvent]:
+    topic = names.dead_letter_topic(pipeline.name)
+    end = reader.stable_end(topic, 0)
+    if end == last.values.get(NEXT_OFFSET):
+        return []
+    if end < last.values.get(NEXT_OFFSET, 0):
+        # The topic was created anew.
+        last = Reported()
+    reasons = {row["reason"]: row for row in last.rows(REASONS)}
+    start = max(last.values.get(NEXT_OFFSET, 0), reader.begin_and_end(topic, 0)[0])
+    deadline = time.monotonic() + _READ_S_MAX
+    for records in reader.read(topic, 0, start=start, end=end):
+        for record in records:
+            _count(reasons, record)
+        if records and time.monotonic() > deadline:
+            end = records[-1].offset + 1
+            break
+    total = sum(row["count"] for row in reasons.values())
+    counts = {COUNT: total, NEW: total - last.values.get(COUNT, 0)}
+    by_count = sorted(reasons.values(), key=lambda row: (-row["count"], row["reason"]))
+    details = {REASONS: table(by_count, _COLUMNS), NEXT_OFFSET: end, "dagster/row_count": total}
+    key = pipeline.outline.keys.dead_letters
+    # The asset graph shows an external asset's latest observation, and the asset's page its latest materialization.
+    return [
+        dg.AssetObservation(key, metadata={COUNT: total}, tags=version_tags(total)),
+        materialization(pipeline, key, total, {**counts, **details}),
+    ]
+
+
+def _count(reasons: dict[str, dict[str, Any]], record: Record) -> None:
+    headers = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
+    reason = headers.get("reason", "").partition(":")[0][:_REASON_CHARS_MAX] or "no reason given"
+    if reason not in reasons and len(reasons) >= REASONS_MAX:
+        reason = OTHER
+    topic, partition, offset = (headers.get(f"source-{name}", "?") for name in ("topic", "partition", "offset"))
+    reasons[reason] = {
+        "reason": reason,
+        "count": reasons.get(reason, {}).get("count", 0) + 1,
+        "latest source record": f"{topic}, partition {partition}, offset {offset}",
+    }

@@ -1,0 +1,109 @@
+"""The job asset of each pipeline. Materializing it starts the pipeline; its description links to the other operations.
+
+Stop and recover are not assets, so "Materialize all" never interrupts a pipeline. Each link opens the launchpad of a
+job with the configuration filled in. That needs no job per pipeline, which keeps the code location quick to load.
+"""
+
+# Annotations stay real here: Dagster reads an asset's context and configuration from them.
+import json
+from collections.abc import Iterator, Sequence
+from urllib.parse import quote
+
+import dagster as dg
+from pydantic import Field
+
+from ops.dagster import status
+from ops.dagster.catalogue import program_metadata
+from ops.dagster.deployed import Deployed, current
+from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
+from ops.dagster.lag import newest_batches
+from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
+from ops.dagster.runs import RECOVER_JOB, STOP_JOB
+from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
+from ops.environment import settings_now
+from pipelines.metastore.embedded import want
+from pipelines.registry import RUNNING
+
+
+class StartConfig(dg.Config):
+    """Optional settings for starting pipelines."""
+
+    timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
+
+
+def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
+    """One definition with the job assets of all pipelines."""
+    by_key = {pipeline.outline.keys.job: pipeline for pipeline in pipelines}
+    about = (
+        "Passes while the pipeline is running. It is an error if the driver failed, and a warning in any other state."
+    )
+
+    if not by_key:
+        return []
+
+    @dg.multi_asset(
+        name="start_pipelines",
+        specs=[_spec(pipeline) for pipeline in pipelines],
+        check_specs=[dg.AssetCheckSpec(status.CHECK, asset=key, description=about) for key in by_key],
+        can_subset=True,
+    )
+    def start_pipelines(
+        context: dg.AssetExecutionContext, config: StartConfig
+    ) -> Iterator[dg.MaterializeResult[None] | dg.AssetCheckResult]:
+        settings, failures = settings_now(), Failures(context.log)
+        checked = {check.asset_key for check in context.selected_asset_check_keys}
+        with told_to_dagster(), current(settings) as registry:
+            for key in sorted(context.selected_asset_keys | checked):
+                pipeline, starts = by_key[key], key in context.selected_asset_keys
+                with failures.of(pipeline.name):
+                    # Raises for a pipeline that was dropped after the definitions were loaded.
+                    registry.pipeline(pipeline.name)
+                    if starts:
+                        context.log.info(f"Starting {pipeline.name}")
+                        want(pipeline.name, RUNNING, settings, registry)
+                        start_driver(context.log, registry, pipeline.name, timeout_s=config.timeout_s)
+                    batches = newest_batches(registry, [pipeline])
+                    now = status.statuses(settings, registry, context.instance, [pipeline], batches)[pipeline.name]
+                    if starts:
+                        version = dg.DataVersion(now.state)
+                        yield dg.MaterializeResult(asset_key=key, metadata=now.metadata(), data_version=version)
+                    if key in checked:
+                        yield dg.AssetCheckResult(asset_key=key, **now.check())
+            failures.raise_first()
+
+    return [start_pipelines]
+
+
+def launchpad_link(job: str, op: str, config: dict[str, object]) -> str:
+    """The path of a job's launchpad with the op's configuration filled in. Dagster finds the code location itself."""
+    fields = "".join(f"      {name}: {json.dumps(value)}\n" for name, value in config.items())
+    document = f"ops:\n  {op}:\n    config:\n{fields}"
+    return f"/guess/{job}/playground/setup?config={quote(document, safe='')}"
+
+
+def _spec(pipeline: Deployed) -> dg.AssetSpec:
+    one: dict[str, object] = {"pipeline": pipeline.name}
+    stop = launchpad_link(STOP_JOB, STOP_OP, one)
+    recover = launchpad_link(RECOVER_JOB, RECOVER_OP, one)
+    snapshot = launchpad_link(snapshot_pipelines.name, SNAPSHOT_OP, {"pipelines": [pipeline.name]})
+    verify = launchpad_link(VERIFY_PIPELINE_JOB, VERIFY_OP, one)
+    return dg.AssetSpec(
+        pipeline.outline.keys.job,
+        description=(
+            "Materialize to start the pipeline.\n\n"
+            f"- [Stop]({stop}) it after the current batch.\n"
+            f"- [Recover]({recover}) it: replace a failed driver and restore its stores.\n"
+            f"- [Snapshot]({snapshot}) its stores.\n"
+            f"- [Verify]({verify}) its stores against what was committed.\n\n"
+            "Each link opens a prepared run; click **Launch Run** there. The metadata shows the current `state` and the "
+            "`lag` in source offsets."
+        ),
+        group_name=pipeline.name,
+        kinds={"spark"},
+        skippable=True,
+        metadata={
+            "code": program_metadata(pipeline.outline.program),
+            "deployed at": dg.MetadataValue.timestamp(pipeline.deployed_at),
+        },
+    )

@@ -1,0 +1,68 @@
+"""The sensor that keeps job assets, results and stores up to date.
+
+A change of state is reported by the next tick, and a change of lag within `LAG_EVERY_S`. An idle pipeline causes no
+events.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import dagster as dg
+from dagster._core.storage.asset_check_execution_record import AssetCheckExecutionRecord
+
+from ops.dagster import status
+from ops.dagster.deployed import Deployed, opened, showable
+from ops.dagster.lag import newest_batches
+from ops.dagster.reported import AssetEvent, Reported, latest, materialization, sweep
+from ops.dagster.status import Status
+from ops.dagster.versions import batch_materializations
+from ops.environment import settings_now
+
+# Just under two ticks.
+LAG_EVERY_S = 9.0
+
+
+@dg.sensor(
+    name="observe_pipelines",
+    minimum_interval_seconds=5,
+    default_status=dg.DefaultSensorStatus.RUNNING,
+    description="Reports each pipeline's state and lag on its job asset, and its newest batch on its tables and stores.",
+)
+def observe_pipelines(context: dg.SensorEvaluationContext) -> dg.SensorResult:
+    """One tick."""
+    settings, instance, now = settings_now(), context.instance, time.time()
+    with opened(settings) as registry:
+        pipelines = showable(registry)
+        batches = newest_batches(registry, pipelines)
+        found = status.statuses(settings, registry, instance, pipelines, batches)
+        keys = [pipeline.outline.keys for pipeline in pipelines]
+        reported = latest(instance, [key for k in keys for key in (k.job, *k.tables.values(), *k.stores.values())])
+        checks = instance.event_log_storage.get_latest_asset_check_execution_by_key(
+            [dg.AssetCheckKey(k.job, status.CHECK) for k in keys]
+        )
+
+        def events_of(pipeline: Deployed) -> Iterator[AssetEvent]:
+            job = pipeline.outline.keys.job
+            check = checks.get(dg.AssetCheckKey(job, status.CHECK))
+            yield from _job_events(pipeline, found[pipeline.name], reported[job], check, now)
+            before = now - settings.observe_every_s
+            yield from batch_materializations(registry, pipeline, batches, reported, reported_before=before)
+
+        return sweep(context.cursor, [pipeline for pipeline in pipelines if pipeline.name in found], events_of)
+
+
+def _job_events(
+    pipeline: Deployed, current: Status, last: Reported, check: AssetCheckExecutionRecord | None, now: float
+) -> Iterator[AssetEvent]:
+    key, fields = pipeline.outline.keys.job, current.check()
+    changed = (last.values.get(status.STATE), last.values.get(status.DETAIL)) != (current.state, current.detail)
+    lag_is_due = last.values.get(status.LAG) != current.lag and now - last.at >= LAG_EVERY_S
+    # Dagster's own "Never materialized" is right for a pipeline that never ran.
+    if (changed or lag_is_due) and (current.state != status.NEVER_STARTED or last.values):
+        yield materialization(pipeline, key, current.state, current.metadata())
+    # Dagster shows a result from a run only until the next materialization, and one without a run until it is replaced.
+    shown = check.evaluation if check is not None and not check.run_id else None
+    if shown is None or shown.description != fields["description"]:
+        yield dg.AssetCheckEvaluation(asset_key=key, **fields)

@@ -1,0 +1,92 @@
+"""What Dagster needs to know about a pipeline, independent of the language that it is written in.
+
+Asset definitions and sensors read an `Outline`, never a query plan. A result may have any number of sources and stores.
+`sql_outline.py` makes the outline of a SQL pipeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
+
+from ops.dagster.keys import PipelineKeys, pipeline_keys
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column as the UI lists it; `note` is plain text, such as the expression that computes it."""
+
+    name: str
+    type: str
+    note: str = ""
+
+
+@dataclass(frozen=True)
+class Program:
+    """Source code; `language` is also the asset's kind and selects the syntax highlighting."""
+
+    language: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Source:
+    """A topic that a result reads."""
+
+    topic: str
+    value_format: str = ""
+    columns: tuple[Column, ...] = ()
+
+
+@dataclass(frozen=True)
+class Store:
+    """A state store. One without columns holds only its tasks' positions."""
+
+    name: str
+    changelog_topic: str
+    columns: tuple[Column, ...] = ()
+
+
+class Rows(Enum):
+    """Where a result's row count comes from."""
+
+    STATE_KEYS = "state keys"
+    WRITTEN = "rows written"
+
+
+@dataclass(frozen=True)
+class Result:
+    """The table or stream that one query writes. `details` are shown as metadata.
+
+    `rows_exact` is False where `rows` gives only an upper bound, as with a filter after the aggregation.
+    """
+
+    name: str
+    is_table: bool
+    topic: str
+    sources: tuple[Source, ...]
+    stores: tuple[Store, ...]
+    columns: tuple[Column, ...]
+    program: Program
+    version: str
+    tasks: int
+    rows: Rows
+    rows_exact: bool = True
+    details: Mapping[str, str | int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Outline:
+    """One pipeline."""
+
+    name: str
+    program: Program
+    results: tuple[Result, ...]
+
+    @cached_property
+    def keys(self) -> PipelineKeys:
+        """The keys of its assets."""
+        stores = [store.name for result in self.results for store in result.stores]
+        return pipeline_keys(self.name, [result.name for result in self.results], stores)

@@ -1,0 +1,89 @@
+"""Helpers for sensors that report asset events.
+
+These sensors compare what is true now with the latest materialization that Dagster has stored, and report the
+difference. They need no other memory, so a tick that is killed half-way is completed by the next one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import dagster as dg
+
+from ops.dagster.deployed import Deployed
+from statestore.errors import text_of
+
+DEPLOYED_AT = "deployed at"
+# Half of the time after which Dagster abandons a tick.
+TICK_S_MAX = 30.0
+AssetEvent = dg.AssetMaterialization | dg.AssetObservation | dg.AssetCheckEvaluation
+
+
+@dataclass(frozen=True)
+class Reported:
+    """An asset's latest materialization: its time in seconds since the epoch, and its metadata as plain values."""
+
+    at: float = 0.0
+    values: dict[str, Any] = field(default_factory=dict)
+
+    def of(self, pipeline: Deployed) -> Reported:
+        """This one, or an empty one if it belongs to an earlier pipeline of the same name."""
+        return self if self.values.get(DEPLOYED_AT) == pipeline.deployed_at else Reported()
+
+    def rows(self, label: str) -> list[dict[str, Any]]:
+        """The rows of a metadata table."""
+        return [dict(record.data) for record in self.values[label].records] if label in self.values else []
+
+
+def latest(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey]) -> dict[dg.AssetKey, Reported]:
+    """The latest materialization of each asset; an empty one for an asset that has none."""
+    found = dict.fromkeys(keys, Reported())
+    for key, event in instance.get_latest_materialization_events(keys).items():
+        if event is not None and event.asset_materialization is not None:
+            metadata = event.asset_materialization.metadata
+            found[key] = Reported(event.timestamp, {label: entry.value for label, entry in metadata.items()})
+    return found
+
+
+def version_tags(version: object) -> dict[str, str]:
+    """The tags that give an event its data version."""
+    return {"dagster/data_version": str(version), "dagster/data_version_is_user_provided": "true"}
+
+
+def materialization(
+    pipeline: Deployed, key: dg.AssetKey, version: object, metadata: dict[str, Any]
+) -> dg.AssetMaterialization:
+    """A materialization with a data version, marked with the pipeline's deployment."""
+    deployed_at = dg.MetadataValue.timestamp(pipeline.deployed_at)
+    return dg.AssetMaterialization(key, metadata={**metadata, DEPLOYED_AT: deployed_at}, tags=version_tags(version))
+
+
+def table(rows: Iterable[dict[str, str | int]], columns: dict[str, str]) -> dg.MetadataValue[Any]:
+    """A metadata table; `columns` maps names to types. Dagster shows its cells as plain text."""
+    schema = dg.TableSchema([dg.TableColumn(name, kind) for name, kind in columns.items()])
+    return dg.MetadataValue.table([dg.TableRecord(dict(row)) for row in rows], schema)
+
+
+def sweep(
+    cursor: str | None, pipelines: Sequence[Deployed], events_of: Callable[[Deployed], Iterable[AssetEvent]]
+) -> dg.SensorResult:
+    """A tick that visits pipelines in turn until its time is up; the cursor names the last one visited.
+
+    A pipeline whose visit raises is named in the skip reason and does not affect the others.
+    """
+    deadline = time.monotonic() + TICK_S_MAX
+    events: list[AssetEvent] = []
+    problems = []
+    for pipeline in sorted(pipelines, key=lambda pipeline: (pipeline.name <= (cursor or ""), pipeline.name)):
+        if time.monotonic() > deadline:
+            break
+        cursor = pipeline.name
+        try:
+            events += events_of(pipeline)
+        except Exception as error:
+            problems.append(f"{pipeline.name}: {text_of(error)}")
+    summary = "; ".join([f"Asset events reported: {len(events)}", *problems])
+    return dg.SensorResult(asset_events=events, cursor=cursor, skip_reason=dg.SkipReason(summary))

@@ -1,0 +1,169 @@
+"""The snapshots asset of each pipeline. Materializing it takes a snapshot; a sensor reports those that drivers take.
+
+A materialization lists the newest snapshot of every task as it is found in the object store.
+"""
+
+# Annotations stay real here: Dagster reads an asset's context from them.
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import dagster as dg
+
+from ops import control
+from ops.dagster.deployed import Deployed, current, deployed, opened, showable
+from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.findings import query_of
+from ops.dagster.lag import newest_batches
+from ops.dagster.reported import Reported, latest, materialization, sweep, table
+from ops.environment import settings_now
+from pipelines.registry import PipelineDefinition, Registry
+from pipelines.settings import Settings
+
+if TYPE_CHECKING:
+    from statestore.snapshots.manifest import Manifest
+
+TASKS = "snapshots by task"
+_COLUMNS = {
+    "task": "string",
+    "batch": "int",
+    "source offsets": "string",
+    "changelog offsets": "string",
+    "bytes": "int",
+    "taken at": "string",
+    "manifest": "string",
+}
+
+
+def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[dg.AssetsDefinition]:
+    """One definition with the snapshots assets of all pipelines; none when snapshots are turned off."""
+    by_key = {pipeline.outline.keys.snapshots: pipeline.name for pipeline in pipelines}
+    if not by_key or settings.snapshot_config() is None:
+        return []
+
+    @dg.multi_asset(name="take_snapshots", specs=[_spec(pipeline) for pipeline in pipelines], can_subset=True)
+    def take_snapshots(context: dg.AssetExecutionContext) -> Iterator[dg.MaterializeResult[None]]:
+        settings, failures = settings_now(), Failures(context.log)
+        with told_to_dagster(), current(settings) as registry:
+            for key in sorted(context.selected_asset_keys):
+                with failures.of(by_key[key]):
+                    row = registry.pipeline(by_key[key])
+                    take(context.op_execution_context, registry, row)
+                    found = newest_snapshots(settings, row)
+                    if found is not None:
+                        version = dg.DataVersion(found.tags["dagster/data_version"])
+                        yield dg.MaterializeResult(asset_key=key, metadata=found.metadata, data_version=version)
+            failures.raise_first()
+
+    return [take_snapshots]
+
+
+def _spec(pipeline: Deployed) -> dg.AssetSpec:
+    keys = pipeline.outline.keys
+    return dg.AssetSpec(
+        keys.snapshots,
+        deps=list(keys.stores.values()),
+        description=(
+            "Materialize to take a snapshot.\n\nA snapshot is a copy of a task's stores in object storage. A recovery "
+            "restores it and replays only the changelog after it. A running pipeline also takes snapshots on its own. "
+            "For a pipeline that is not running, materializing only reports the newest existing snapshot."
+        ),
+        group_name=pipeline.name,
+        kinds={"rocksdb"},
+        skippable=True,
+    )
+
+
+def take(context: dg.OpExecutionContext, registry: Registry, row: PipelineDefinition) -> list[dict[str, Any]] | None:
+    """Snapshot every task and record times and sizes on the stores. None if the pipeline is not running."""
+    # Loading the definitions must not load Kafka's and RocksDB's libraries.
+    from ops.snapshots import take_all
+
+    if control.status(registry, row.name).state != "running":
+        context.log.warning(f"{row.name} is not running, so no new snapshot was taken")
+        return None
+    taken = take_all(registry, row.name, lambda _task, _detail: None)
+    context.log.info(f"{row.name}: tasks with a current snapshot: {len(taken)}")
+    outline = deployed(row).outline
+    for result in outline.results:
+        mine = [one for one in taken if query_of(one) == result.name]
+        for store in result.stores if mine else ():
+            metrics = {
+                "snapshot seconds": max(float(one.get("seconds", 0.0)) for one in mine),
+                "snapshot bytes": sum(int(one.get("referenced_bytes", 0)) for one in mine),
+                "snapshot uploaded bytes": sum(int(one.get("uploaded_bytes", 0)) for one in mine),
+            }
+            context.log_event(dg.AssetObservation(outline.keys.stores[store.name], metadata=metrics))
+    return taken
+
+
+def newest_snapshots(
+    settings: Settings, row: PipelineDefinition, last: Reported | None = None
+) -> dg.AssetMaterialization | None:
+    """The newest snapshot of each task as a materialization; None if there is none, or none that `last` does not list."""
+    from ops.snapshots import config_of, repositories
+
+    kept = repositories(row, settings)
+    known = {task["task"]: task["batch"] for task in last.rows(TASKS)} if last else {}
+    # Listing is enough to tell that nothing is new.
+    if last and all(max(one.batches(), default=None) == known.get(task) for task, one in kept.items()):
+        return None
+    manifests = {task: found for task, one in kept.items() if (found := one.newest_readable()) is not None}
+    if not manifests or {task: manifest.batch for task, manifest in manifests.items()} == known:
+        return None
+    batches = [manifest.batch for manifest in manifests.values()]
+    tasks = [_task(task, manifest, kept[task].layout.manifest(manifest.batch)) for task, manifest in manifests.items()]
+    pipeline = deployed(row)
+    metadata = {
+        # Each query numbers its batches on its own.
+        **({"batch": min(batches)} if len(pipeline.outline.results) == 1 else {}),
+        "bytes": sum(manifest.total_bytes for manifest in manifests.values()),
+        "location": f"{config_of(settings).objects.url.rstrip('/')}/{row.name}/",
+        "taken at": dg.MetadataValue.timestamp(max(manifest.taken_at_ms for manifest in manifests.values()) / 1000),
+        TASKS: table(tasks, _COLUMNS),
+    }
+    return materialization(pipeline, pipeline.outline.keys.snapshots, ",".join(map(str, batches)), metadata)
+
+
+def _task(task: str, manifest: "Manifest", key: str) -> dict[str, str | int]:
+    ends = next((step.ends for step in manifest.steps if step.batch == manifest.batch), {})
+    return {
+        "task": task,
+        "batch": manifest.batch,
+        "source offsets": ", ".join(f"{partition}: {offset}" for partition, offset in ends.items()),
+        "changelog offsets": ", ".join(f"{store}: {at.offset}" for store, at in manifest.stores.items()),
+        "bytes": manifest.total_bytes,
+        "taken at": datetime.fromtimestamp(manifest.taken_at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
+        "manifest": key.removeprefix(f"{manifest.pipeline}/"),
+    }
+
+
+@dg.sensor(
+    name="observe_snapshots",
+    minimum_interval_seconds=30,
+    default_status=dg.DefaultSensorStatus.RUNNING,
+    description="Reports snapshots that were taken outside Dagster on each pipeline's snapshots asset.",
+)
+def observe_snapshots(context: dg.SensorEvaluationContext) -> dg.SensorResult:
+    """One tick. The object store is listed only for pipelines with a batch that is in no reported snapshot."""
+    settings = settings_now()
+    if settings.snapshot_config() is None:
+        return dg.SensorResult(skip_reason=dg.SkipReason("Snapshots are turned off"))
+    with opened(settings) as registry:
+        pipelines = showable(registry)
+        batches = newest_batches(registry, pipelines)
+        reported = latest(context.instance, [pipeline.outline.keys.snapshots for pipeline in pipelines])
+
+        def events_of(pipeline: Deployed) -> list[dg.AssetMaterialization]:
+            last = reported[pipeline.outline.keys.snapshots].of(pipeline)
+            saved = {task["task"]: task["batch"] for task in last.rows(TASKS)}
+            behind = any(
+                saved.get(f"{result.name}-{task}", -1) < batch.batch
+                for result in pipeline.outline.results
+                if (batch := batches.get((pipeline.name, result.name))) is not None
+                for task in range(result.tasks)
+            )
+            found = newest_snapshots(settings, registry.pipeline(pipeline.name), last) if behind else None
+            return [] if found is None else [found]
+
+        return sweep(context.cursor, pipelines, events_of)

@@ -1,0 +1,72 @@
+"""The outline of a SQL pipeline, from its query plans."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
+from pipelines import names
+from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
+
+_QUOTED = re.compile(r"`([^`]*)`")
+# The type of an expression that only Spark knows.
+_COMPUTED = "computed"
+
+
+def sql_outline(pipeline: str, sql: str, queries: Sequence[Query]) -> Outline:
+    """One result for each query."""
+    return Outline(pipeline, Program("sql", sql), tuple(_result(pipeline, query) for query in queries))
+
+
+def _result(pipeline: str, query: Query) -> Result:
+    source = query.source
+    source_columns = tuple(Column(c.name, c.type, "key" if c.key else "") for c in source.columns)
+    keys = tuple(Column(key.name, key.type, "key") for key in query.group_by)
+    state = () if query.stateless else (*keys, *(Column(a.name, a.type, _call(a)) for a in query.aggregates))
+    return Result(
+        name=query.name,
+        is_table=query.changelog or not query.stateless,
+        topic=query.output_topic,
+        sources=(Source(source.topic, source.value_format, source_columns),),
+        stores=(Store(query.store, names.changelog_topic(pipeline, query.store), state),),
+        columns=(*keys, *_values(query)),
+        program=Program("sql", query.sql),
+        version=plan_hash(query)[:12],
+        tasks=query.tasks,
+        rows=Rows.WRITTEN if query.stateless else Rows.STATE_KEYS,
+        # A query over a table writes every update of a row, and its store also holds each source row.
+        rows_exact=query.having is None and not query.changelog,
+        details={"result partitions": query.output_partitions, "key format": query.key_format},
+    )
+
+
+def _values(query: Query) -> list[Column]:
+    aggregates = {f"`{aggregate.name}`": aggregate for aggregate in query.aggregates}
+    if query.stateless:
+        types = {f"`{column.name}`": column.type for column in query.source.columns}
+    else:
+        types = {f"`{key.name}`": key.type for key in query.group_by}
+        types |= {name: _result_type(aggregate) for name, aggregate in aggregates.items()}
+    return [
+        Column(out.name, types.get(out.expression) or out.type or _COMPUTED, _readable(out.expression, aggregates))
+        for out in query.outputs
+    ]
+
+
+def _readable(expression: str, aggregates: Mapping[str, Aggregate]) -> str:
+    """The expression with each aggregate's call in place of the plan's name for it."""
+    return _QUOTED.sub(lambda name: _call(aggregates[name[0]]) if name[0] in aggregates else name[1], expression)
+
+
+def _result_type(aggregate: Aggregate) -> str:
+    if aggregate.function == "avg":
+        return _COMPUTED if aggregate.type.startswith("decimal") else "double"
+    # The plan has the argument's type for these, not the result's.
+    return _COMPUTED if aggregate.function in (*LISTS, DEVIATION, VARIANCE) else aggregate.type
+
+
+def _call(aggregate: Aggregate) -> str:
+    if aggregate.argument is None:
+        return "COUNT(*)"
+    return f"{aggregate.function.upper()}({aggregate.argument.replace('`', '')})"

@@ -1,0 +1,100 @@
+"""A pipeline's state and lag as its job asset shows them: metadata of a materialization, and the check `running`.
+
+Dagster's asset page shows the latest materialization and its graph shows check results, so the state goes into both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import dagster as dg
+
+from ops import control
+from ops.dagster import markdown
+from ops.dagster.deployed import Deployed
+from ops.dagster.lag import Batches, measure_lags
+from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
+from ops.runbooks import pointer
+from pipelines import registry as desired
+from pipelines.registry import Registry
+from pipelines.settings import Settings
+
+CHECK = "running"
+STATE, DETAIL, LAG = "state", "detail", "lag"
+RUNNING, STARTING, RECOVERING = "running", "starting", "recovering"
+STOPPING, STOPPED, FAILED, NEVER_STARTED = "stopping", "stopped", "failed", "never started"
+
+
+@dataclass(frozen=True)
+class Status:
+    """`lag` is in source offsets, None if Kafka did not answer. `detail` changes only when the situation does."""
+
+    state: str
+    detail: str
+    lag: int | None
+    spark_url: str | None = None
+
+    def metadata(self) -> dict[str, Any]:
+        """For the job asset's materialization."""
+        metadata: dict[str, Any] = {STATE: self.state, DETAIL: self.detail}
+        if self.lag is not None:
+            metadata[LAG] = self.lag
+        if self.spark_url:
+            metadata["Spark UI"] = dg.MetadataValue.url(self.spark_url)
+        if self.state == FAILED:
+            metadata["runbook"] = pointer("RollforwardDriverDown")
+        return metadata
+
+    def check(self) -> dict[str, Any]:
+        """The fields of the check's result: green while running, red when failed, and yellow otherwise."""
+        return {
+            "check_name": CHECK,
+            "passed": self.state == RUNNING,
+            "severity": dg.AssetCheckSeverity.ERROR if self.state == FAILED else dg.AssetCheckSeverity.WARN,
+            "description": markdown.text(f"{self.state.capitalize()}. {self.detail}"),
+            "metadata": {STATE: dg.MetadataValue.text(self.state)},
+        }
+
+
+def statuses(
+    settings: Settings,
+    registry: Registry,
+    instance: dg.DagsterInstance,
+    pipelines: Sequence[Deployed],
+    batches: Batches,
+) -> Mapping[str, Status]:
+    """The status of each pipeline that is still deployed."""
+    lags = measure_lags(settings, pipelines, batches)
+    recoveries = instance.get_runs(dg.RunsFilter(job_name=RECOVER_JOB, statuses=UNFINISHED))
+    recovering = {run.tags.get(PIPELINE_TAG) for run in recoveries}
+    found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
+    return {
+        name: Status(*_state(seen, recovering=name in recovering), lags.get(name), seen.spark_url)
+        for name, (seen, _) in found.items()
+    }
+
+
+def _state(seen: control.PipelineStatus, *, recovering: bool) -> tuple[str, str]:
+    error = f" Last error: {seen.error}" if seen.error else ""
+    if seen.desired != desired.RUNNING:
+        if seen.alive:
+            return STOPPING, "The driver is finishing its batch."
+        if seen.state == NEVER_STARTED:
+            return NEVER_STARTED, "Materialize the job asset to start it."
+        return STOPPED, f"Materialize the job asset to start it again.{error}"
+    if seen.state == RUNNING and not seen.needs_recovery:
+        return RUNNING, f"The driver has pid {seen.pid}."
+    if recovering:
+        return RECOVERING, f"A run of {RECOVER_JOB} is restarting the driver and restoring its stores."
+    if seen.state == "fenced":
+        return FAILED, "Another driver took over this pipeline. Stop that driver, then start the pipeline again."
+    if seen.needs_recovery:
+        what = "stopped sending heartbeats" if seen.alive else "failed" if seen.error else "died"
+        return FAILED, f"The driver {what}.{error}"
+    if seen.state == RECOVERING:
+        return RECOVERING, "The driver is restoring its stores."
+    if seen.state == STOPPING:
+        return STOPPING, "The driver is finishing its batch."
+    return STARTING, "The driver is starting." if seen.alive else "Waiting for a driver to be started."

@@ -1,0 +1,88 @@
+"""Committed batches as materializations of results and stores, with the batch number as data version.
+
+A query's newest batch is reported at most once per `observe_every_s`. The last batch of a burst is always reported, so
+automation conditions downstream see every change, though not every batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import dagster as dg
+from sqlalchemy import func, select
+
+from ops.dagster.batches import FINISHED, result_metrics, store_metrics
+from ops.dagster.catalogue import table_schema
+from ops.dagster.deployed import Deployed
+from ops.dagster.lag import Batches
+from ops.dagster.outline import Result, Rows
+from ops.dagster.reported import Reported, materialization
+from pipelines.registry import BatchRow, Registry
+
+ROW_COUNT, ACCURACY = "dagster/row_count", "row count is"
+_LOWER_BOUND, _UPPER_BOUND, _ESTIMATE = "a lower bound", "an upper bound", "an estimate"
+# A task counts this many keys when it opens. Beyond that, its count starts from RocksDB's estimate.
+_EXACT_KEYS_MAX = 100_000
+
+
+def batch_materializations(
+    registry: Registry,
+    pipeline: Deployed,
+    batches: Batches,
+    reported: Mapping[dg.AssetKey, Reported],
+    *,
+    reported_before: float,
+) -> Iterator[dg.AssetMaterialization]:
+    """Events for the assets that have a newer batch and were last reported before `reported_before`."""
+    keys = pipeline.outline.keys
+
+    def is_due(key: dg.AssetKey, batch: BatchRow) -> bool:
+        last = reported[key].of(pipeline)
+        return last.values.get(FINISHED) != batch.finished_at and last.at <= reported_before
+
+    for result in pipeline.outline.results:
+        batch = batches.get((pipeline.name, result.name))
+        if batch is None:
+            continue
+        identity = {"batch": batch.batch, FINISHED: dg.MetadataValue.timestamp(batch.finished_at)}
+        key = keys.tables[result.name]
+        if is_due(key, batch):
+            rows = _row_count(registry, pipeline, result, batch, reported[key].of(pipeline))
+            schema = {"dagster/column_schema": table_schema(result.columns)}
+            yield materialization(pipeline, key, batch.batch, {**identity, **rows, **result_metrics(batch), **schema})
+        # A batch has only totals over its query's stores.
+        sizes = store_metrics(batch) if len(result.stores) == 1 else {}
+        for key in (keys.stores[store.name] for store in result.stores):
+            if is_due(key, batch):
+                yield materialization(pipeline, key, batch.batch, {**identity, **sizes})
+
+
+def _row_count(
+    registry: Registry, pipeline: Deployed, result: Result, batch: BatchRow, last: Reported
+) -> dict[str, Any]:
+    """The row count, with its accuracy unless it is exact."""
+    if result.rows is Rows.STATE_KEYS:
+        count, accuracy = batch.state_keys, _ESTIMATE if batch.state_keys > _EXACT_KEYS_MAX else ""
+    else:
+        count, complete = _rows_written(registry, pipeline, batch, last)
+        accuracy = "" if complete else _LOWER_BOUND
+    if not result.rows_exact:
+        accuracy = _ESTIMATE if accuracy else _UPPER_BOUND
+    return {ROW_COUNT: count, **({ACCURACY: accuracy} if accuracy else {})}
+
+
+def _rows_written(registry: Registry, pipeline: Deployed, batch: BatchRow, last: Reported) -> tuple[int, bool]:
+    """The last reported total plus the batches since, and whether the registry had every one of them."""
+    after = last.values.get("batch", -1)
+    totals = select(func.count(), func.coalesce(func.sum(BatchRow.changed_keys), 0)).where(
+        BatchRow.pipeline == pipeline.name,
+        BatchRow.query == batch.query,
+        BatchRow.finished_at >= pipeline.deployed_at,
+        BatchRow.batch > after,
+        BatchRow.batch <= batch.batch,
+    )
+    with registry.engine.connect() as connection:
+        found, rows = connection.execute(totals).one()
+    complete = found == batch.batch - after and last.values.get(ACCURACY, _UPPER_BOUND) == _UPPER_BOUND
+    return last.values.get(ROW_COUNT, 0) + int(rows), complete
