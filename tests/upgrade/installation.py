@@ -156,6 +156,7 @@ class Installation:
         self.topics.create([topic_of(source) for source in scenario.SOURCES], scenario.PARTITIONS)
         self.script.write_text(scenario.script(self.queries))
         self.release.cli("deploy", self.script, "--pipeline", PIPELINE, "--json")
+        self.release.cli("sql", "--execute", scenario.CONSOLE_SQL, "--json")
 
     def crash_release(self):
         """Run the release: a batch, a snapshot, a second batch, and a third that is killed half committed.

@@ -55,7 +55,7 @@ def as_text(message):
 
 def write_plans(installation):
     script, records = installation.folder / "all.sql", installation.folder / "malformed.json"
-    script.write_text(scenario.script(scenario.BY_NAME.values()))
+    script.write_text(scenario.script(scenario.QUERIES))
     records.write_text(json.dumps([{"source": s, "key": k.hex(), "value": v.hex()} for s, k, v in MALFORMED]))
     described = json.loads(installation.release.python(HERE / "in_release" / "describe_plans.py", script, records))
     write_json("plans.json", described["plans"])
@@ -64,7 +64,7 @@ def write_plans(installation):
 
 def write_topics(installation):
     topics, names = installation.topics, [query.name for query in installation.queries]
-    logs = {name: topics.read(f"{PIPELINE}-{name}-batches") for name in BATCH_LOGS if name in names}
+    logs = {name: topics.read(f"{PIPELINE}-{name}-batches") for name in BATCH_LOGS}
     write_json("batch_logs.json", {name: [as_text(message) for message in log] for name, log in logs.items()})
     states = {}
     for name in names:
@@ -111,13 +111,13 @@ def list_public_names(code, folder, *flags):
     return Version("names", code, folder, settings).python(HERE / "list_public_names.py", *flags)
 
 
-def main(queries=scenario.QUERIES):
+def main():
     machine = with_spark(Settings(bootstrap_servers="unused:1"))
     GOLDEN.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="golden-") as work, own_broker(Path(work, "stack")) as stack:
         topics = Topics(stack.status().bootstrap_servers)
         installation = Installation(
-            Path(work), topics, queries, java_home=machine.java_home, class_archive=machine.class_archive
+            Path(work), topics, scenario.QUERIES, java_home=machine.java_home, class_archive=machine.class_archive
         )
         installation.deploy_with_release()
         installation.crash_release()

@@ -375,6 +375,13 @@ def script(queries):
     return "\n".join([*map(declaration, sources), *(query.statement for query in queries)]) + "\n"
 
 
+# A second pipeline, defined with `rollforward sql`, which makes a pipeline of each query.
+CONSOLE_PIPELINE, CONSOLE_TOPIC = "ctas_console_totals", "upgrade_console_totals"
+CONSOLE_SQL = declaration("sales") + BY_NAME["totals"].statement.replace(
+    "totals WITH (", f"console_totals WITH (kafka_topic='{CONSOLE_TOPIC}', "
+)
+
+
 def comparable(value):
     """A result value in a form that ignores field order and the last bits of a double, and that can be hashed."""
     if isinstance(value, dict):

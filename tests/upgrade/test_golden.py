@@ -35,7 +35,7 @@ from statestore.taskstores import TaskStores
 from statestore.version import TaskDatabase
 from tests.support.given_reader import GivenReader
 from tests.upgrade import library_program, scenario
-from tests.upgrade.make_golden import GOLDEN, unpack_folders
+from tests.upgrade.make_golden import GOLDEN, STORES, unpack_folders
 from tests.upgrade.scenario import PIPELINE, TASKS, UNFINISHED_WAVE, comparable
 
 
@@ -44,7 +44,6 @@ def golden(name):
 
 
 PLANS, CHANGELOGS, BATCH_LOGS = golden("plans.json"), golden("changelogs.json"), golden("batch_logs.json")
-STORES = [name for name in ("totals", "hopping") if name in CHANGELOGS]
 
 
 @pytest.fixture
@@ -189,8 +188,8 @@ def test_offset_metadata_1_names_the_commit_and_the_changelog_offsets():
 def test_command_1_keeps_its_hash_chain():
     values = (GOLDEN / "commands.jsonl").read_bytes().splitlines()
     commands = [command.decode(value) for value in values]
-    assert [("deploy", PIPELINE), ("start", PIPELINE)] == [(each.kind, each.pipeline) for each in commands]
-    assert ["", command.hash_of(values[0])] == [each.previous for each in commands]
+    assert ["deploy", "start"] == [each.kind for each in commands if each.pipeline == PIPELINE]
+    assert ["", *map(command.hash_of, values[:-1])] == [each.previous for each in commands]
 
 
 def test_backup_1_replays_to_the_deployed_pipeline():

@@ -68,13 +68,13 @@ class Topics:
         described = self._admin.describe_configs(resources)
         policies = {each.name: found.result(TIMEOUT_S)["cleanup.policy"].value for each, found in described.items()}
         compacted = [topic for topic, policy in policies.items() if policy == "compact"]
-        self._configure(compacted, {"cleanup.policy": "compact,delete", "retention.ms": "-1"})
+        self.configure(compacted, {"cleanup.policy": "compact,delete", "retention.ms": "-1"})
         partitions = [TopicPartition(topic, partition, offset) for (topic, partition), offset in offsets.items()]
         for deleted in self._admin.delete_records(partitions).values():
             deleted.result(TIMEOUT_S)
-        self._configure(compacted, {"cleanup.policy": "compact"})
+        self.configure(compacted, {"cleanup.policy": "compact"})
 
-    def _configure(self, topics, settings):
+    def configure(self, topics, settings):
         if not topics:
             return
         entries = [ConfigEntry(*setting, incremental_operation=AlterConfigOpType.SET) for setting in settings.items()]
