@@ -16,6 +16,7 @@ from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
 from ops.cli.output import progress
 from pipelines.textfiles import decode_text, read_text
+from statestore.errors import text_of
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -102,8 +103,14 @@ def _session(settings: Settings) -> Iterator[Session]:
 
 def _start_spark(settings: Settings) -> SparkSession:
     from ops.environment import with_spark
-    from pipelines.engine.spark import start_session
+    from pipelines.engine.spark import SparkNotStarted, start_session
 
     with progress("Starting Spark") as tell:
         ready = with_spark(settings, tell)
-        return start_session(ready, "rollforward-sql", settings.home / "spark" / "sql")
+        try:
+            return start_session(ready, "rollforward-sql", settings.home / "spark" / "sql")
+        except Exception as error:
+            # PySpark and py4j have no common class for a JVM that fails to start or rejects a setting.
+            reason = text_of(error).partition("\n\tat ")[0]
+            hint = "check java_home and the spark_ settings"
+            raise SparkNotStarted("spark has not started", error=reason, hint=hint) from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import codecs
 import io
 import json
@@ -9,6 +10,7 @@ import re
 import unicodedata
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from decimal import Decimal
+from pathlib import Path
 
 import pytest
 from hypothesis import example, given, settings
@@ -98,6 +100,25 @@ def test_no_control_character_reaches_the_terminal(text, terminal):
         output.answer({text: text})
     sent = STYLE.sub("", written()) if terminal else written()
     assert [] == [c for c in sent if c not in "\n\t" and (unicodedata.category(c) == "Cc" or c in "\u202e\u2028")]
+
+
+def test_no_command_prints_by_itself():
+    own_ways = {
+        "print",
+        "typer.echo",
+        "typer.secho",
+        "typer.confirm",
+        "Console",
+        "sys.stdout.write",
+        "sys.stderr.write",
+    }
+    found = [
+        f"{path.name}:{node.lineno}"
+        for path in Path(output.__file__).parent.glob("*.py")
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if path.name != "output.py" and isinstance(node, ast.Call) and ast.unparse(node.func) in own_ways
+    ]
+    assert [] == found
 
 
 def test_control_characters_are_shown_as_escapes():

@@ -32,6 +32,7 @@ def test_help_describes_every_parameter_and_has_an_example(name):
     assert f"rollforward {name}" in COMMANDS[name].epilog
     result = CliRunner().invoke(app, [*name.split(), "--help"], prog_name="rollforward")
     assert 0 == result.exit_code, result.output
+    assert "docs/" not in result.stdout, "an installed user does not have that folder"
     assert not re.search(r"[^\n]\n[^\n]", COMMANDS[name].help), "the terminal wraps the paragraphs"
 
 

@@ -6,6 +6,8 @@ import codecs
 import json
 import os
 import socket
+import subprocess
+import sys
 import traceback
 from pathlib import Path
 
@@ -184,3 +186,24 @@ def test_a_command_reports_a_mistyped_metastore_url_as_one_error(words, refusing
         assert (1, SystemExit) == (result.exit_code, type(result.exception)), url
         assert "metastore_url" in result.output
         assert SECRET not in result.output
+
+
+def test_the_sql_shell_reports_a_spark_that_cannot_start(tmp_path):
+    # A process of its own: Spark keeps its JVM, and JAVA_HOME, for the life of a process.
+    script = (
+        "from ops.cli import guard, sql, context\n"
+        "try: sql._start_spark(context.configured())\n"
+        "except Exception as error: print(guard.error_text(guard.describe(error)))"
+    )
+    wrong = {"ROLLFORWARD_JAVA_HOME": "/no/such/java", "ROLLFORWARD_CLASS_ARCHIVE": "/no/such/archive"}
+    done = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=tmp_path,
+        env=os.environ | wrong,
+        capture_output=True,
+        text=True,
+        timeout=200,
+    )
+    assert done.stdout.startswith("error: spark has not started"), done.stderr
+    assert "check java_home" in done.stdout
+    assert "Traceback" not in done.stderr
