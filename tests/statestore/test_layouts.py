@@ -16,8 +16,8 @@ times = st.integers(0, MAX_TIME_MS)
 
 class TestWindowKeys:
     def test_a_key_is_key_then_start_then_sequence(self) -> None:
-        expected = bytes.fromhex("6b6579000000000000ea5c00000007")
-        assert expected == window.pack(b"key", 59_996, 7)
+        expected = bytes.fromhex("6b6579000000000000abcd00000007")
+        assert expected == window.pack(b"key", 43_981, 7)
 
     @given(key=keys, start=times, sequence=st.integers(0, window.MAX_SEQUENCE))
     def test_unpack_gives_what_was_packed(self, key: bytes, start: int, sequence: int) -> None:
@@ -50,7 +50,7 @@ class TestWindowKeys:
 
 @pytest.mark.case("S-29")
 class TestSessionKeys:
-    def test_a_key_is_key_then_end_then_start(self) -> None:
+    def test_a_stored_session_key_is_key_then_end_then_start(self) -> None:
         expected = bytes.fromhex("6b657900000000000001f40000000000000064")
         assert expected == session.pack(b"key", 100, 500)
 
@@ -74,7 +74,7 @@ class TestSegments:
         assert 100_000 == default_interval_ms(200_000)
 
     @pytest.mark.case("W-38")
-    def test_a_segment_is_named_by_its_first_time(self) -> None:
+    def test_a_segment_is_named_after_its_start_time(self) -> None:
         segments = Segments("s", 120_000, 60_000)
         assert [1, 2, 2, 3] == [segments.number(time) for time in (119_999, 120_000, 179_999, 180_000)]
         assert "s.120000" == segments.space(2)
@@ -86,16 +86,18 @@ class TestSegments:
         assert [1] == Segments("s", 120_000, 60_000, ".timestamped").numbers(spaces)
 
     @pytest.mark.case("W-45")
-    def test_a_segment_lives_until_its_number_is_below_that_of_the_retention(self) -> None:
+    def test_a_segment_lives_until_all_of_it_is_past_the_retention(self) -> None:
         segments = Segments("s", 120_000, 60_000)
         assert [0, 0, 0, 1, 5] == [segments.oldest_live(time) for time in (-1, 0, 179_999, 180_000, 420_000)]
 
     def test_reads_begin_one_after_the_retention(self) -> None:
         segments = Segments("s", 120_000, 60_000)
-        assert [0, 0, 1, 150_001] == [segments.readable_from(time) for time in (-1, 119_999, 120_000, 270_000)]
+        assert [0, 0, 1, 380_001] == [segments.readable_from(time) for time in (-1, 119_999, 120_000, 500_000)]
 
     @pytest.mark.case("W-56")
     @pytest.mark.parametrize(("retention_ms", "interval_ms"), [(-1, 60_000), (1, 0)])
-    def test_impossible_lengths_are_refused(self, retention_ms: int, interval_ms: int) -> None:
+    def test_negative_retention_or_an_empty_segment_interval_is_rejected(
+        self, retention_ms: int, interval_ms: int
+    ) -> None:
         with pytest.raises(ValueError, match="ms"):
             Segments("s", retention_ms, interval_ms)

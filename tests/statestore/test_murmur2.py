@@ -1,4 +1,4 @@
-"""Java's own test vectors, and the range of partitions."""
+"""The hash equals that of Kafka's Java client, and partitions are in range."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ import pyarrow as pa
 
 from statestore.murmur2 import murmur2, partitions_of
 
+# Computed with org.apache.kafka.common.utils.Utils.murmur2 of kafka-clients 4.3.1. They cover every tail length.
 VECTORS = {
-    b"21": -973932308,
-    b"foobar": -790332482,
-    b"a-little-bit-long-string": -985981536,
-    b"a-little-bit-longer-string": -1486304829,
-    b"lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8": -58897971,
-    b"abc": 479470107,
+    b"": 275646681,
+    b"7": -1961297549,
+    b"EU": -1206054830,
+    b"JFK": 531569365,
+    b"dock": 883371957,
+    b"tram9": 658739983,
+    b"\xff\xfe\x80": -160726397,
+    b"\x00\x00\x00\x00\x00\x00\x01,": 364320743,
+    b"Malm\xc3\xb6 C": 1311336038,
+    b'{"origin":"LGA","carrier":"B6"}': -63571159,
 }
 
 

@@ -72,15 +72,15 @@ def put(store: CachedKeyValue, *values: bytes | None, key: bytes = b"1", flush: 
 class TestCache:
     @pytest.mark.case("C-01")
     def test_a_put_stays_in_the_cache_and_is_read_from_it(self, cache: RecordCache, store: CachedKeyValue) -> None:
-        store.put(b"key", b"value")
-        store.put(b"key2", b"value2")
-        assert [b"value", b"value2"] == [store.get(b"key"), store.get(b"key2")]
+        store.put(b"oven", b"hot")
+        store.put(b"hob", b"off")
+        assert [b"hot", b"off"] == [store.get(b"oven"), store.get(b"hob")]
         assert 2 == len(store.cached)
         assert [] == inner(store)
         assert cache.size_bytes > 0
 
     @pytest.mark.case("C-02")
-    def test_what_was_not_used_for_longest_is_written_when_the_cache_is_full(self, task: TaskUnderTest) -> None:
+    def test_a_full_cache_writes_its_least_recently_used_entries(self, task: TaskUnderTest) -> None:
         small = RecordCache(3 * (CacheEntry(b"v").size_bytes + 2))
         store = task.open(CachedKeyValue("small", cache=small, **task.setup.options))
         listener = Forwarded()
@@ -107,7 +107,7 @@ class TestCache:
         assert (0, 2) == (len(one.cached), len(two.cached))
 
     @pytest.mark.case("C-27")
-    def test_without_room_every_put_is_written_at_once(self, task: TaskUnderTest) -> None:
+    def test_a_cache_of_size_zero_writes_every_put_through(self, task: TaskUnderTest) -> None:
         store = task.open(CachedKeyValue("none", cache=RecordCache(0), **task.setup.options))
         for value in (b"a", b"b", None):
             store.put(b"1", value)
@@ -122,7 +122,7 @@ class TestCache:
             cache.namespace("s", lambda *_: None)
 
     @pytest.mark.case("C-28")
-    def test_an_entry_forgotten_by_the_cache_is_not_flushed(
+    def test_an_entry_deleted_from_the_cache_is_not_flushed(
         self, store: CachedKeyValue, new_only: Forwarded, cache: RecordCache
     ) -> None:
         put(store, b"a", flush=False)
@@ -141,16 +141,16 @@ class TestForwarding:
         assert [(b"1", b"a", None), (b"1", b"b", None)] == new_only
 
     @pytest.mark.case("C-04", "C-05")
-    def test_a_flush_forwards_the_last_value_and_the_one_of_the_flush_before(
+    def test_a_flush_forwards_the_last_value_with_the_previously_flushed_one(
         self, store: CachedKeyValue, forwarded: Forwarded
     ) -> None:
-        put(store, b"a")
-        put(store, b"b", b"c")
-        put(store, None)
-        assert [(b"1", b"a", None), (b"1", b"c", b"a"), (b"1", None, b"c")] == forwarded
+        put(store, b"cold", b"warm", key=b"oven")
+        put(store, None, b"hot", key=b"oven")
+        put(store, b"cooling", None, key=b"oven")
+        assert [(b"oven", b"warm", None), (b"oven", b"hot", b"warm"), (b"oven", None, b"hot")] == forwarded
 
     @pytest.mark.case("C-06")
-    def test_what_came_and_went_between_two_flushes_is_not_forwarded(
+    def test_a_key_put_and_deleted_between_two_flushes_is_not_forwarded(
         self, task: TaskUnderTest, store: CachedKeyValue, forwarded: Forwarded
     ) -> None:
         put(store, b"a", b"b", None)
@@ -158,7 +158,7 @@ class TestForwarding:
         assert [] == task.logged
 
     @pytest.mark.case("C-07")
-    def test_a_deletion_after_a_flush_is_forwarded_without_old_value_if_none_is_asked_for(
+    def test_a_delete_is_forwarded_without_the_old_value_by_default(
         self, store: CachedKeyValue, new_only: Forwarded
     ) -> None:
         put(store, b"a")
@@ -254,19 +254,19 @@ class TestReads:
         assert expected[3:0:-1] == list(store.reverse_range(b"2", b"5"))
 
     @pytest.mark.case("C-11")
-    def test_a_prefix_is_looked_for_in_cache_and_store(self, store: CachedKeyValue) -> None:
-        for key in (b"abc", b"abcd"):
+    def test_a_prefix_scan_merges_cache_and_store(self, store: CachedKeyValue) -> None:
+        for key in (b"eu", b"eu/oslo"):
             store.put(key, b"stored")
         store.flush_cache()
-        for key in (b"abcdd", b"abce"):
+        for key in (b"eu/bern", b"eu0"):
             store.put(key, b"cached")
-        assert [(b"abcd", b"stored"), (b"abcdd", b"cached")] == list(store.prefix_scan(b"abcd"))
+        assert [(b"eu/bern", b"cached"), (b"eu/oslo", b"stored")] == list(store.prefix_scan(b"eu/"))
 
     @pytest.mark.case("C-12")
     def test_put_if_absent_sees_the_cache(self, store: CachedKeyValue) -> None:
-        assert store.put_if_absent(b"b", b"2") is None
-        assert b"2" == store.put_if_absent(b"b", b"3")
-        assert b"2" == store.get(b"b")
+        assert store.put_if_absent(b"oven", b"bread") is None
+        assert b"bread" == store.put_if_absent(b"oven", b"pie")
+        assert b"bread" == store.get(b"oven")
 
     def test_what_is_flushed_has_the_order_in_which_it_was_written_last(self, store: CachedKeyValue) -> None:
         forwarded: list[tuple[bytes, bytes | None]] = []
@@ -293,7 +293,7 @@ class TestReads:
         assert b"a" == store.get(b"1", committed)
 
     @pytest.mark.case("C-29")
-    def test_a_key_of_none_is_refused(self, store: CachedKeyValue) -> None:
+    def test_a_cached_store_rejects_a_key_of_none(self, store: CachedKeyValue) -> None:
         none: bytes = None  # type: ignore[assignment]
         for call in (
             lambda: store.get(none),
@@ -315,7 +315,7 @@ class TestLifecycle:
         cache.namespace("s", lambda *_: None)
 
     @pytest.mark.case("C-14")
-    def test_a_closed_store_refuses_everything(self, store: CachedKeyValue) -> None:
+    def test_a_closed_store_raises_on_every_call(self, store: CachedKeyValue) -> None:
         store.close()
         assert not store.is_open()
         for call in (
@@ -336,7 +336,7 @@ class TestLifecycle:
 
     @pytest.mark.case("C-15")
     @pytest.mark.parametrize("failing", ["flush", "close", "beneath"])
-    def test_closing_goes_on_behind_an_error(
+    def test_closing_runs_every_step_even_if_one_fails(
         self, cache: RecordCache, store: CachedKeyValue, monkeypatch: pytest.MonkeyPatch, failing: str
     ) -> None:
         steps = {
@@ -363,12 +363,12 @@ class TestLifecycle:
         assert not store.is_open()
 
     @pytest.mark.case("C-16")
-    def test_the_position_includes_what_is_cached_and_below_it_what_was_flushed(
+    def test_the_position_of_a_cached_key_value_store_includes_cached_writes(
         self, task: TaskUnderTest, store: CachedKeyValue
     ) -> None:
         for offset in (1, 2):
             task.at(offset)
-            store.put(b"key%d" % offset, b"value")
+            store.put(b"key%d" % offset, b"hot")
         task.at(3)
         assert Position({"": {0: 2}}) == store.position()
         assert Position() == store._position
@@ -396,9 +396,9 @@ class TestLifecycle:
 class TestTimestamped:
     def test_values_are_logged_without_their_time(self, task: TaskUnderTest, cache: RecordCache) -> None:
         store = task.open(CachedTimestampedKeyValue("t", cache=cache, **task.setup.options))
-        store.put(b"k", (97).to_bytes(8, "big") + b"a")
-        store.put(b"k", (98).to_bytes(8, "big") + b"b")
+        store.put(b"k", (4_660).to_bytes(8, "big") + b"a")
+        store.put(b"k", (5_200).to_bytes(8, "big") + b"b")
         store.flush_cache()
-        assert [(b"k", b"b", 98)] == task.records()
-        assert (98).to_bytes(8, "big") + b"b" == store.get(b"k")
+        assert [(b"k", b"b", 5_200)] == task.records()
+        assert (5_200).to_bytes(8, "big") + b"b" == store.get(b"k")
         assert isinstance(store, TimestampedKeyValue)

@@ -95,7 +95,7 @@ class TestFactories:
 
     @pytest.mark.case("V-32", "W-56")
     @pytest.mark.parametrize(("make", "options", "kind", "persistent"), FACTORIES)
-    def test_a_name_of_none_is_refused(
+    def test_a_supplier_rejects_a_name_of_none(
         self, make: Make, options: tuple[Any, ...], kind: type, persistent: bool
     ) -> None:
         with pytest.raises(TypeError):
@@ -119,7 +119,7 @@ class TestFactories:
             lambda: stores.persistent_session_store("s", 2**63),
         ],
     )
-    def test_settings_that_no_store_can_have_are_refused(self, make: Callable[[], object]) -> None:
+    def test_a_supplier_rejects_invalid_settings(self, make: Callable[[], object]) -> None:
         with pytest.raises(ValueError, match=r"."):
             make()
 
@@ -227,7 +227,7 @@ class TestBuilders:
 
     @pytest.mark.case("TW-04")
     @pytest.mark.parametrize("setup", SETUPS[2:3], ids=str)
-    def test_a_plain_supplier_on_disk_keeps_no_times(self, task: TaskUnderTest) -> None:
+    def test_a_plain_persistent_supplier_stores_no_timestamps(self, task: TaskUnderTest) -> None:
         store = stores.timestamped_key_value_store_builder(BUILDERS[0][1], INTEGER, STRING).build(ON)
         store.init(task.stores)
         store.put(1, ValueAndTimestamp("a", 7))

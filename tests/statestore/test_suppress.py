@@ -19,8 +19,8 @@ from statestore.windows import SessionWindows, TimeWindows
 from tests.statestore.conftest import Setup, TaskUnderTest
 
 Emitted = tuple[str, int | None, int]
-# As long as the name of the topic through which a count is regrouped.
-TOPIC = "suppress-test-KTABLE-AGGREGATE-STATE-STORE-0000000003-repartition"
+
+TOPIC = "stock"
 
 
 class Counting:
@@ -54,39 +54,41 @@ def emitted(key: bytes, change: Change, record: RecordContext) -> Emitted:
     return key.decode(), count, record.timestamp_ms
 
 
-def values_of_two_keys(counting: Counting) -> None:
-    """k1=v1 at 0, k1=v2 at 1, k2=v1 at 2, counted by value."""
-    counting.add(b"v1", 1, 0)
-    counting.add(b"v1", -1, 1)
-    counting.add(b"v2", 1, 1)
-    counting.add(b"v1", 1, 2)
+def restock(counting: Counting) -> None:
+    counting.add(b"tea", 4, 1_000)
+    counting.add(b"jam", 2, 1_200)
+    counting.add(b"tea", -1, 1_499)
 
 
 @pytest.mark.case("B-09")
-def test_changes_wait_for_their_time(task: TaskUnderTest) -> None:
-    counting = Counting(task, wait_ms=2)
-    values_of_two_keys(counting)
-    assert [("v1", 1, 0), ("v1", 0, 1), ("v2", 1, 1), ("v1", 1, 2)] == counting.raw
-    assert [("v1", 1, 2)] == counting.emitted
-    counting.add(b"tick", 1, 3)
-    assert [("v1", 1, 2), ("v2", 1, 1)] == counting.emitted
+def test_a_change_is_held_until_the_time_limit_after_the_first_change_of_its_key(task: TaskUnderTest) -> None:
+    counting = Counting(task, wait_ms=500)
+    restock(counting)
+    assert [("tea", 4, 1_000), ("jam", 2, 1_200), ("tea", 3, 1_499)] == counting.raw
+    assert [] == counting.emitted
+    counting.add(b"oil", 1, 1_500)
+    assert [("tea", 3, 1_499)] == counting.emitted
+    counting.add(b"jam", 5, 1_700)
+    assert [("tea", 3, 1_499), ("jam", 7, 1_700)] == counting.emitted
 
 
 @pytest.mark.case("B-10", "B-11")
-@pytest.mark.parametrize("limit", [{"max_records": 1}, {"max_bytes": 200}])
-def test_changes_leave_early_when_the_buffer_is_full(task: TaskUnderTest, limit: dict[str, int]) -> None:
+# An entry takes 44 to 52 bytes here, so 125 bytes hold two.
+@pytest.mark.parametrize("limit", [{"max_records": 2}, {"max_bytes": 125}])
+def test_changes_are_emitted_early_when_the_buffer_is_full(task: TaskUnderTest, limit: dict[str, int]) -> None:
     counting = Counting(task, wait_ms=10**9, **limit)
-    values_of_two_keys(counting)
-    assert [("v1", 0, 1), ("v2", 1, 1)] == counting.emitted
-    counting.add(b"x", 1, 3)
-    assert [("v1", 0, 1), ("v2", 1, 1), ("v1", 1, 2)] == counting.emitted
+    restock(counting)
+    assert [] == counting.emitted
+    counting.add(b"oil", 1, 1_600)
+    counting.add(b"tea", 6, 1_700)
+    assert [("tea", 3, 1_499), ("jam", 2, 1_200)] == counting.emitted
 
 
 def test_a_full_buffer_that_may_not_emit_early_stops_the_task(task: TaskUnderTest) -> None:
     counting = Counting(task, wait_ms=10**9, max_records=1, when_full=WhenFull.SHUT_DOWN)
-    counting.add(b"v1", 1, 0)
+    counting.add(b"tea", 1, 0)
     with pytest.raises(InvalidStateStore, match="full"):
-        counting.add(b"v2", 1, 1)
+        counting.add(b"jam", 1, 1)
     assert [] == counting.emitted
 
 
@@ -95,12 +97,12 @@ def final_results(task: TaskUnderTest, grace_ms: int, end_of: Callable[[bytes], 
 
 
 @pytest.mark.case("B-12")
-def test_a_window_leaves_once_when_it_closes(task: TaskUnderTest) -> None:
-    windows = TimeWindows(size_ms=2, advance_ms=2, grace_ms=1)
-    counting = final_results(task, 1, lambda key: int(key) + 2)
+def test_a_window_is_emitted_once_when_it_closes(task: TaskUnderTest) -> None:
+    windows = TimeWindows(size_ms=60, advance_ms=60, grace_ms=15)
+    counting = final_results(task, 15, lambda key: int(key) + 60)
     newest: dict[bytes, int] = {}
     stream_time, late = -1, []
-    for time in (0, 1, 2, 1, 0, 5, 0):
+    for time in (70, 110, 134, 119, 135, 100, 200):
         stream_time = max(stream_time, time)
         for start in windows.starts(time):
             if windows.is_closed(start, stream_time):
@@ -109,14 +111,14 @@ def test_a_window_leaves_once_when_it_closes(task: TaskUnderTest) -> None:
             key = str(start).encode()
             newest[key] = max(newest.get(key, 0), time)
             counting.add(key, 1, newest[key])
-    assert [("0", 4, 1), ("2", 1, 2)] == counting.emitted
-    assert [0] == late
+    assert [("60", 3, 119), ("120", 2, 135)] == counting.emitted
+    assert [100] == late
 
 
 @pytest.mark.case("B-13")
-def test_a_session_leaves_once_when_it_closes_and_merged_ones_never(task: TaskUnderTest) -> None:
-    windows = SessionWindows(gap_ms=5)
-    counting = final_results(task, 5, lambda key: int(key.split(b"/")[2]))
+def test_a_session_is_emitted_once_when_it_closes_and_merged_sessions_never(task: TaskUnderTest) -> None:
+    windows = SessionWindows(gap_ms=30)
+    counting = final_results(task, 30, lambda key: int(key.split(b"/")[2]))
     sessions: dict[tuple[str, int, int], int] = {}
     stream_time, late, raw = -1, [], []
 
@@ -126,9 +128,9 @@ def test_a_session_leaves_once_when_it_closes_and_merged_ones_never(task: TaskUn
         raw.append(emitted(key.encode(), change, record))
         counting.suppression.process(key.encode(), change, record)
 
-    for key, time in [("k1", 0), ("k1", 5), ("k1", 1), ("k2", 11), ("k1", 5), ("k1", 30)]:
+    for key, time in [("web", 100), ("web", 125), ("app", 140), ("web", 110), ("app", 170), ("web", 120), ("tv", 260)]:
         stream_time = max(stream_time, time)
-        merged = [s for s in sessions if s[0] == key and s[2] >= time - 5 and s[1] <= time + 5]
+        merged = [s for s in sessions if s[0] == key and s[2] >= time - 30 and s[1] <= time + 30]
         session = (key, min([time, *(s[1] for s in merged)]), max([time, *(s[2] for s in merged)]))
         if windows.is_closed(session[2], stream_time):
             late.append((key, time))
@@ -141,9 +143,9 @@ def test_a_session_leaves_once_when_it_closes_and_merged_ones_never(task: TaskUn
         sessions[session] = count
         send(session, count, old)
 
-    assert [("k1/0/5", 3, 5), ("k2/11/11", 1, 11)] == counting.emitted
-    assert [("k1", 5)] == late
-    assert [("k1/0/0", None, 0)] == [change for change in raw if change[1] is None]
+    assert [("web/100/125", 3, 125), ("app/140/170", 2, 170)] == counting.emitted
+    assert [("web", 120)] == late
+    assert [("web/100/100", None, 100), ("app/140/140", None, 140)] == [change for change in raw if change[1] is None]
 
 
 def test_a_rollback_takes_the_time_back_that_has_passed(tmp_path: Path) -> None:
@@ -166,20 +168,20 @@ def test_a_rollback_takes_the_time_back_that_has_passed(tmp_path: Path) -> None:
 
 
 @pytest.mark.case("B-14")
-def test_a_restart_loses_and_repeats_nothing(task: TaskUnderTest) -> None:
-    limits = {"wait_ms": 10**9, "max_records": 3}
+def test_a_restart_neither_loses_nor_repeats_buffered_changes(task: TaskUnderTest) -> None:
+    limits = {"wait_ms": 10**9, "max_records": 2}
     before = Counting(task, **limits)
-    for time in range(1, 6):
-        before.add(b"k%d" % time, 1, time)
-    assert [("k1", 1, 1), ("k2", 1, 2)] == before.emitted
+    restock(before)
+    before.add(b"oil", 9, 1_600)
+    assert [("tea", 3, 1_499)] == before.emitted
     before.buffer.flush_cache()
-    before.buffer.commit(5)
+    before.buffer.commit(4)
     changelog = list(task.logged)
     task.restart(before.buffer, wipe=True).close()
 
     after = Counting(task, **limits)
     after.buffer.restore(changelog)
-    assert 3 == after.buffer.num_records
-    for time in range(6, 9):
-        after.add(b"k%d" % time, 1, time)
-    assert [("k3", 1, 3), ("k4", 1, 4), ("k5", 1, 5)] == after.emitted
+    assert 2 == after.buffer.num_records
+    after.add(b"rye", 1, 1_800)
+    after.add(b"soy", 1, 1_900)
+    assert [("jam", 2, 1_200), ("oil", 9, 1_600)] == after.emitted

@@ -40,7 +40,7 @@ def store(task: TaskUnderTest) -> KeyValue:
 
 class TestStaging:
     @pytest.mark.case("TX-07")
-    def test_the_owner_reads_its_writes_over_the_base(self, store: KeyValue) -> None:
+    def test_the_writer_reads_its_uncommitted_writes_over_the_committed_data(self, store: KeyValue) -> None:
         store.put(b"k1", b"new")
         store.delete(b"k2")
         store.put(b"k15", b"added")
@@ -64,7 +64,7 @@ class TestStaging:
         assert b"later" == store.get(b"k4", COMMITTED)
 
     @pytest.mark.case("TX-32")
-    def test_ranges_from_one_key_add_up_and_older_views_stay(self, store: KeyValue) -> None:
+    def test_range_deletes_with_the_same_start_accumulate_and_leave_older_views_alone(self, store: KeyValue) -> None:
         store.put(b"k2", b"staged")
         before = store.all()
         store.transaction.delete_range("s", b"k2", b"k6")
@@ -85,7 +85,7 @@ class TestStaging:
 
     @pytest.mark.case("TX-09")
     @pytest.mark.parametrize("end", ["commit", "rollback"])
-    def test_an_iterator_stays_on_the_view_of_its_opening(self, store: KeyValue, end: str) -> None:
+    def test_an_iterator_keeps_the_snapshot_it_was_opened_on(self, store: KeyValue, end: str) -> None:
         store.put(b"k1", b"staged")
         staged, committed = store.all(), store.all(COMMITTED)
         first = next(staged)
@@ -98,7 +98,7 @@ class TestStaging:
         assert expected == [first, *staged]
 
     @pytest.mark.case("TX-10")
-    def test_a_rollback_takes_everything_back(self, store: KeyValue, task: TaskUnderTest) -> None:
+    def test_a_rollback_discards_all_uncommitted_changes(self, store: KeyValue, task: TaskUnderTest) -> None:
         position = store.position()
         task.at(99)
         store.put(b"k1", b"new")
@@ -142,13 +142,13 @@ class TestCommitting:
             assert (11, b"new") == (again.committed_offset(), again.get(b"k1"))
 
     @pytest.mark.case("TX-12", "CP-01")
-    def test_a_commit_without_offset_takes_the_offset_away(self, store: KeyValue) -> None:
+    def test_a_commit_without_an_offset_clears_the_stored_offset(self, store: KeyValue) -> None:
         store.commit(None)
         assert store.committed_offset() is None
         assert store.recover(5) is None
 
     @pytest.mark.case("TX-14")
-    def test_the_gauge_counts_every_write_and_ends_with_the_transaction(self, store: KeyValue) -> None:
+    def test_uncommitted_bytes_count_every_write_and_reset_with_the_transaction(self, store: KeyValue) -> None:
         assert 0 == store.approximate_num_uncommitted_bytes()
         store.put(b"k1", b"12345")
         assert 7 == store.approximate_num_uncommitted_bytes()
@@ -162,7 +162,7 @@ class TestCommitting:
         assert 0 == store.approximate_num_uncommitted_bytes()
 
     @pytest.mark.case("TX-31")
-    def test_restoring_goes_past_the_open_transaction(self, store: KeyValue) -> None:
+    def test_a_restore_bypasses_the_open_transaction(self, store: KeyValue) -> None:
         store.put(b"staged", b"1")
         staged = store.approximate_num_uncommitted_bytes()
         store.restore([ChangelogRecord("s", b"restored", b"2", 0)], offset=11)
@@ -205,7 +205,7 @@ class TestCrashes:
         store.put(b"a", b"uncommitted")
 
     @pytest.mark.case("TX-23", "CP-06")
-    def test_at_least_once_goes_on_with_what_is_there(self, tmp_path: Path) -> None:
+    def test_at_least_once_keeps_a_store_after_an_unclean_close(self, tmp_path: Path) -> None:
         self.written(tmp_path, None, exactly_once=False)
         self.die()
         store = self.opened(tmp_path, mechanism=None, exactly_once=False)
@@ -248,7 +248,9 @@ class TestCrashes:
 
     @pytest.mark.case("TX-17")
     @pytest.mark.parametrize("mechanism", TransactionalMechanism)
-    def test_a_transactional_store_is_kept(self, tmp_path: Path, mechanism: TransactionalMechanism) -> None:
+    def test_a_transactional_store_is_kept_after_a_crash(
+        self, tmp_path: Path, mechanism: TransactionalMechanism
+    ) -> None:
         self.written(tmp_path, mechanism)
         self.die()
         # Here the dead one's temporary store is still open; its folder is deleted all the same.
@@ -260,7 +262,9 @@ class TestCrashes:
 
     @pytest.mark.case("TX-25", "CP-07")
     @pytest.mark.parametrize("mechanism", [None, TransactionalMechanism.INDEXED_BATCH])
-    def test_data_without_offset_is_corruption(self, tmp_path: Path, mechanism: TransactionalMechanism | None) -> None:
+    def test_data_without_a_changelog_offset_counts_as_corruption(
+        self, tmp_path: Path, mechanism: TransactionalMechanism | None
+    ) -> None:
         store = self.opened(tmp_path, mechanism=mechanism)
         store.put(b"a", b"1")
         store.commit(None)
@@ -359,7 +363,7 @@ class TestCheckpoints:
         return json.loads(raw)
 
     @pytest.mark.case("CP-02")
-    def test_a_negative_offset_is_refused(self, stores: TaskStores) -> None:
+    def test_committing_a_negative_offset_is_rejected(self, stores: TaskStores) -> None:
         store = KeyValue("s")
         store.init(stores)
         with pytest.raises(ValueError, match="negative"):
@@ -367,7 +371,7 @@ class TestCheckpoints:
         stores.close()
 
     @pytest.mark.case("CP-03")
-    def test_a_negative_offset_that_is_found_counts_as_unknown(self, stores: TaskStores) -> None:
+    def test_a_stored_negative_offset_counts_as_unknown(self, stores: TaskStores) -> None:
         space, [(key, raw)] = stores.version_entries("s", StoreVersion(offset=3))
         stores.database.write({space: [(key, present(raw).replace(b'"offset":3', b'"offset":-1'))]})
         assert StoreVersion() == stores.version("s", persistent=True)
@@ -388,7 +392,7 @@ class TestCheckpoints:
         stores.close()
 
     @pytest.mark.case("CP-11")
-    def test_an_entry_says_format_layout_offset_time_and_position(self, stores: TaskStores) -> None:
+    def test_a_checkpoint_holds_format_layout_offset_time_and_position(self, stores: TaskStores) -> None:
         for version in (
             StoreVersion(layout="key-value/1", offset=None),
             StoreVersion("window/1", 7, "id", 99, Position({"in": {0: 5, 11: 6}}), True, 5_000),
@@ -412,7 +416,7 @@ class TestCheckpoints:
 
     @pytest.mark.case("CP-09")
     @pytest.mark.parametrize("name", [".checkpoint", "checkpoint", "default", "", "a/b"])
-    def test_a_reserved_name_is_refused(self, stores: TaskStores, name: str) -> None:
+    def test_a_reserved_store_name_is_rejected(self, stores: TaskStores, name: str) -> None:
         with pytest.raises(ValueError):
             KeyValue(name).init(stores)
 
@@ -423,7 +427,7 @@ class TestCheckpoints:
         assert not (tmp_path / "task").exists()
 
     @pytest.mark.case("CP-09")
-    def test_a_name_is_taken_once(self, stores: TaskStores) -> None:
+    def test_two_stores_of_a_task_cannot_share_a_name(self, stores: TaskStores) -> None:
         KeyValue("s").init(stores)
         with pytest.raises(ValueError, match="already"):
             KeyValue("s").init(stores)
@@ -431,7 +435,7 @@ class TestCheckpoints:
 
     @pytest.mark.case("CP-10")
     @pytest.mark.parametrize("act", ["flush", "close"])
-    def test_one_failing_store_does_not_keep_the_others(
+    def test_a_failure_in_one_store_does_not_skip_the_others(
         self, stores: TaskStores, act: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         done = []

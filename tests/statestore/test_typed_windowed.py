@@ -25,7 +25,7 @@ from statestore.windows import Windowed
 from tests.statestore.conftest import TaskUnderTest
 from tests.support.present import present
 
-LENGTHS: dict[str, Any] = {"retention_ms": 120_000, "window_size_ms": 3}
+LENGTHS: dict[str, Any] = {"retention_ms": 100_000, "window_size_ms": 500}
 
 
 def refused(*reads: Callable[[], object]) -> None:
@@ -54,7 +54,7 @@ class TestWindows:
         for key, value, start in ((1, "one", 0), (2, "two", 1), (2, "three", 2)):
             windows.put(key, value, start)
         windows.put(1, None, 5)
-        entries = [(Windowed(1, 0, 3), "one"), (Windowed(2, 1, 4), "two"), (Windowed(2, 2, 5), "three")]
+        entries = [(Windowed(1, 0, 500), "one"), (Windowed(2, 1, 501), "two"), (Windowed(2, 2, 502), "three")]
         assert entries == list(windows.all()) == list(windows.fetch_all(0, 9)) == list(windows.fetch_range(1, 2, 0, 9))
         assert entries[::-1] == list(windows.backward_all()) == list(windows.backward_fetch_all(0, 9))
         assert entries[:0:-1] == list(windows.backward_fetch_range(2, None, 0, 9))
@@ -63,7 +63,7 @@ class TestWindows:
         assert ["two", None] == [windows.fetch_one(2, 1), windows.fetch_one(2, 0)]
 
     @pytest.mark.case("W-22")
-    def test_a_missing_key_is_refused(self, windows: TypedWindowStore[int, str]) -> None:
+    def test_a_typed_store_rejects_a_key_of_none(self, windows: TypedWindowStore[int, str]) -> None:
         for call in (
             lambda: windows.put(None, "x", 0),  # type: ignore[arg-type]
             lambda: windows.fetch(None, 1, 2),  # type: ignore[arg-type]
@@ -73,11 +73,11 @@ class TestWindows:
                 call()
 
     @pytest.mark.case("W-26")
-    def test_an_inverted_range_is_empty_and_warned_of(self, windows: TypedWindowStore[int, str]) -> None:
-        windows.put(0, "zero", 0)
+    def test_an_inverted_key_range_is_empty_and_logs_a_warning(self, windows: TypedWindowStore[int, str]) -> None:
+        windows.put(14, "mist", 300)
         for read in (windows.fetch_range, windows.backward_fetch_range):
             with capture_logs() as logs:
-                assert [] == list(read(-1, 1, 0, 10))
+                assert [] == list(read(-50, 400, 0, 900))
             assert ["warning"] == [line["log_level"] for line in logs]
             assert "empty iterator" in logs[0]["event"]
 
@@ -104,19 +104,19 @@ class TestTimestampedWindows:
         kind = TimestampedWindow("t", **LENGTHS, **task.setup.options)
         store = TypedTimestampedWindowStore(kind, INTEGER, STRING)
         store.init(task.stores)
-        store.put(1, ValueAndTimestamp("one", 97), 0)
-        assert ValueAndTimestamp("one", 97) == store.fetch_one(1, 0)
-        assert [(0, ValueAndTimestamp("one", 97))] == list(store.fetch(1, 0, 9))
-        assert [(b"one", 97)] == [(record.value, record.timestamp_ms) for record in task.logged]
+        store.put(1, ValueAndTimestamp("one", 4_660), 0)
+        assert ValueAndTimestamp("one", 4_660) == store.fetch_one(1, 0)
+        assert [(0, ValueAndTimestamp("one", 4_660))] == list(store.fetch(1, 0, 9))
+        assert [(b"one", 4_660)] == [(record.value, record.timestamp_ms) for record in task.logged]
 
     @pytest.mark.case("TW-04")
-    def test_over_a_plain_store_times_are_unknown(self, task: TaskUnderTest) -> None:
+    def test_a_timestamped_view_of_a_plain_store_has_unknown_timestamps(self, task: TaskUnderTest) -> None:
         kind = Window("t", **LENGTHS, **task.setup.options)
         store = TypedTimestampedWindowStore(kind, INTEGER, STRING)
         store.init(task.stores)
-        store.put(1, ValueAndTimestamp("one", 97), 0)
+        store.put(1, ValueAndTimestamp("one", 4_660), 0)
         assert ValueAndTimestamp("one", -1) == store.fetch_one(1, 0)
-        assert [(Windowed(1, 0, 3), ValueAndTimestamp("one", -1))] == list(store.all())
+        assert [(Windowed(1, 0, 500), ValueAndTimestamp("one", -1))] == list(store.all())
         assert [b"one"] == [value for _, value in kind.fetch(present(INTEGER.serialize(1)), 0, 0)]
 
 
@@ -167,7 +167,7 @@ class TestSessions:
         )
 
     @pytest.mark.case("S-23")
-    def test_a_missing_key_is_refused(self, sessions: TypedSessionStore[str, int]) -> None:
+    def test_a_typed_store_rejects_a_key_of_none(self, sessions: TypedSessionStore[str, int]) -> None:
         for call in (
             lambda: sessions.find_sessions(None, 1, 2),  # type: ignore[arg-type]
             lambda: sessions.fetch(None),  # type: ignore[arg-type]
@@ -179,7 +179,7 @@ class TestSessions:
                 call()
 
     @pytest.mark.case("S-24")
-    def test_an_inverted_range_is_empty_and_warned_of(self, sessions: TypedSessionStore[str, int]) -> None:
+    def test_an_inverted_key_range_is_empty_and_logs_a_warning(self, sessions: TypedSessionStore[str, int]) -> None:
         sessions.put(Windowed("a", 0, 5), 1)
         for read in (sessions.fetch_range, sessions.backward_fetch_range):
             with capture_logs() as logs:

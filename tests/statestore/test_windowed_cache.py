@@ -41,11 +41,11 @@ def sessions(task: TaskUnderTest) -> CachedSession:
 class TestWindow:
     @pytest.mark.case("C-17")
     def test_the_cache_wins_for_the_same_key_and_window(self, store: CachedWindow) -> None:
-        store.put(b"1", b"a", 10)
+        store.put(b"lane", b"free", 740)
         store.flush_cache()
-        store.put(b"1", b"b", 10)
-        assert [(10, b"b")] == list(store.fetch(b"1", 10, 10))
-        assert b"b" == store.fetch_one(b"1", 10)
+        store.put(b"lane", b"jammed", 740)
+        assert [(740, b"jammed")] == list(store.fetch(b"lane", 0, 1_000))
+        assert b"jammed" == store.fetch_one(b"lane", 740)
 
     def test_put_all_is_cached(self, store: CachedWindow, task: TaskUnderTest) -> None:
         store.put(b"1", b"a", 10)
@@ -73,38 +73,38 @@ class TestWindow:
         assert end_beside(write, lambda: list(store.all()))
 
     @pytest.mark.case("C-18")
-    def test_reads_cross_from_store_to_cache_both_ways(self, store: CachedWindow) -> None:
-        store.put(b"1", b"a", 10)
+    def test_stored_and_cached_windows_are_merged_in_both_directions(self, store: CachedWindow) -> None:
+        store.put(b"lane", b"slow", 520)
         store.flush_cache()
-        store.put(b"1", b"b", 20)
-        assert [(10, b"a"), (20, b"b")] == list(store.fetch(b"1", 10, 20))
-        assert [(20, b"b"), (10, b"a")] == list(store.backward_fetch(b"1", 10, 20))
+        store.put(b"lane", b"jammed", 740)
+        store.put(b"lane", b"free", 300)
+        expected = [(300, b"free"), (520, b"slow"), (740, b"jammed")]
+        assert expected == list(store.fetch(b"lane", 300, 740))
+        assert expected[::-1] == list(store.backward_fetch(b"lane", 300, 740))
 
     @pytest.mark.case("C-19")
-    def test_all_keys_between_two_times(self, store: CachedWindow) -> None:
-        keys = b"abcdefgh"
-        for time, key in enumerate(keys):
-            store.put(bytes([key]), b"v", time)
-        for first, last in [(0, 7), (2, 4), (5, 7)]:
-            expected = [Windowed(keys[time : time + 1], time, time + 10) for time in range(first, last + 1)]
+    def test_fetch_all_filters_cached_windows_by_time(self, store: CachedWindow) -> None:
+        roads = [(b"A1", 100), (b"A7", 250), (b"B4", 400), (b"E6", 900), (b"M2", 950)]
+        for road, start in roads:
+            store.put(road, b"free", start)
+        for first, last, wanted in [(0, 999, roads), (250, 900, roads[1:4]), (101, 399, roads[1:2]), (951, 999, [])]:
+            expected = [Windowed(road, start, start + 10) for road, start in wanted]
             assert expected == [window for window, _ in store.fetch_all(first, last)]
             assert expected[::-1] == [window for window, _ in store.backward_fetch_all(first, last)]
 
     @pytest.mark.case("C-20")
-    def test_keys_are_ordered_segment_by_segment(self, task: TaskUnderTest) -> None:
-        store = opened(task, segment_interval_ms=100)
-        for value, (key, time) in enumerate([(b"a", 0), (b"aa", 0), (b"a", 1), (b"aa", 1), (b"a", 100)]):
-            store.put(key, b"%d" % value, time)
-            if value == 1:
-                store.flush_cache()
-        windows = [(window.key, window.start_ms) for window, _ in store.fetch_range(b"a", b"aa", 0, MAX_TIME_MS)]
-        by_time = sorted(windows, key=lambda window: window[1])
-        by_segment = [(b"a", 0), (b"a", 1), (b"aa", 0), (b"aa", 1), (b"a", 100)]
-        assert (by_segment if task.setup.persistent else by_time) == windows
-        assert [(0, b"0"), (1, b"2"), (100, b"4")] == list(store.fetch(b"a", 0, MAX_TIME_MS))
+    def test_cached_windows_are_ordered_like_stored_ones(self, task: TaskUnderTest) -> None:
+        store = opened(task, segment_interval_ms=500)
+        store.put_all([(b"A12", b"slow", 40), (b"A1", b"free", 610)])
+        store.flush_cache()
+        store.put_all([(b"A1", b"shut", 300), (b"A12", b"free", 520), (b"A1", b"slow", 20)])
+        windows = [(window.key, window.start_ms) for window, _ in store.fetch_range(b"A1", b"A12", 0, MAX_TIME_MS)]
+        by_segment = [(b"A1", 20), (b"A1", 300), (b"A12", 40), (b"A1", 610), (b"A12", 520)]
+        assert (by_segment if task.setup.persistent else sorted(by_segment, key=lambda window: window[1])) == windows
+        assert [(20, b"slow"), (300, b"shut"), (610, b"free")] == list(store.fetch(b"A1", 0, MAX_TIME_MS))
 
     @pytest.mark.case("C-21")
-    def test_open_ends(self, store: CachedWindow) -> None:
+    def test_a_key_range_over_cached_windows_may_be_open(self, store: CachedWindow) -> None:
         for time, key in enumerate([b"a", b"b", b"c"]):
             store.put(key, key, time)
             if time == 1:
@@ -118,9 +118,9 @@ class TestWindow:
             assert expected[::-1] == [value for _, value in store.backward_fetch_range(lower, upper, 0, 10)]
 
     @pytest.mark.case("C-22")
-    def test_a_window_that_is_not_there_is_none(self, store: CachedWindow) -> None:
-        store.put(b"a", b"v", 10)
-        assert store.fetch_one(b"a", 0) is None
+    def test_a_window_in_neither_cache_nor_store_is_none(self, store: CachedWindow) -> None:
+        store.put(b"lane", b"free", 740)
+        assert store.fetch_one(b"lane", 730) is None
 
     @pytest.mark.case("C-23")
     def test_records_added_under_an_iterator_are_seen_once(self, store: CachedWindow) -> None:
@@ -138,7 +138,9 @@ class TestWindow:
         assert 7 == len(list(store.all()))
 
     @pytest.mark.case("C-16")
-    def test_the_position_is_that_of_what_was_flushed(self, task: TaskUnderTest, store: CachedWindow) -> None:
+    def test_the_position_of_a_cached_window_store_moves_at_the_flush(
+        self, task: TaskUnderTest, store: CachedWindow
+    ) -> None:
         for offset in (1, 2):
             task.at(offset)
             store.put(b"k%d" % offset, b"v", offset)
@@ -171,9 +173,9 @@ class TestWindow:
     def test_a_timestamped_store_logs_the_value_without_its_time(self, task: TaskUnderTest) -> None:
         options = {"retention_ms": RETENTION, "window_size_ms": 10, **task.setup.options}
         store = task.open(CachedTimestampedWindow("t", cache=RecordCache(1000), **options))
-        store.put(b"k", (97).to_bytes(8, "big") + b"v", 5)
+        store.put(b"k", (4_660).to_bytes(8, "big") + b"v", 5)
         store.flush_cache()
-        assert [(b"v", 97)] == [record[1:] for record in task.records()]
+        assert [(b"v", 4_660)] == [record[1:] for record in task.records()]
 
     def test_duplicates_cannot_be_cached(self, task: TaskUnderTest) -> None:
         with pytest.raises(ValueError, match="duplicates"):
@@ -182,43 +184,40 @@ class TestWindow:
 
 class TestSession:
     @pytest.mark.case("C-24")
-    def test_a_removed_session_is_hidden_at_once(self, sessions: CachedSession) -> None:
-        a, b = Windowed(b"a", 0, 0), Windowed(b"b", 0, 0)
-        sessions.put(a, b"1")
-        sessions.put(b, b"2")
+    def test_a_removed_session_is_hidden_before_the_flush(self, sessions: CachedSession) -> None:
+        sessions.put(Windowed(b"gym", 200, 450), b"row")
+        sessions.put(Windowed(b"pool", 200, 450), b"swim")
         sessions.flush_cache()
-        sessions.remove(a)
-        assert [] == list(sessions.find_sessions(b"a", 0, 0))
-        assert sessions.fetch_session(b"a", 0, 0) is None
-        assert b"2" == sessions.fetch_session(b"b", 0, 0)
+        sessions.remove(Windowed(b"pool", 200, 450))
+        assert [] == list(sessions.find_sessions(b"pool", 0, 500))
+        assert sessions.fetch_session(b"pool", 200, 450) is None
+        assert b"row" == sessions.fetch_session(b"gym", 200, 450)
 
     @pytest.mark.case("C-25")
-    def test_sessions_of_six_segments_half_of_them_cached(self, sessions: CachedSession) -> None:
-        all_sessions = [Windowed(b"a", n * SEGMENT, n * SEGMENT) for n in range(6)]
-        for n, session in enumerate(all_sessions):
-            sessions.put(session, b"%d" % n)
-            if n == 2:
-                sessions.flush_cache()
-        found = sessions.find_sessions(b"a", 0, 5 * SEGMENT)
-        assert all_sessions == [session for session, _ in found]
-        backward = sessions.backward_find_sessions(b"a", 0, 5 * SEGMENT)
-        assert all_sessions[::-1] == [session for session, _ in backward]
+    def test_stored_and_cached_sessions_are_merged_across_segments(self, sessions: CachedSession) -> None:
+        visits = [Windowed(b"gym", end - 900, end) for end in (7_000, 65_000, 110_000, 250_000, 420_000)]
+        for visit in visits[1::2]:
+            sessions.put(visit, b"stored")
+        sessions.flush_cache()
+        for visit in visits[::2]:
+            sessions.put(visit, b"cached")
+        assert visits == [session for session, _ in sessions.find_sessions(b"gym", 0, 420_000)]
+        assert visits[::-1] == [session for session, _ in sessions.backward_find_sessions(b"gym", 0, 420_000)]
 
     @pytest.mark.case("C-26")
-    def test_changes_are_between_flushes(self, sessions: CachedSession) -> None:
+    def test_a_session_forwards_its_net_change_between_flushes(self, sessions: CachedSession) -> None:
         forwarded: list[tuple[bytes | None, bytes | None]] = []
         sessions.set_flush_listener(lambda _, c, __: forwarded.append((c.new, c.old)), send_old_values=True)
-        session = Windowed(b"a", 0, 0)
-        for value in (b"1", b"2", None):
-            sessions.put(session, value)
+        for between_flushes in ([b"walk", None], [b"row"], [b"lift", b"run"], [None]):
+            for value in between_flushes:
+                sessions.put(Windowed(b"gym", 200, 450), value)
             sessions.flush_cache()
-        for value in (b"1", b"2", None):
-            sessions.put(session, value)
-        sessions.flush_cache()
-        assert [(b"1", None), (b"2", b"1"), (None, b"2")] == forwarded
+        assert [(b"row", None), (b"run", b"row"), (None, b"run")] == forwarded
 
     @pytest.mark.case("C-16")
-    def test_the_position_is_that_of_what_was_flushed(self, task: TaskUnderTest, sessions: CachedSession) -> None:
+    def test_the_position_of_a_cached_session_store_moves_at_the_flush(
+        self, task: TaskUnderTest, sessions: CachedSession
+    ) -> None:
         task.at(1)
         sessions.put(Windowed(b"a", 0, 0), b"1")
         task.at(2)

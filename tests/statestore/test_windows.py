@@ -27,17 +27,14 @@ def test_the_end_of_a_window_is_never_past_the_largest_time() -> None:
 
 
 @pytest.mark.case("B-19")
-def test_records_for_windows_that_ended_before_the_grace_are_late() -> None:
-    windows = TimeWindows(size_ms=10, advance_ms=5, grace_ms=90)
-    stream_time = -1
-    counted: list[tuple[int, int]] = []
-    late: list[tuple[int, int]] = []
-    for time in (100, 0, 1, 2, 3, 4, 5, 6, 105, 106):
-        stream_time = max(stream_time, time)
-        for start in windows.starts(time):
-            (late if windows.is_closed(start, stream_time) else counted).append((time, start))
-    assert [(time, 0) for time in range(7)] == late
-    assert [(5, 5), (6, 5)] == [(time, start) for time, start in counted if time < 100]
+def test_a_record_counts_only_in_windows_whose_grace_period_is_not_over() -> None:
+    windows = TimeWindows(size_ms=600, advance_ms=200, grace_ms=150)
+    # The record of time 1,100 is in the windows that end at 1,200, 1,400 and 1,600.
+    still_open = [
+        [start for start in windows.starts(1_100) if not windows.is_closed(start, stream_time)]
+        for stream_time in (1_349, 1_350, 1_749, 1_750)
+    ]
+    assert [[600, 800, 1_000], [800, 1_000], [1_000], []] == still_open
 
 
 def test_a_session_is_late_when_it_ended_before_gap_and_grace() -> None:
@@ -55,7 +52,7 @@ class TestRetention:
             (SlidingWindows(difference_ms=10, grace_ms=90), 110),
         ],
     )
-    def test_a_store_keeps_a_window_until_its_grace_is_over(self, windows: Windows, least_ms: int) -> None:
+    def test_retention_must_cover_the_window_and_its_grace_period(self, windows: Windows, least_ms: int) -> None:
         windows.check_retention(least_ms)
         with pytest.raises(ValueError, match="retention"):
             windows.check_retention(least_ms - 1)
@@ -68,7 +65,7 @@ class TestRetention:
             (SessionWindows(gap_ms=10, grace_ms=90), Session, stores.session_store_builder, None, 100),
         ],
     )
-    def test_a_builder_keeps_windows_for_as_long_as_they_accept_records_and_refuses_less(
+    def test_a_builder_defaults_to_the_shortest_valid_retention_and_rejects_less(
         self, windows: Windows, kind: type[Kind], make: Any, size_ms: int | None, least_ms: int
     ) -> None:
         said = Materialized[str, str].named("s").with_key_serde(STRING).with_value_serde(STRING).with_caching_disabled()
@@ -82,7 +79,7 @@ class TestRetention:
         with pytest.raises(ValueError, match=f"{least_ms} ms or more: {least_ms - 1} ms"):
             built(said.with_retention(least_ms - 1))
 
-    def test_a_supplier_that_keeps_windows_too_short_or_not_at_all_is_refused(self) -> None:
+    def test_a_supplier_with_too_little_retention_or_no_windows_is_rejected(self) -> None:
         windows = TimeWindows(size_ms=10, advance_ms=10, grace_ms=90)
         for supplier, message in (
             (stores.persistent_window_store("s", 99, 10), "100 ms or more: 99 ms"),
@@ -92,7 +89,7 @@ class TestRetention:
             with pytest.raises(ValueError, match=message):
                 said.store_builder(stores.window_store_builder, windows=windows)
 
-    def test_impossible_windows_are_refused(self) -> None:
+    def test_invalid_window_definitions_are_rejected(self) -> None:
         for make in (
             lambda: TimeWindows(size_ms=0, advance_ms=1),
             lambda: TimeWindows(size_ms=10, advance_ms=11),

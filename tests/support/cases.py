@@ -10,31 +10,41 @@ ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "docs" / "store-cases.md"
 # Prefix, how many, what they are about.
 SECTIONS = (
-    ("KV", 66, "Key-value stores, LRU map, iterators, changelog"),
+    ("KV", 66, "Key-value stores and LRU maps"),
     ("TS", 17, "Timestamped key-value stores"),
-    ("W", 56, "Window stores, their segments and their changelog"),
+    ("W", 56, "Window stores"),
     ("TW", 4, "Timestamped window stores"),
     ("S", 29, "Session stores"),
     ("V", 33, "Versioned stores"),
     ("C", 29, "Record cache"),
-    ("B", 20, "Suppression buffer, list store, grace"),
-    ("CP", 11, "Checkpoints and the task's folder"),
-    ("TX", 32, "Transactions, isolation, commits that fail"),
+    ("B", 20, "Suppression, list stores and grace periods"),
+    ("CP", 11, "Checkpoints"),
+    ("TX", 32, "Transactions, isolation and failed commits"),
 )
+_SPELLING = {"lru": "LRU", "none": "`None`"}
+_METHODS = ("put_if_absent", "put_if_different", "put_all", "fetch_all")
 BESIDES = {"W": ("W-36b",)}
 DO_NOT_APPLY = {
-    "KV-58": "About replacing the Java object that configures RocksDB's tables. Nothing of RocksDB's configuration is "
-    "given out here: `RocksConfig` has numbers.",
-    "CP-05": "About the lines of the checkpoint file and how it is replaced. There is no such file: what a store stands at is "
-    "an entry of the task's database, written in the same atomic step as the store's data; CP-11 has its form.",
-    "W-49": "About segment folders with the names of older releases. Segments are column families here and have had "
-    "one form of name; another layout is refused by its version.",
+    "KV-58": "Kafka Streams rejects a config setter that replaces RocksDB's table configuration. Rollforward does not "
+    "expose RocksDB's option objects: `RocksConfig` holds plain values.",
+    "CP-05": "Kafka Streams keeps changelog offsets in a checkpoint file. Rollforward writes a store's offset into the "
+    "task's database, atomically with the store's data (see CP-11).",
+    "W-49": "Kafka Streams renames segment directories of its older releases. Rollforward's segments are column "
+    "families with one naming scheme, and a store with another layout version is rejected.",
 }
-_HEAD = """# The behaviours of state stores, and the tests that show them
+_HEAD = """# Kafka Streams store behaviours that are tested
 
-What Kafka Streams' own stores do, as {count} cases with an id each; the test's name says what it is. {tested} of them
-are tested, {rest} do not apply. Tests carry the ids as `@pytest.mark.case`, this file is made from them
-(`python -m tests.support.cases`), and a test compares the two.
+The [state store library](stores.md) follows the behaviour of Kafka Streams' state stores. This page lists {count} of
+those behaviours: {tested} are tested and [{rest} do not apply](#behaviours-that-do-not-apply). Each row is one test,
+described by its name, with the ids of the behaviours it covers. Most tests run once for each transactional mechanism,
+on disk and in memory.
+
+To run all of them:
+
+    pytest tests/statestore -m case
+
+A test declares its ids with `@pytest.mark.case("KV-01")`. This page is generated from those marks: after adding or
+renaming such a test, run `python -m tests.support.cases`.
 """
 
 
@@ -84,18 +94,26 @@ def table() -> str:
     """The whole file."""
     tests, ids = marked(), every_id()
     count = sum(map(len, ids.values()))
-    text = [_HEAD.format(count=count, tested=count - len(DO_NOT_APPLY), rest=len(DO_NOT_APPLY))]
+    text = [_HEAD.format(count=count, tested=count - len(DO_NOT_APPLY), rest=len(DO_NOT_APPLY)).rstrip()]
     for prefix, _, about in SECTIONS:
-        text += [f"\n## {about}\n", "| id | test |", "|---|---|"]
-        text += [f"| {one} | {_shown(one, tests)} |" for one in ids[prefix]]
+        text += [f"\n## {about}\n", "| Behaviour | Ids | Test file |", "|---|---|---|", *_rows(ids[prefix], tests)]
+    text += ["\n## Behaviours that do not apply\n", "| Id | Reason |", "|---|---|"]
+    text += [f"| {one} | {reason} |" for one, reason in DO_NOT_APPLY.items()]
     return "\n".join(text) + "\n"
 
 
-def _shown(one: str, tests: dict[str, list[tuple[str, str]]]) -> str:
-    if one in DO_NOT_APPLY:
-        return DO_NOT_APPLY[one]
-    shown = [f"{test.removeprefix('test_').replace('_', ' ')} (`{file}`)" for file, test in tests.get(one, [])]
-    return "<br>".join(shown) or "**no test**"
+def _rows(ids: list[str], tests: dict[str, list[tuple[str, str]]]) -> Iterator[str]:
+    """One row for each test that covers any of the ids, in the order of the ids."""
+    covered: dict[tuple[str, str], list[str]] = {}
+    for one in ids:
+        for test in tests.get(one, []):
+            covered.setdefault(test, []).append(one)
+    for (file, name), its_ids in covered.items():
+        words = (_SPELLING.get(word, word) for word in name.removeprefix("test_").split("_"))
+        sentence = " ".join(words)
+        for method in _METHODS:
+            sentence = sentence.replace(method.replace("_", " "), f"`{method}`")
+        yield f"| {sentence[0].upper()}{sentence[1:]} | {', '.join(its_ids)} | [{Path(file).name}](../tests/{file}) |"
 
 
 if __name__ == "__main__":

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import shutil
+from datetime import date
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import pytest
 from structlog.testing import capture_logs
@@ -23,6 +23,7 @@ from statestore.typed.serdes import BYTES, INTEGER, STRING, Serde
 from tests.statestore.conftest import TaskUnderTest
 
 Numbers = TypedKeyValueStore[int, str]
+STOPS = {140: "Airport", 215: "Brewery", 380: "Castle", 460: "Dunes"}
 
 
 @pytest.fixture
@@ -37,8 +38,9 @@ def store(bare: KeyValue) -> Numbers:
 
 @pytest.fixture
 def filled(store: Numbers) -> Numbers:
-    for number, word in enumerate(("zero", "one", "two")):
-        store.put(number, word)
+    """Bus stops by their number."""
+    for number, name in STOPS.items():
+        store.put(number, name)
     return store
 
 
@@ -66,189 +68,168 @@ def test_many_gets_see_what_single_ones_see(bare: KeyValue) -> None:
 
 
 def test_typed_gets_of_many(filled: Numbers) -> None:
-    assert ["two", None, "zero"] == filled.get_many([2, 7, 0])
+    assert ["Castle", None, "Airport"] == filled.get_many([380, 7, 140])
 
 
 class TestPutGetAndRange:
-    @pytest.fixture
-    def five(self, store: Numbers, task: TaskUnderTest) -> Numbers:
-        for number, word in ((0, "zero"), (1, "one"), (2, "two"), (4, "four"), (5, "five")):
-            store.put(number, word)
-        assert ["zero", "one", "two", None, "four", "five"] == [store.get(number) for number in range(6)]
-        assert 5 == len(list(store.all()))
-        store.delete(5)
-        return store
-
     @pytest.mark.case("KV-01", "KV-02")
-    def test_what_was_put_is_read_and_a_deletion_reaches_the_changelog(
-        self, five: Numbers, task: TaskUnderTest
-    ) -> None:
-        assert 4 == len(list(five.all()))
-        assert {key(0): b"zero", key(1): b"one", key(2): b"two", key(4): b"four", key(5): None} == dict(changes(task))
+    def test_puts_are_readable_and_a_delete_reaches_the_changelog(self, filled: Numbers, task: TaskUnderTest) -> None:
+        assert ["Dunes", None, "Airport", "Brewery"] == [filled.get(number) for number in (460, 300, 140, 215)]
+        assert STOPS == dict(filled.all())
+        filled.delete(215)
+        assert [140, 380, 460] == numbers(filled.all())
+        expected = {key(140): b"Airport", key(215): None, key(380): b"Castle", key(460): b"Dunes"}
+        assert expected == dict(changes(task))
 
     @pytest.mark.case("KV-03", "KV-04", "KV-05")
     @pytest.mark.parametrize("committed", [False, True])
-    def test_ranges_include_ends_that_need_not_exist(self, five: Numbers, committed: bool) -> None:
+    def test_a_range_includes_both_bounds_which_need_not_exist(self, filled: Numbers, committed: bool) -> None:
+        filled.put(500, "Estuary")
+        filled.delete(380)
         if committed:
-            five.commit(6)
-        between = [(2, "two"), (4, "four")]
-        assert between == list(five.range(2, 4)) == list(five.range(2, 6))
-        assert between[::-1] == list(five.reverse_range(2, 4)) == list(five.reverse_range(2, 6))
-        assert [0, 1, 2, 4] == numbers(five.all())
-        assert [4, 2, 1, 0] == numbers(five.reverse_all())
+            filled.commit(6)
+        between = [(215, "Brewery"), (460, "Dunes")]
+        assert between == list(filled.range(215, 460)) == list(filled.range(141, 499))
+        assert between[::-1] == list(filled.reverse_range(215, 460)) == list(filled.reverse_range(141, 499))
+        assert [140, 215, 460, 500] == numbers(filled.all())
+        assert [500, 460, 215, 140] == numbers(filled.reverse_all())
 
     @pytest.mark.case("KV-06", "KV-07", "KV-46", "KV-64")
-    def test_put_if_absent_keeps_and_returns_what_is_there(self, store: Numbers, task: TaskUnderTest) -> None:
-        words = {0: "zero", 1: "one", 2: "two", 4: "four"}
-        assert [None] * 4 == [store.put_if_absent(number, word) for number, word in words.items()]
-        logged = changes(task)
-        assert "four" == store.put_if_absent(4, "unexpected value")
-        assert words == dict(store.all())
-        assert [(key(number), word.encode()) for number, word in words.items()] == logged == changes(task)
+    def test_put_if_absent_keeps_and_returns_an_existing_value(self, store: Numbers, task: TaskUnderTest) -> None:
+        claims = [(215, "Brewery"), (140, "Airport"), (215, "Bakery"), (380, "Castle")]
+        assert [None, None, "Brewery", None] == [store.put_if_absent(number, name) for number, name in claims]
+        assert {140: "Airport", 215: "Brewery", 380: "Castle"} == dict(store.all())
+        assert [(key(215), b"Brewery"), (key(140), b"Airport"), (key(380), b"Castle")] == changes(task)
 
     @pytest.mark.case("KV-13", "KV-14", "KV-15", "KV-16", "KV-17", "KV-18")
-    def test_an_end_may_be_open(self, filled: Numbers) -> None:
-        assert [(0, "zero"), (1, "one")] == list(filled.range(None, 1))
-        assert [(1, "one"), (2, "two")] == list(filled.range(1, None))
-        assert [0, 1, 2] == numbers(filled.range(None, None))
-        assert [1, 0] == numbers(filled.reverse_range(None, 1))
-        assert [2, 1] == numbers(filled.reverse_range(1, None))
-        assert [2, 1, 0] == numbers(filled.reverse_range(None, None))
+    @pytest.mark.parametrize(
+        ("lower", "upper", "expected"),
+        [(380, None, [380, 460]), (None, 380, [140, 215, 380]), (None, None, [140, 215, 380, 460])],
+    )
+    def test_either_bound_of_a_range_may_be_open(
+        self, filled: Numbers, lower: int | None, upper: int | None, expected: list[int]
+    ) -> None:
+        assert [(number, STOPS[number]) for number in expected] == list(filled.range(lower, upper))
+        assert expected[::-1] == numbers(filled.reverse_range(lower, upper))
 
     @pytest.mark.case("KV-19", "KV-20")
-    def test_the_estimate_of_the_size_is_right_for_a_small_store(self, store: Numbers) -> None:
+    def test_the_size_estimate_is_exact_for_a_small_store(self, store: Numbers) -> None:
         assert 0 == store.approximate_num_entries()
-        for number in range(5):
-            store.put(number, "x")
-        store.commit(5)
+        store.put_all(STOPS.items())
+        store.commit(len(STOPS))
         store.flush()
-        assert 5 == store.approximate_num_entries()
+        assert len(STOPS) == store.approximate_num_entries()
 
     @pytest.mark.case("KV-21", "KV-65")
     def test_put_all_logs_in_the_order_given(self, store: Numbers, task: TaskUnderTest) -> None:
-        store.put_all([(2, "two"), (1, "one")])
-        assert [(1, "one"), (2, "two")] == list(store.all())
-        assert [(2, "two"), (1, "one")] == list(store.reverse_all())
-        assert [(key(2), b"two"), (key(1), b"one")] == changes(task)
+        store.put_all([(380, "Castle"), (460, "Dunes"), (140, "Airport")])
+        assert [(140, "Airport"), (380, "Castle"), (460, "Dunes")] == list(store.all())
+        assert [460, 380, 140] == numbers(store.reverse_all())
+        assert [(key(380), b"Castle"), (key(460), b"Dunes"), (key(140), b"Airport")] == changes(task)
 
     @pytest.mark.case("KV-22", "KV-62", "KV-63")
     def test_delete_returns_the_old_value_and_logs_a_tombstone(self, filled: Numbers, task: TaskUnderTest) -> None:
-        assert "two" == filled.delete(2)
-        assert filled.get(2) is None
-        assert [(key(2), b"two"), (key(2), None)] == changes(task)[-2:]
+        assert "Dunes" == filled.delete(460)
+        assert filled.get(460) is None
+        assert [(key(460), b"Dunes"), (key(460), None)] == changes(task)[-2:]
 
     @pytest.mark.case("KV-23")
-    def test_a_range_of_one_key_has_that_key(self, filled: Numbers) -> None:
-        assert [(2, filled.get(2))] == list(filled.range(2, 2)) == list(filled.reverse_range(2, 2))
+    def test_a_range_of_one_key_returns_that_key(self, filled: Numbers) -> None:
+        assert [(215, "Brewery")] == list(filled.range(215, 215)) == list(filled.reverse_range(215, 215))
 
     @pytest.mark.case("KV-25", "KV-26")
-    @pytest.mark.parametrize(("lower", "upper"), [(-1, 1), (2, 1)])
-    def test_an_inverted_range_is_empty_and_warned_of(self, filled: Numbers, lower: int, upper: int) -> None:
+    @pytest.mark.parametrize(("lower", "upper"), [(460, 140), (-50, 400)], ids=["swapped", "negative sorts last"])
+    def test_an_inverted_range_is_empty_and_logs_a_warning(self, filled: Numbers, lower: int, upper: int) -> None:
         with capture_logs() as logs:
             assert [] == list(filled.range(lower, upper))
             assert [] == list(filled.reverse_range(lower, upper))
         assert [INVERTED_RANGE] * 2 == [entry["event"] for entry in logs]
 
     @pytest.mark.case("KV-28")
-    def test_deleting_serialises_no_value(self, bare: KeyValue) -> None:
+    def test_delete_does_not_call_the_value_serialiser(self, bare: KeyValue) -> None:
         serialised: list[str] = []
         counting: Serde[str] = Serde("counting", lambda text: serialised.append(text) or text.encode(), bytes.decode)
         store = TypedKeyValueStore(bare, INTEGER, counting)
-        for number, word in enumerate(("zero", "one", "two")):
-            store.put(number, word)
-        store.delete(0)
-        store.delete(1)
-        assert [(2, "two")] == list(store.all())
-        assert ["zero", "one", "two"] == serialised
+        store.put(140, "Airport")
+        store.delete(140)
+        store.delete(999)
+        store.put(380, "Castle")
+        assert [(380, "Castle")] == list(store.all())
+        assert ["Airport", "Castle"] == serialised
 
     @pytest.mark.case("KV-29")
-    def test_a_value_that_serialises_to_none_deletes(self, bare: KeyValue) -> None:
-        nullable: Serde[str] = Serde("nullable", lambda t: None if t == "null" else t.encode(), bytes.decode)
-        store = TypedKeyValueStore(bare, INTEGER, nullable)
-        store.put_all([(0, "zero"), (1, "one"), (2, "two")])
-        store.put(0, "null")
-        store.put(1, "null")
-        assert [(2, "two")] == list(store.all())
+    def test_a_value_that_serialises_to_none_deletes_the_key(self, bare: KeyValue) -> None:
+        blank_is_none: Serde[str] = Serde("stripped", lambda text: text.strip().encode() or None, bytes.decode)
+        store = TypedKeyValueStore(bare, INTEGER, blank_is_none)
+        store.put_all(STOPS.items())
+        store.put(380, "   ")
+        assert [140, 215, 460] == numbers(store.all())
 
     @pytest.mark.case("KV-08", "KV-09", "KV-10", "KV-11", "KV-12")
     def test_a_key_must_not_be_none_but_a_value_may(self, store: Numbers) -> None:
         missing: Any = None
         for call in (
-            lambda: store.put(missing, "x"),
-            lambda: store.put_if_absent(missing, "x"),
-            lambda: store.put_all([(missing, "x")]),
-            lambda: store.delete(missing),
             lambda: store.get(missing),
+            lambda: store.delete(missing),
+            lambda: store.put(missing, "Depot"),
+            lambda: store.put_all([(missing, "Depot")]),
+            lambda: store.put_if_absent(missing, "Depot"),
         ):
             with pytest.raises(TypeError, match="a key must not be None"):
                 call()
-        store.put(1, None)
-        store.put_if_absent(1, None)
-        store.put_all([(1, None)])
-        assert store.get(1) is None
+        store.put_all([(140, None)])
+        store.put(215, None)
+        store.put_if_absent(380, None)
+        assert [] == list(store.all())
 
 
 class TestPrefixes:
-    def scan(self, store: KeyValue, keys: list[str], prefix: str) -> list[str]:
-        for word in keys:
-            store.put(word.encode(), word[-1:].encode())
+    PATHS = ("eu/oslo", "asia/hanoi", "eu/bern", "eu0", "us/reno", "eu", "eu/", "eu/riga")
+
+    def scan(self, store: KeyValue, prefix: str) -> list[str]:
+        store.put_all([(path.encode(), b"up") for path in self.PATHS])
         return [found.decode() for found, _ in store.prefix_scan(prefix.encode())]
 
-    @pytest.mark.case("KV-32")
-    def test_keys_with_the_prefix_come_in_order(self, bare: KeyValue) -> None:
-        keys = ["k1", "prefix_3", "k2", "prefix_2", "k3", "prefix_1"]
-        assert ["prefix_1", "prefix_2", "prefix_3"] == self.scan(bare, keys, "prefix")
-
-    @pytest.mark.case("KV-33")
-    def test_the_next_key_after_the_prefix_is_left_out(self, bare: KeyValue) -> None:
-        assert ["abcd"] == self.scan(bare, ["abc", "abcd", "abce"], "abcd")
+    @pytest.mark.case("KV-32", "KV-33")
+    def test_a_prefix_scan_is_sorted_and_stops_before_the_next_prefix(self, bare: KeyValue) -> None:
+        # "0" is the byte after "/".
+        assert ["eu/", "eu/bern", "eu/oslo", "eu/riga"] == self.scan(bare, "eu/")
 
     @pytest.mark.case("KV-34")
-    @pytest.mark.parametrize(
-        ("keys", "expected"),
-        [
-            (("7a9e0001-0000-4000-8000-000000000001", "7a9f0001-0000-4000-8000-000000000001"), 1),
-            (("7a9e0001-0000-4000-8000-000000000001", "7a9e0002-0000-4000-8000-000000000001"), 2),
-        ],
-    )
-    def test_a_prefix_has_a_serde_of_its_own(self, bare: KeyValue, keys: tuple[str, str], expected: int) -> None:
-        uuids: Serde[UUID] = Serde("uuid", lambda uuid: str(uuid).encode(), lambda raw: UUID(raw.decode()))
-        store = TypedKeyValueStore(bare, uuids, STRING)
-        for text in keys:
-            store.put(UUID(text), text)
-        found = [text for _, text in store.prefix_scan(keys[0][:4], STRING)]
-        assert list(keys)[:expected] == found
+    @pytest.mark.parametrize(("prefix", "expected"), [("2025-03", ["thaw", "sowing"]), ("2025-1", ["frost"])])
+    def test_a_prefix_has_its_own_serde(self, bare: KeyValue, prefix: str, expected: list[str]) -> None:
+        days: Serde[date] = Serde("day", lambda day: str(day).encode(), lambda raw: date.fromisoformat(raw.decode()))
+        store = TypedKeyValueStore(bare, days, STRING)
+        store.put_all([(date(2025, 11, 2), "frost"), (date(2025, 3, 28), "sowing"), (date(2025, 3, 4), "thaw")])
+        assert expected == [event for _, event in store.prefix_scan(prefix, STRING)]
 
     @pytest.mark.case("KV-35")
-    @pytest.mark.parametrize("prefix", ["bb", "d"])
-    def test_an_unknown_prefix_gives_nothing(self, bare: KeyValue, prefix: str) -> None:
-        assert [] == self.scan(bare, ["a", "b", "c"], prefix)
+    @pytest.mark.parametrize("prefix", ["africa", "eu/paris", "world"])
+    def test_an_unknown_prefix_returns_nothing(self, bare: KeyValue, prefix: str) -> None:
+        assert [] == self.scan(bare, prefix)
 
     @pytest.mark.case("KV-36")
     def test_a_prefix_needs_a_serde(self, filled: Numbers) -> None:
         missing: Any = None
         with pytest.raises(TypeError, match="must not be None"):
-            filled.prefix_scan("bb", missing)
+            filled.prefix_scan(140, missing)
 
     @pytest.mark.case("KV-27")
-    def test_a_key_may_be_deleted_under_a_prefix_scan(self, store: Numbers) -> None:
-        for number in (0, 1, 2, 3, 22, 222):
-            store.put(number, str(number))
-        with store.prefix_scan(2, INTEGER) as entries:
-            store.delete(22)
-            assert [(2, "2")] == list(entries)
+    def test_another_key_may_be_deleted_during_a_prefix_scan(self, filled: Numbers) -> None:
+        with filled.prefix_scan(215, INTEGER) as entries:
+            filled.delete(380)
+            assert [(215, "Brewery")] == list(entries)
 
 
 class TestIterators:
     @pytest.mark.case("KV-24")
-    def test_a_write_under_an_iterator_does_not_disturb_it(self, store: Numbers) -> None:
-        store.put(0, "zero")
-        with store.range(0, 2) as entries:
-            store.put(1, "one")
-            assert (0, "zero") == next(entries)
+    def test_a_write_does_not_disturb_an_open_iterator(self, filled: Numbers) -> None:
+        with filled.range(200, 400) as entries:
+            filled.put(300, "Cannery")
+            assert (215, "Brewery") == next(entries)
 
     @pytest.mark.case("KV-38")
-    def test_an_empty_iterator_has_nothing(self, store: Numbers) -> None:
+    def test_an_empty_iterator_has_no_next_entry(self, store: Numbers) -> None:
         entries = store.all()
         assert not entries.has_next()
         with pytest.raises(StopIteration):
@@ -260,13 +241,15 @@ class TestIterators:
     def test_looking_ahead_does_not_advance(self, filled: Numbers) -> None:
         entries = filled.all()
         assert entries.has_next() and entries.has_next()
-        assert 0 == entries.peek_next_key() == entries.peek_next_key()
-        assert [0, 1, 2] == numbers(entries)
+        assert 140 == entries.peek_next_key() == entries.peek_next_key()
+        assert list(STOPS) == numbers(entries)
         with pytest.raises(StopIteration):
             next(entries)
 
     @pytest.mark.case("KV-39", "KV-41", "KV-42", "KV-43")
-    def test_deleting_ahead_of_an_iterator(self, bare: KeyValue, task: TaskUnderTest) -> None:
+    def test_an_iterator_skips_later_deletes_only_in_memory_without_transactions(
+        self, bare: KeyValue, task: TaskUnderTest
+    ) -> None:
         """In memory without transactions a deleted entry is skipped; everything else keeps to its view."""
         live = not task.setup.persistent and not task.setup.transactional
         bare.put_all([(b"1", b"a"), (b"2", b"b")])
@@ -287,7 +270,7 @@ class TestIterators:
             assert [(b"2", b"b")] == list(second)
 
     @pytest.mark.case("KV-45")
-    def test_a_closed_iterator_refuses_every_step(self, filled: Numbers) -> None:
+    def test_a_closed_iterator_raises_on_every_call(self, filled: Numbers) -> None:
         entries = filled.all()
         entries.close()
         entries.close()
@@ -296,9 +279,9 @@ class TestIterators:
                 step()
 
     @pytest.mark.case("KV-50")
-    def test_iterators_of_a_closed_store_refuse_every_step(self, filled: Numbers) -> None:
-        filled.commit(3)
-        fresh, looked_ahead = filled.range(0, 2), filled.reverse_range(0, 2)
+    def test_iterators_of_a_closed_store_raise_on_every_call(self, filled: Numbers) -> None:
+        filled.commit(len(STOPS))
+        fresh, looked_ahead = filled.range(100, 400), filled.reverse_range(100, 400)
         assert looked_ahead.has_next()
         filled.close()
         for entries in (fresh, looked_ahead):
@@ -312,48 +295,48 @@ class TestRestoring:
         return [ChangelogRecord("s", key(n), v.encode() if v is not None else None, 7, headers) for n, v in changes]
 
     @pytest.mark.case("KV-30", "KV-31")
-    def test_the_changelog_makes_the_store(self, filled: Numbers, task: TaskUnderTest) -> None:
-        filled.delete(0)
+    def test_the_changelog_rebuilds_a_wiped_store(self, filled: Numbers, task: TaskUnderTest) -> None:
+        filled.delete(380)
         logged = list(task.logged)
-        assert 4 == len(logged)
+        assert 5 == len(logged)
         fresh = task.restart(KeyValue("s", **task.setup.options), wipe=True)
-        fresh.restore(logged, offset=4)
-        assert {key(1): b"one", key(2): b"two"} == dict(fresh.all())
-        assert 4 == fresh.recover(None)
+        fresh.restore(logged, offset=5)
+        assert {key(140): b"Airport", key(215): b"Brewery", key(460): b"Dunes"} == dict(fresh.all())
+        assert 5 == fresh.recover(None)
         assert logged == task.logged
 
     @pytest.mark.case("KV-47", "KV-48", "KV-49")
-    def test_records_take_effect_in_their_order_within_and_over_batches(self, bare: KeyValue) -> None:
-        bare.restore(self.records([(1, "a"), (2, "b"), (1, None), (3, "c"), (1, "restored")]))
-        assert {key(1): b"restored", key(2): b"b", key(3): b"c"} == dict(bare.all())
-        bare.restore(self.records([(2, "bb"), (3, "cc"), (1, None)]))
-        assert {key(2): b"bb", key(3): b"cc"} == dict(bare.all())
+    def test_a_restore_applies_records_in_order_within_and_across_batches(self, bare: KeyValue) -> None:
+        bare.restore(self.records([(60, "Mill"), (75, "Pier"), (75, None), (60, None), (90, "Zoo"), (60, "Old Mill")]))
+        assert {key(60): b"Old Mill", key(90): b"Zoo"} == dict(bare.all())
+        bare.restore(self.records([(90, None), (75, "New Pier"), (60, "Museum")]))
+        assert {key(60): b"Museum", key(75): b"New Pier"} == dict(bare.all())
 
     @pytest.mark.case("KV-53")
     def test_a_store_with_data_may_be_restored_over(self, filled: Numbers, task: TaskUnderTest) -> None:
-        filled.commit(3)
+        filled.commit(len(STOPS))
         again = task.restart(KeyValue("s", **task.setup.options))
-        again.restore(self.records([(1, "new"), (9, "nine")]))
-        assert (b"new", b"nine") == (again.get(key(1)), again.get(key(9)))
+        again.restore(self.records([(215, "Bakery"), (90, "Zoo")]))
+        assert (b"Bakery", b"Zoo") == (again.get(key(215)), again.get(key(90)))
 
     @pytest.mark.case("KV-54", "KV-55", "KV-56", "KV-57")
-    def test_positions_of_the_records_are_taken_over(self, bare: KeyValue) -> None:
-        bare.restore(self.records([(1, "a")]))
+    def test_a_restore_merges_the_positions_in_record_headers(self, bare: KeyValue) -> None:
+        bare.restore(self.records([(60, "Mill")]))
         assert Position() == bare.position()
-        for topic, offset, value in (("A", 1, "x"), ("B", 2, "y"), ("A", 3, None)):
-            headers = changelog_headers(Position({topic: {0: offset}}))
-            bare.restore(self.records([(1, value)], headers))
-        assert Position({"A": {0: 3}, "B": {0: 2}}) == bare.position()
-        assert bare.get(key(1)) is None
+        for topic, offset, value in (("renames", 88, "Old Mill"), ("closures", 12, None), ("closures", 40, None)):
+            headers = changelog_headers(Position({topic: {6: offset}}))
+            bare.restore(self.records([(60, value)], headers))
+        assert Position({"renames": {6: 88}, "closures": {6: 40}}) == bare.position()
+        assert bare.get(key(60)) is None
 
 
 class TestPositions:
     @pytest.mark.case("KV-37")
-    def test_a_position_names_the_newest_record_in_the_store(self, bare: KeyValue, task: TaskUnderTest) -> None:
-        for offset in (1, 2, 3):
-            task.at(offset)
-            bare.put(b"%d" % offset, b"x")
-        assert Position({"": {0: 3}}) == bare.position()
+    def test_the_position_is_that_of_the_newest_write(self, bare: KeyValue, task: TaskUnderTest) -> None:
+        for offset in (310, 311, 327):
+            task.at(offset, topic="stops", partition=4)
+            bare.put(key(offset), b"open")
+        assert Position({"stops": {4: 327}}) == bare.position()
 
     @pytest.mark.case("KV-66")
     def test_a_changelog_record_carries_the_position_after_it(self, bare: KeyValue, task: TaskUnderTest) -> None:
@@ -369,13 +352,13 @@ class TestPositions:
 
 class TestFolders:
     @pytest.mark.case("KV-51")
-    def test_a_folder_that_cannot_be_written_fails_the_opening(self, tmp_path: Path) -> None:
+    def test_opening_fails_if_the_directory_cannot_be_created(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_text("in the way")
         with pytest.raises(RollforwardError):
             KeyValue("s").init(TaskStores(tmp_path / "file" / "task"))
 
     @pytest.mark.case("KV-52")
-    def test_a_folder_deleted_under_an_open_store_fails_the_flush(self, tmp_path: Path) -> None:
+    def test_a_flush_fails_if_the_directory_was_deleted(self, tmp_path: Path) -> None:
         stores = TaskStores(tmp_path / "task")
         store = KeyValue("s", mechanism=None)
         store.init(stores)

@@ -15,38 +15,48 @@ def store(task: TaskUnderTest) -> ListValue:
     return task.open(ListValue("s", **task.setup.options))
 
 
+def order(store: ListValue) -> None:
+    """Drinks ordered at three tables."""
+    for table, drink in [
+        (b"patio", b"tea"),
+        (b"bar", b"stout"),
+        (b"patio", b"cider"),
+        (b"nook", b"milk"),
+        (b"patio", b"tea"),
+    ]:
+        store.put(table, drink)
+
+
 @pytest.mark.case("B-15")
-def test_duplicates_are_kept_grouped_by_key_in_the_order_of_the_puts(store: ListValue) -> None:
-    for key, value in [(b"4", b"four"), (b"0", b"zero"), (b"2", b"two"), (b"0", b"zero again"), (b"0", b"zero")]:
-        store.put(key, value)
-    expected = [(b"0", b"zero"), (b"0", b"zero again"), (b"0", b"zero"), (b"2", b"two"), (b"4", b"four")]
+def test_a_list_store_keeps_duplicates_by_key_in_insertion_order(store: ListValue) -> None:
+    order(store)
+    expected = [(b"bar", b"stout"), (b"nook", b"milk"), (b"patio", b"tea"), (b"patio", b"cider"), (b"patio", b"tea")]
     assert expected == list(store.all())
-    assert [b"zero", b"zero again", b"zero"] == store.get(b"0")
-    assert [] == store.get(b"1")
+    assert [b"tea", b"cider", b"tea"] == store.get(b"patio")
+    assert [] == store.get(b"garden")
 
 
 @pytest.mark.case("B-16")
-def test_none_removes_every_value_of_a_key(store: ListValue) -> None:
-    for key, value in [(b"0", b"zero"), (b"1", b"one"), (b"1", b"one again"), (b"1", None), (b"3", None)]:
-        store.put(key, value)
-    assert [(b"0", b"zero")] == list(store.all())
+def test_putting_none_removes_a_whole_list(store: ListValue) -> None:
+    order(store)
+    store.put(b"garden", None)
+    store.put(b"patio", None)
+    assert [(b"bar", b"stout"), (b"nook", b"milk")] == list(store.all())
 
 
 @pytest.mark.case("B-17")
-def test_an_open_iterator_goes_on_through_a_removal(store: ListValue) -> None:
-    for key, value in [(b"0", b"zero1"), (b"0", b"zero2"), (b"1", b"one")]:
-        store.put(key, value)
-    entries = store.all()
-    assert (b"0", b"zero1") == next(entries)
-    store.put(b"0", None)
-    assert (b"0", b"zero2") == next(entries)
-    entries.close()
-    assert [(b"1", b"one")] == list(store.all())
+def test_an_iterator_finishes_a_list_that_is_removed_under_it(store: ListValue) -> None:
+    order(store)
+    with store.all() as entries:
+        assert [b"stout", b"milk", b"tea"] == [next(entries)[1] for _ in range(3)]
+        store.put(b"patio", None)
+        assert [(b"patio", b"cider"), (b"patio", b"tea")] == list(entries)
+    assert [b"bar", b"nook"] == [table for table, _ in store.all()]
 
 
 @pytest.mark.case("B-18")
-def test_a_closed_iterator_gives_nothing_more(store: ListValue) -> None:
-    store.put(b"0", b"zero")
+def test_a_closed_list_iterator_raises(store: ListValue) -> None:
+    order(store)
     entries = store.all()
     entries.close()
     with pytest.raises(InvalidStateStore):
@@ -54,11 +64,11 @@ def test_a_closed_iterator_gives_nothing_more(store: ListValue) -> None:
 
 
 def test_the_changelog_has_the_whole_list_at_the_time_of_the_record(task: TaskUnderTest, store: ListValue) -> None:
-    for offset, value in enumerate([b"zero", b"", None]):
+    for offset, value in enumerate([b"soda", b"", None]):
         task.at(offset, time_ms=10 + offset)
         store.put(b"k", value)
-    one = "01" + "00000001" + "00000004" + b"zero".hex()
-    two = "01" + "00000002" + "00000004" + b"zero".hex() + "00000000"
+    one = "01" + "00000001" + "00000004" + b"soda".hex()
+    two = "01" + "00000002" + "00000004" + b"soda".hex() + "00000000"
     expected = [(b"k", bytes.fromhex(one), 10), (b"k", bytes.fromhex(two), 11), (b"k", None, 12)]
     assert expected == task.records()
 

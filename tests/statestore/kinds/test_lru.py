@@ -1,4 +1,4 @@
-"""A map of ten entries in memory."""
+"""An in-memory map that evicts its least recently used entry."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[TaskUnderTe
 
 @pytest.fixture
 def store(task: TaskUnderTest) -> LruMap:
-    return task.open(LruMap("s", 10, mechanism=task.setup.mechanism))
+    return task.open(LruMap("s", 4, mechanism=task.setup.mechanism))
 
 
-def fill(store: LruMap) -> None:
-    for number in range(11):
-        store.put(b"%02d" % number, b"x")
+PAGES = [b"/home", b"/shop", b"/cart", b"/help", b"/blog"]
+
+
+def fill(store: LruMap, pages: list[bytes] = PAGES) -> None:
+    for page in pages:
+        store.put(page, b"<html>")
 
 
 def removed(task: TaskUnderTest) -> list[bytes]:
@@ -35,39 +38,37 @@ def removed(task: TaskUnderTest) -> list[bytes]:
 
 
 @pytest.mark.case("KV-59")
-def test_the_eleventh_entry_evicts_the_first(store: LruMap, task: TaskUnderTest) -> None:
+def test_a_full_lru_map_evicts_the_oldest_entry_and_logs_a_tombstone(store: LruMap, task: TaskUnderTest) -> None:
     fill(store)
-    assert [b"%02d" % number for number in range(1, 11)] == [key for key, _ in store.all()]
-    assert [b"00"] == removed(task)
+    assert sorted(PAGES[1:]) == [key for key, _ in store.all()]
+    assert [b"/home"] == removed(task)
 
 
 def test_reading_many_is_use(store: LruMap, task: TaskUnderTest) -> None:
-    for number in range(10):
-        store.put(b"%02d" % number, b"x")
-    assert [b"x", None] == store.get_many([b"00", b"none"])
-    store.put(b"10", b"x")
-    assert [b"01"] == removed(task)
+    fill(store, PAGES[:4])
+    assert [b"<html>", None] == store.get_many([b"/home", b"/gone"])
+    fill(store, [b"/blog"])
+    assert [b"/shop"] == removed(task)
 
 
 @pytest.mark.case("KV-60")
-def test_use_keeps_an_entry(store: LruMap, task: TaskUnderTest) -> None:
-    fill(store)
-    store.delete(b"01")
-    assert (9, [b"00", b"01"]) == (len(list(store.all())), removed(task))
-    store.put(b"11", b"x")
-    store.put(b"02", b"two-again")
-    assert (10, [b"00", b"01"]) == (len(list(store.all())), removed(task))
-    store.put(b"12", b"x")
-    assert (10, [b"00", b"01", b"03"]) == (len(list(store.all())), removed(task))
-    store.get(b"04")
-    store.put(b"13", b"x")
-    assert b"05" == removed(task)[-1]
+def test_reads_and_writes_refresh_an_lru_entry_and_a_delete_frees_room(store: LruMap, task: TaskUnderTest) -> None:
+    fill(store, PAGES[:4])
+    store.get(b"/home")
+    store.put(b"/shop", b"<html>sale")
+    assert [] == removed(task)
+    fill(store, [b"/blog", b"/jobs"])
+    assert [b"/cart", b"/help"] == removed(task)
+    store.delete(b"/blog")
+    fill(store, [b"/news"])
+    assert [b"/cart", b"/help", b"/blog"] == removed(task)
+    assert [b"/home", b"/jobs", b"/news", b"/shop"] == [key for key, _ in store.all()]
 
 
 @pytest.mark.case("KV-61")
-def test_restoring_evicts_without_logging(store: LruMap, task: TaskUnderTest) -> None:
-    store.restore([ChangelogRecord("s", b"%02d" % number, b"x", 0) for number in range(11)])
-    assert [b"%02d" % number for number in range(1, 11)] == [key for key, _ in store.all()]
+def test_restoring_an_lru_map_evicts_without_logging(store: LruMap, task: TaskUnderTest) -> None:
+    store.restore([ChangelogRecord("s", page, b"<html>", 0) for page in PAGES])
+    assert sorted(PAGES[1:]) == [key for key, _ in store.all()]
     assert [] == task.logged
 
 
@@ -91,15 +92,13 @@ def test_what_was_kept_by_reading_it_is_restored(tmp_path: Path, task: TaskUnder
 
 def test_a_rollback_brings_back_entries_and_their_order(tmp_path: Path) -> None:
     task = TaskUnderTest(Setup(TransactionalMechanism.INDEXED_BATCH, persistent=False), tmp_path)
-    store = task.open(LruMap("s", 10))
-    for number in (3, 1, 2):
-        store.put(b"%d" % number, b"x")
+    store = task.open(LruMap("s", 4))
+    fill(store, [b"3", b"1", b"2"])
     store.commit(3)
     fill(store)
     store.rollback()
     assert [b"1", b"2", b"3"] == [key for key, _ in store.all()]
-    for number in range(8):
-        store.put(b"n%d" % number, b"x")
+    fill(store, PAGES[:2])
     assert b"3" == removed(task)[-1]
 
 

@@ -10,9 +10,12 @@ from statestore.kinds.buffered import FORMAT_HEADERS, Buffered, Change, restored
 from statestore.kinds.suppression import EMPTY_MIN_TIME, Eviction, PriorValue, SuppressionBuffer
 from tests.statestore.conftest import TRANSACTIONAL, TaskUnderTest
 
+# Bytes per entry besides key and values: buffer time, then the record's time, offset, topic and partition.
+OVERHEAD = 8 + 8 + 8 + len("scores") + 4
+
 
 def context(time_ms: int) -> RecordContext:
-    return RecordContext("topic", 0, 0, time_ms)
+    return RecordContext("scores", 0, 0, time_ms)
 
 
 @pytest.fixture
@@ -32,65 +35,67 @@ def drained(buffer: SuppressionBuffer) -> list[Eviction]:
 
 class TestBuffer:
     @pytest.mark.case("B-01")
-    def test_a_change_of_none_is_refused(self, buffer: SuppressionBuffer) -> None:
+    def test_the_suppression_buffer_rejects_a_change_of_none(self, buffer: SuppressionBuffer) -> None:
         with pytest.raises(TypeError):
-            buffer.put(0, b"asdf", None, context(0))  # type: ignore[arg-type]
+            buffer.put(0, b"cup", None, context(0))  # type: ignore[arg-type]
 
     @pytest.mark.case("B-02")
-    def test_a_key_has_one_slot_with_its_newest_change(self, buffer: SuppressionBuffer) -> None:
+    def test_the_buffer_keeps_only_the_newest_change_of_a_key(self, buffer: SuppressionBuffer) -> None:
         counts = []
-        for time, key, value in [(0, b"asdf", b"oin"), (1, b"asdf", b"wekjn"), (0, b"zxcv", b"24inf")]:
-            put(buffer, time, key, value)
+        for time, match, score in [(40, b"derby", b"0:0"), (55, b"final", b"0:1"), (70, b"derby", b"1:0")]:
+            put(buffer, time, match, score)
             counts.append(buffer.num_records)
-        assert [1, 1, 2] == counts
-        assert [b"wekjn", b"24inf"] == [eviction.change.new for eviction in drained(buffer)]
+        assert [1, 2, 2] == counts
+        assert [b"1:0", b"0:1"] == [eviction.change.new for eviction in drained(buffer)]
 
     def test_size_counts_keys_values_contexts_and_times(self, buffer: SuppressionBuffer) -> None:
         sizes = []
-        for time, key, value in [(0, b"asdf", b"23roni"), (1, b"asdf", b"3l"), (0, b"zxcv", b"qfowin")]:
-            put(buffer, time, key, value)
+        for time, match, score in [(40, b"derby", b"postponed"), (55, b"cup", b"10:9"), (70, b"derby", b"1:0")]:
+            put(buffer, time, match, score)
             sizes.append(buffer.size_bytes)
-        assert [43, 39, 82] == sizes
+        assert [OVERHEAD + 5 + 9, 2 * OVERHEAD + 14 + 7, 2 * OVERHEAD + 8 + 7] == sizes
 
     @pytest.mark.case("B-03")
-    def test_the_least_time_is_known(self, buffer: SuppressionBuffer) -> None:
+    def test_the_buffer_tracks_its_smallest_timestamp(self, buffer: SuppressionBuffer) -> None:
         assert EMPTY_MIN_TIME == buffer.min_timestamp_ms == 2**63 - 1
-        put(buffer, 1, b"asdf", b"2093j")
-        assert 1 == buffer.min_timestamp_ms
-        put(buffer, 0, b"zxcv", b"3gon4i")
-        assert 0 == buffer.min_timestamp_ms
+        smallest = []
+        for time, match in [(55, b"final"), (90, b"cup"), (40, b"derby")]:
+            put(buffer, time, match, b"0:0")
+            smallest.append(buffer.min_timestamp_ms)
+        assert [55, 55, 40] == smallest
 
     @pytest.mark.case("B-04")
-    def test_the_oldest_leaves_while_the_predicate_holds(self, buffer: SuppressionBuffer) -> None:
-        put(buffer, 0, b"asdf", b"eyt")
-        put(buffer, 1, b"zxcv", b"rtg")
+    def test_the_oldest_entries_are_evicted_while_the_predicate_holds(self, buffer: SuppressionBuffer) -> None:
+        for time, match, score in [(90, b"cup", b"3:3"), (40, b"derby", b"1:0"), (55, b"final", b"0:1")]:
+            put(buffer, time, match, score, record_time_ms=time + 1)
         evicted: list[Eviction] = []
-        buffer.evict_while(lambda: buffer.num_records > 1, evicted.append)
-        assert [Eviction(b"asdf", Change(b"eyt"), context(0))] == evicted
+        buffer.evict_while(lambda: buffer.min_timestamp_ms < 60, evicted.append)
+        assert [
+            Eviction(b"derby", Change(b"1:0"), context(41)),
+            Eviction(b"final", Change(b"0:1"), context(56)),
+        ] == evicted
         assert 1 == buffer.num_records
 
     @pytest.mark.case("B-05")
-    def test_figures_follow_each_eviction(self, buffer: SuppressionBuffer) -> None:
-        put(buffer, 1, b"zxcv", b"o23i4")
-        assert (1, 42, 1) == (buffer.num_records, buffer.size_bytes, buffer.min_timestamp_ms)
-        put(buffer, 0, b"asdf", b"3ng")
+    def test_count_size_and_smallest_timestamp_change_after_each_eviction(self, buffer: SuppressionBuffer) -> None:
+        put(buffer, 90, b"cup", b"3:3")
+        put(buffer, 40, b"derby", b"1:0")
         seen = []
 
         def look(eviction: Eviction) -> None:
             seen.append((eviction.key, buffer.num_records, buffer.size_bytes, buffer.min_timestamp_ms))
 
         buffer.evict_while(lambda: True, look)
-        assert [(b"asdf", 2, 82, 0), (b"zxcv", 1, 42, 1)] == seen
+        assert [(b"derby", 2, 2 * OVERHEAD + 14, 40), (b"cup", 1, OVERHEAD + 6, 90)] == seen
         assert (0, 0, EMPTY_MIN_TIME) == (buffer.num_records, buffer.size_bytes, buffer.min_timestamp_ms)
 
     @pytest.mark.case("B-06")
-    def test_the_prior_value_is_that_before_the_key_was_buffered(self, buffer: SuppressionBuffer) -> None:
-        assert buffer.prior_value(b"unknown") is None
-        buffer.put(1, b"A", Change(b"new-value", b"old-value"), context(0))
-        buffer.put(1, b"B", Change(b"new-value", None), context(0))
-        buffer.put(2, b"A", Change(b"newer-value", b"new-value"), context(1))
-        assert PriorValue(b"old-value", -1) == buffer.prior_value(b"A")
-        assert PriorValue(None) == buffer.prior_value(b"B")
+    def test_the_prior_value_is_the_one_from_before_the_key_was_buffered(self, buffer: SuppressionBuffer) -> None:
+        buffer.put(40, b"derby", Change(b"1:1", b"1:0"), context(40))
+        buffer.put(45, b"derby", Change(b"2:1", b"1:1"), context(45))
+        buffer.put(55, b"final", Change(b"0:0", None), context(55))
+        expected = [PriorValue(b"1:0", -1), PriorValue(None), None]
+        assert expected == [buffer.prior_value(match) for match in (b"derby", b"final", b"cup")]
 
     @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
     def test_a_rollback_takes_puts_and_evictions_back(self, buffer: SuppressionBuffer) -> None:
@@ -106,29 +111,30 @@ class TestBuffer:
 
 class TestChangelog:
     @pytest.mark.case("B-07")
-    def test_a_flush_writes_each_changed_key_once_and_tombstones_for_what_has_left(
+    def test_a_flush_logs_each_changed_key_once_and_a_tombstone_for_an_evicted_one(
         self, task: TaskUnderTest, buffer: SuppressionBuffer
     ) -> None:
-        put(buffer, 2, b"asdf", b"2093j")
-        put(buffer, 1, b"zxcv", b"3gon4i", record_time_ms=1)
-        put(buffer, 0, b"deleteme", b"deadbeef", record_time_ms=2)
-        buffer.evict_while(lambda: buffer.min_timestamp_ms < 1, lambda _: None)
+        put(buffer, 0x10, b"friendly", b"4:2")
+        put(buffer, 0x28, b"derby", b"0:0", record_time_ms=0x21)
+        put(buffer, 0x37, b"cup", b"10:9", record_time_ms=0x35)
+        put(buffer, 0x40, b"derby", b"1:0", record_time_ms=0x3F)
+        buffer.evict_while(lambda: buffer.num_records > 2, lambda _: None)
         assert [] == task.logged
         buffer.flush_cache()
         flushed = {record.key: (record.value, record.headers) for record in task.logged}
         # context: time, offset, topic, partition, no headers; prior, old, new; buffer time
-        asdf = (
-            "0000000000000000" "0000000000000000" "00000005" + b"topic".hex() + "00000000" "00000000"
-            "ffffffff" "ffffffff" "00000005" + b"2093j".hex() + "0000000000000002"
+        derby = (
+            "000000000000003f" "0000000000000000" "00000006" + b"scores".hex() + "00000000" "00000000"
+            "ffffffff" "ffffffff" "00000003" + b"1:0".hex() + "0000000000000028"
         )  # fmt: skip
-        zxcv = (
-            "0000000000000001" "0000000000000000" "00000005" + b"topic".hex() + "00000000" "00000000"
-            "ffffffff" "ffffffff" "00000006" + b"3gon4i".hex() + "0000000000000001"
+        cup = (
+            "0000000000000035" "0000000000000000" "00000006" + b"scores".hex() + "00000000" "00000000"
+            "ffffffff" "ffffffff" "00000004" + b"10:9".hex() + "0000000000000037"
         )  # fmt: skip
         expected = {
-            b"asdf": (bytes.fromhex(asdf), (("v", b"\x03"),)),
-            b"zxcv": (bytes.fromhex(zxcv), (("v", b"\x03"),)),
-            b"deleteme": (None, ()),
+            b"derby": (bytes.fromhex(derby), (("v", b"\x03"),)),
+            b"cup": (bytes.fromhex(cup), (("v", b"\x03"),)),
+            b"friendly": (None, ()),
         }
         assert expected == flushed
         assert 3 == len(task.logged)
@@ -150,10 +156,11 @@ def read(raw: bytes) -> tuple[int, Buffered]:
     return restored(raw, FORMAT_HEADERS, own_context=context(0), buffered=None)
 
 
-# One change each, derived from the layouts: context (time, offset 0, "topic", partition 0, headers), values, times.
+RECORD_TIMES = {"derby1": 41, "cup": 92, "derby2": 96, "friendly": 99}
+# One change each, derived from the layouts: context (time, offset 0, "scores", partition 0, headers), values, times.
 CONTEXTS = {
-    key: f"{time:016x}" + "0" * 16 + "00000005" + b"topic".hex() + "00000000" + "ffffffff"
-    for key, time in [("todelete", 0), ("asdf", 1), ("zxcv1", 2), ("zxcv2", 3)]
+    key: f"{time:016x}" + "0" * 16 + "00000006" + b"scores".hex() + "00000000" + "ffffffff"
+    for key, time in RECORD_TIMES.items()
 }
 NONE = "ffffffff"
 
@@ -166,17 +173,18 @@ def nested(pair: str) -> str:
     return f"{len(pair) // 2:08x}" + pair
 
 
+# Prior, old and new value, and the buffer time. The derby changes twice.
 CHANGES = {
-    "todelete": (NONE, NONE, sized("doomed"), 0),
-    "asdf": (NONE, NONE, sized("qwer"), 2),
-    "zxcv1": (sized("previous"), sized("IGNORED"), sized("3o4im"), 1),
-    "zxcv2": (sized("previous"), sized("3o4im"), sized("next"), 1),
+    "derby1": (sized("0:0"), sized("0:1"), sized("1:1"), 40),
+    "cup": (NONE, NONE, sized("10:9"), 90),
+    "derby2": (sized("0:0"), sized("1:1"), sized("2:1"), 40),
+    "friendly": (NONE, NONE, sized("off"), 15),
 }
 
 
 def value_bytes(form: int | None, key: str) -> bytes:
     prior, old, new, time = CHANGES[key]
-    if form in (None, 1) and key == "zxcv1":
+    if form in (None, 1) and key == "derby1":
         old = prior  # These formats have no prior value: it is the first old one.
     buffer_time = f"{time:016x}"
     return bytes.fromhex(
@@ -192,37 +200,36 @@ def value_bytes(form: int | None, key: str) -> bytes:
 class TestRestore:
     @pytest.mark.case("B-08")
     @pytest.mark.parametrize(("form", "header"), [(None, None), (1, 1), (2, 2), (3, 3), (3, 2)])
-    def test_every_format_is_read(self, buffer: SuppressionBuffer, form: int | None, header: int | None) -> None:
+    def test_every_changelog_format_of_the_buffer_is_restored(
+        self, buffer: SuppressionBuffer, form: int | None, header: int | None
+    ) -> None:
         headers = () if header is None else (("v", bytes([header])),)
-        names = [("todelete", 0), ("asdf", 1), ("zxcv1", 2), ("zxcv2", 3)]
         records = [
             ChangelogRecord("s", name.rstrip("12").encode(), value_bytes(form, name), time, headers)
-            for name, time in names
+            for name, time in RECORD_TIMES.items()
         ]
         buffer.restore(records)
-        assert (3, 0) == (buffer.num_records, buffer.min_timestamp_ms)
+        assert (3, 15) == (buffer.num_records, buffer.min_timestamp_ms)
         if form is not None:
-            assert 142 == buffer.size_bytes
-        buffer.restore([ChangelogRecord("s", b"todelete", None, 3, headers)])
-        assert (2, 1) == (buffer.num_records, buffer.min_timestamp_ms)
-        assert [None, PriorValue(None), PriorValue(b"previous", -1)] == [
-            buffer.prior_value(key) for key in (b"todelete", b"asdf", b"zxcv")
+            assert 3 * OVERHEAD + (5 + 9) + (3 + 4) + (8 + 3) == buffer.size_bytes
+        buffer.restore([ChangelogRecord("s", b"friendly", None, 100, headers)])
+        assert (2, 40) == (buffer.num_records, buffer.min_timestamp_ms)
+        assert [None, PriorValue(None), PriorValue(b"0:0", -1)] == [
+            buffer.prior_value(key) for key in (b"friendly", b"cup", b"derby")
         ]
         evicted = drained(buffer)
-        assert [(b"zxcv", Change(b"next", b"3o4im")), (b"asdf", Change(b"qwer"))] == [
-            (e.key, e.change) for e in evicted
-        ]
-        assert [3, 1] == [e.context.timestamp_ms for e in evicted]
+        assert [(b"derby", Change(b"2:1", b"1:1")), (b"cup", Change(b"10:9"))] == [(e.key, e.change) for e in evicted]
+        assert [96, 92] == [e.context.timestamp_ms for e in evicted]
         if form is not None:
-            assert [context(3), context(1)] == [e.context for e in evicted]
+            assert [context(96), context(92)] == [e.context for e in evicted]
 
     @pytest.mark.case("B-08")
-    def test_an_unknown_format_is_refused(self, buffer: SuppressionBuffer) -> None:
+    def test_an_unknown_changelog_format_is_rejected(self, buffer: SuppressionBuffer) -> None:
         with pytest.raises(FormatUnsupported):
-            buffer.restore([ChangelogRecord("s", b"k", value_bytes(3, "asdf"), 0, (("v", b"\xff"),))])
+            buffer.restore([ChangelogRecord("s", b"k", value_bytes(3, "cup"), 0, (("v", b"\xff"),))])
 
     def test_bytes_that_are_no_change_are_refused(self) -> None:
-        raw = value_bytes(3, "zxcv2")
+        raw = value_bytes(3, "derby2")
         for broken in (b"", raw[:-1], raw + b"x", raw[:30]):
             with pytest.raises(DataCorrupted):
                 read(broken)
@@ -230,7 +237,7 @@ class TestRestore:
     def test_what_was_restored_is_committed_and_not_logged_again(
         self, task: TaskUnderTest, buffer: SuppressionBuffer
     ) -> None:
-        buffer.restore([ChangelogRecord("s", b"asdf", value_bytes(3, "asdf"), 0, FORMAT_HEADERS)])
+        buffer.restore([ChangelogRecord("s", b"cup", value_bytes(3, "cup"), 0, FORMAT_HEADERS)])
         buffer.flush_cache()
         assert [] == task.logged
         buffer.rollback()

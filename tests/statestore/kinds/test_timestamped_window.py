@@ -16,7 +16,7 @@ from tests.statestore.conftest import PERSISTENT, SETUPS, TaskUnderTest
 on_disk = pytest.mark.parametrize("setup", PERSISTENT, ids=str)
 in_memory = pytest.mark.parametrize("setup", [setup for setup in SETUPS if not setup.persistent], ids=str)
 
-LENGTHS: dict[str, Any] = {"retention_ms": 120_000, "window_size_ms": 3}
+LENGTHS: dict[str, Any] = {"retention_ms": 100_000, "window_size_ms": 500}
 UNKNOWN = b"\xff" * 8
 
 
@@ -33,29 +33,29 @@ def timed(task: TaskUnderTest, **options: Any) -> TimestampedWindow:
 
 
 @pytest.mark.case("TW-01")
-def test_the_store_keeps_the_time_and_the_changelog_has_it_as_the_record_s(task: TaskUnderTest) -> None:
+def test_the_timestamp_is_stored_with_the_value_and_logged_as_the_record_timestamp(task: TaskUnderTest) -> None:
     store = task.open(timed(task))
     task.at(1, time_ms=42)
-    store.put(b"k", timestamped.pack(b"there", 97), 10)
+    store.put(b"k", timestamped.pack(b"gale", 4_660), 10)
     store.put(b"k", None, 10)
-    store.put(b"k", timestamped.pack(b"", 98), 11)
-    assert bytes.fromhex("0000000000000062") == store.fetch_one(b"k", 11)
+    store.put(b"k", timestamped.pack(b"", 258), 11)
+    assert bytes.fromhex("0000000000000102") == store.fetch_one(b"k", 11)
     key, later = layout.pack(b"k", 10), layout.pack(b"k", 11)
-    assert [(key, b"there", 97), (key, None, 42), (later, b"", 98)] == task.records()
+    assert [(key, b"gale", 4_660), (key, None, 42), (later, b"", 258)] == task.records()
 
 
 @pytest.mark.case("TW-02")
-def test_duplicates_have_sequences(task: TaskUnderTest) -> None:
+def test_timestamped_duplicates_get_sequence_numbers(task: TaskUnderTest) -> None:
     store = task.open(timed(task, retain_duplicates=True))
     for _ in range(2):
-        store.put(b"k", timestamped.pack(b"there", 97), 10)
-    expected = [(layout.pack(b"k", 10, sequence), b"there", 97) for sequence in (1, 2)]
+        store.put(b"k", timestamped.pack(b"gale", 4_660), 10)
+    expected = [(layout.pack(b"k", 10, sequence), b"gale", 4_660) for sequence in (1, 2)]
     assert expected == task.records()
 
 
 def test_a_restore_puts_the_record_s_time_in_front(task: TaskUnderTest) -> None:
     store = task.open(timed(task))
-    store.put(b"k", timestamped.pack(b"there", 97), 10)
+    store.put(b"k", timestamped.pack(b"gale", 4_660), 10)
     again = task.open(TimestampedWindow("again", **LENGTHS, **task.setup.options))
     again.restore(task.logged)
     assert list(store.all()) == list(again.all())
@@ -64,7 +64,7 @@ def test_a_restore_puts_the_record_s_time_in_front(task: TaskUnderTest) -> None:
 class TestUpgrade:
     @on_disk
     @pytest.mark.case("TW-03")
-    def test_a_plain_store_opens_with_unknown_times(self, task: TaskUnderTest) -> None:
+    def test_a_plain_window_store_reopens_with_unknown_timestamps(self, task: TaskUnderTest) -> None:
         plain(task)
         store = task.restart(timed(task))
         assert [(0, UNKNOWN + b"one"), (70_000, UNKNOWN + b"two")] == list(store.fetch(b"k", 0, 100_000))
@@ -88,7 +88,7 @@ class TestUpgrade:
 
     @in_memory
     @pytest.mark.case("TW-03")
-    def test_in_memory_the_changelog_brings_the_times(self, task: TaskUnderTest) -> None:
+    def test_an_in_memory_store_gets_its_timestamps_from_the_changelog(self, task: TaskUnderTest) -> None:
         task.at(1, time_ms=42)
         plain(task)
         store = task.restart(timed(task))

@@ -1,11 +1,10 @@
 """What a versioned store promises, over every mechanism and base.
 
-SI is the segment interval, a third of the history retention; times near it put versions into two segments.
+The values are prices. SEGMENT is the segment interval, a third of the history retention.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -23,8 +22,8 @@ from statestore.store import Isolation
 from statestore.windows import MAX_TIME_MS
 from tests.statestore.conftest import TRANSACTIONAL, TaskUnderTest
 
-RETENTION = 300_000
-SI = RETENTION // 3
+RETENTION = 180_000
+SEGMENT = RETENTION // 3
 Puts = list[tuple[str | None, int]]
 
 
@@ -48,70 +47,84 @@ def timeline(store: Versioned, *times: int, key: bytes = b"k") -> list[Versioned
     return [store.get(key, time) for time in times]
 
 
+def assert_history(store: Versioned, puts: Puts, expected: list[VersionedRecord]) -> None:
+    """Just before, at and just after the time of each put, a read finds the expected version or nothing."""
+    assert next((one for one in expected if one.valid_to_ms is None), None) == store.get(b"k")
+    for time in sorted({time + step for _, time in puts for step in (-1, 0, 1)}):
+        valid = [one for one in expected if one.valid_from_ms <= time < (one.valid_to_ms or MAX_TIME_MS)]
+        assert (valid[0] if valid else None) == store.get(b"k", time), time
+
+
+def check_puts(store: Versioned, puts: Puts, expected: list[VersionedRecord]) -> None:
+    """Each put returns the next later time that was written before it, and together they leave `expected`."""
+    ends = [min((t for _, t in puts[:n] if t > time), default=None) for n, (_, time) in enumerate(puts)]
+    assert ends == put_all(store, puts)
+    assert_history(store, puts, expected)
+
+
 @pytest.fixture
 def store(task: TaskUnderTest) -> Versioned:
-    return task.open(Versioned("s", history_retention_ms=RETENTION, segment_interval_ms=SI, **task.setup.options))
+    return task.open(Versioned("s", history_retention_ms=RETENTION, segment_interval_ms=SEGMENT, **task.setup.options))
 
 
 class TestPut:
     @pytest.mark.case("V-01")
-    def test_the_newest_put_is_the_latest_and_ends_the_one_before(self, store: Versioned) -> None:
-        assert [None, None] == put_all(store, [("v", 10), ("v2", 11)])
-        assert version("v2", 11) == store.get(b"k")
-        assert [version("v", 10, 11), version("v2", 11), version("v2", 11)] == timeline(store, 10, 11, 12)
+    def test_a_newer_put_ends_the_previous_version(self, store: Versioned) -> None:
+        assert [None, None] == put_all(store, [("2.40", 1_000), ("2.65", 4_000)])
+        assert version("2.65", 4_000) == store.get(b"k")
+        expected = [None, version("2.40", 1_000, 4_000), version("2.65", 4_000), version("2.65", 4_000)]
+        assert expected == timeline(store, 999, 3_999, 4_000, 50_000)
 
     @pytest.mark.case("V-02")
-    def test_a_key_of_tombstones_has_no_value_at_any_time(self, store: Versioned) -> None:
-        assert [None, None] == put_all(store, [(None, 10), (None, 11)])
-        assert [None] * 5 == [store.get(b"k"), *timeline(store, 9, 10, 11, 12)]
+    def test_a_key_with_only_tombstones_has_no_value_at_any_time(self, store: Versioned) -> None:
+        check_puts(store, [(None, 700), (None, 2_500), (None, 2_600)], [])
 
     @pytest.mark.case("V-03")
-    def test_older_puts_give_until_when_they_are_valid(self, store: Versioned) -> None:
-        assert [None, 10, 10, 8] == put_all(store, [("v", 10), ("v2", 8), ("v1", 9), ("v4", 6)])
-        assert version("v", 10) == store.get(b"k") == store.get(b"k", 10)
-        assert [version("v1", 9, 10), version("v2", 8, 9), version("v4", 6, 8)] == timeline(store, 9, 8, 7)
+    def test_an_older_put_returns_the_end_of_its_validity(self, store: Versioned) -> None:
+        puts: Puts = [("3.00", 9_000), ("2.20", 2_000), ("2.10", 500), ("2.80", 6_000), ("2.50", 3_500)]
+        assert [None, 9_000, 2_000, 9_000, 6_000] == put_all(store, puts)
+        expected = [version("2.10", 500, 2_000), version("2.20", 2_000, 3_500), version("2.50", 3_500, 6_000)]
+        assert_history(store, puts, [*expected, version("2.80", 6_000, 9_000), version("3.00", 9_000)])
 
     @pytest.mark.case("V-04")
-    def test_older_puts_below_a_tombstone(self, store: Versioned) -> None:
-        assert [None, 10, 10, 8] == put_all(store, [(None, 10), ("v2", 8), ("v1", 9), ("v4", 6)])
-        assert [None, None] == [store.get(b"k"), store.get(b"k", 10)]
-        assert [version("v1", 9, 10), version("v2", 8, 9), version("v4", 6, 8)] == timeline(store, 9, 8, 7)
+    def test_older_puts_do_not_revive_a_deleted_key(self, store: Versioned) -> None:
+        puts: Puts = [(None, 9_000), ("2.20", 2_000), ("2.80", 6_000)]
+        check_puts(store, puts, [version("2.20", 2_000, 6_000), version("2.80", 6_000, 9_000)])
 
     @pytest.mark.case("V-05")
-    @pytest.mark.parametrize("latest", ["v", None])
-    def test_tombstones_between_values(self, store: Versioned, latest: str | None) -> None:
-        puts: Puts = [(latest, 10), (None, 8), (None, 9), (None, 6), ("v5", 5), ("v3", 7), (None, 4)]
-        assert [None, 10, 10, 8, 6, 8, 5] == put_all(store, puts)
-        assert (None if latest is None else version("v", 10)) == store.get(b"k")
-        expected = [None, None, version("v3", 7, 8), None, version("v5", 5, 6), None]
-        assert expected == timeline(store, 9, 8, 7, 6, 5, 4)
+    @pytest.mark.parametrize("latest", ["3.00", None])
+    def test_tombstones_leave_gaps_between_versions(self, store: Versioned, latest: str | None) -> None:
+        puts: Puts = [
+            (latest, 9_000),
+            (None, 300),
+            ("2.20", 2_000),
+            (None, 7_500),
+            (None, 2_900),
+            (None, 8_000),
+            ("2.60", 5_000),
+        ]
+        older = [version("2.20", 2_000, 2_900), version("2.60", 5_000, 7_500)]
+        check_puts(store, puts, older if latest is None else [*older, version(latest, 9_000)])
 
     @pytest.mark.case("V-06", "V-07")
-    def test_a_put_at_the_same_time_replaces(self, store: Versioned) -> None:
-        assert [None, None] == put_all(store, [("to_be_replaced", 10), ("b", 10)])
-        assert [version("b", 10), version("b", 10), None] == [store.get(b"k"), *timeline(store, 10, 9)]
-        for _ in range(2):
-            assert store.put(b"k", None, 10) is None
-            assert [None, None, None] == [store.get(b"k"), *timeline(store, 10, 9)]
-        assert store.put(b"k", b"b", 10) is None
-        assert [version("b", 10), version("b", 10), None] == [store.get(b"k"), *timeline(store, 10, 9)]
+    def test_a_put_at_the_same_timestamp_replaces_the_version(self, store: Versioned) -> None:
+        for price in ("24.0", None, "2.04", "2.40", None, None):
+            check_puts(store, [(price, 1_000)], [] if price is None else [version(price, 1_000)])
 
     @pytest.mark.case("V-12", "V-13", "V-14")
-    def test_delete_gives_the_version_that_was_valid_then(self, store: Versioned) -> None:
-        put_all(store, [("vp20", SI + 20), ("vp10", SI + 10), ("vn10", SI - 10), ("vn2", SI - 2)])
-        assert version("vn10", SI - 10, SI - 2) == store.delete(b"k", SI - 5)
-        assert version("vp10", SI + 10, SI + 20) == store.delete(b"k", SI + 10)
-        assert store.delete(b"k", SI + 10) is None
-        assert version("vp20", SI + 20) == store.delete(b"k", SI + 25)
+    def test_delete_returns_the_version_that_was_valid_at_its_timestamp(self, store: Versioned) -> None:
+        put_all(store, [("5.00", 30_000), ("5.25", 55_000), ("5.75", 85_000)])
+        assert version("5.75", 85_000) == store.delete(b"k", 99_000)
         assert store.get(b"k") is None
+        assert version("5.25", 55_000, 85_000) == store.delete(b"k", 58_000)
+        assert version("5.00", 30_000, 55_000) == store.delete(b"k", 30_000)
+        assert store.delete(b"k", 30_000) is None
 
     @pytest.mark.case("V-19")
-    def test_an_empty_value_is_a_value_and_none_is_a_tombstone(self, store: Versioned) -> None:
-        times = [SI + 20, SI - 10, SI - 1, SI + 1, SI + 10]
-        put_all(store, [(None, time) for time in times] + [("", SI + 5), ("", SI - 5), ("", SI - 6)])
-        assert [None] * 6 == [store.get(b"k"), *timeline(store, SI + 30, SI + 15, SI + 2, SI, SI - 8)]
-        expected = [version("", SI + 5, SI + 10), version("", SI - 5, SI - 1), version("", SI - 6, SI - 5)]
-        assert expected == timeline(store, SI + 6, SI - 5, SI - 6)
+    def test_an_empty_value_is_a_version_and_none_is_a_tombstone(self, store: Versioned) -> None:
+        puts: Puts = [("", 95_000), (None, 40_000), ("", 22_000), (None, 71_000), ("", 58_000), ("", 21_000)]
+        older = [version("", 21_000, 22_000), version("", 22_000, 40_000), version("", 58_000, 71_000)]
+        check_puts(store, puts, [*older, version("", 95_000)])
 
     def test_a_key_that_is_none_is_refused(self, store: Versioned) -> None:
         nothing: Any = None
@@ -130,192 +143,164 @@ class TestPut:
                 call()
 
 
-REPEATED: Puts = [
-    ("to_be_replaced", SI + 20),
-    (None, SI - 10),
-    ("to_be_replaced", SI - 10),
-    (None, SI - 10),
-    ("to_be_replaced", SI - 1),
-    ("to_be_replaced", SI + 1),
-    (None, SI - 1),
-    (None, SI + 1),
-    (None, SI + 10),
-    (None, SI + 5),
-    ("vp5", SI + 5),
-    ("to_be_replaced", SI - 5),
-    ("vn5", SI - 5),
-    (None, SI + 20),
-    (None, SI + 20),
-    ("vn6", SI - 6),
-]
-REPEATED_VALID_TO = [
-    None,
-    *[SI + 20] * 5,
-    SI + 1,
-    SI + 20,
-    SI + 20,
-    SI + 10,
-    SI + 10,
-    SI - 1,
-    SI - 1,
-    None,
-    None,
-    SI - 5,
-]
-IN_ORDER: Puts = [
-    (None, SI - 20),
-    ("vn10", SI - 10),
-    (None, SI - 1),
-    (None, SI + 1),
-    ("vp10", SI + 10),
-    (None, SI + 20),
-]
-MOVED: Puts = [
-    ("vp20", SI + 20),
-    ("vp10", SI + 10),
-    ("vn10", SI - 10),
-    ("vn2", SI - 2),
-    ("vn1", SI - 1),
-    ("vp1", SI + 1),
-]
-
-
-def assert_repeated(store: Versioned) -> None:
-    assert [None] * 7 == [store.get(b"k"), *timeline(store, SI + 30, SI + 15, SI + 2, SI, SI - 1, SI - 8)]
-    expected = [version("vp5", SI + 5, SI + 10), version("vn5", SI - 5, SI - 1), version("vn6", SI - 6, SI - 5)]
-    assert expected == timeline(store, SI + 6, SI - 5, SI - 6)
-
-
-def assert_in_order(store: Versioned) -> None:
-    assert [None] * 7 == [store.get(b"k"), *timeline(store, SI + 30, SI + 5, SI + 2, SI, SI - 1, SI - 15)]
-    expected = [version("vp10", SI + 10, SI + 20), version("vn10", SI - 10, SI - 1)]
-    assert expected == timeline(store, SI + 15, SI - 5)
-
-
-def assert_moved(store: Versioned) -> None:
-    assert [version("vp20", SI + 20)] * 2 == [store.get(b"k"), store.get(b"k", SI + 30)]
-    expected = [
-        version("vp10", SI + 10, SI + 20),
-        version("vp1", SI + 1, SI + 10),
-        version("vn1", SI - 1, SI + 1),
-        version("vn1", SI - 1, SI + 1),
-        version("vn2", SI - 2, SI - 1),
-        version("vn10", SI - 10, SI - 2),
-    ]
-    assert expected == timeline(store, SI + 15, SI + 5, SI, SI - 1, SI - 2, SI - 5)
+# Histories across the segment boundaries at 60,000 and 120,000: the puts, then the versions that they leave.
+CORRECTED: tuple[Puts, list[VersionedRecord]] = (
+    [
+        ("4.10", 58_000),
+        ("4.30", 63_000),
+        (None, 58_000),
+        ("4.20", 60_000),
+        (None, 66_000),
+        ("4.35", 63_000),
+        ("3.90", 52_000),
+        (None, 60_000),
+        (None, 60_000),
+        ("4.50", 66_000),
+        ("4.00", 58_000),
+        (None, 55_000),
+        (None, 66_000),
+        ("3.95", 52_000),
+    ],
+    [version("3.95", 52_000, 55_000), version("4.00", 58_000, 60_000), version("4.35", 63_000, 66_000)],
+)
+IN_ORDER: tuple[Puts, list[VersionedRecord]] = (
+    [
+        (None, 5_000),
+        ("2.10", 20_000),
+        (None, 45_000),
+        (None, 61_000),
+        ("2.40", 90_000),
+        ("2.55", 119_999),
+        (None, 125_000),
+    ],
+    [version("2.10", 20_000, 45_000), version("2.40", 90_000, 119_999), version("2.55", 119_999, 125_000)],
+)
+BACKDATED: tuple[Puts, list[VersionedRecord]] = (
+    [("9.00", 130_000), ("7.00", 15_000), ("8.50", 95_000), ("8.00", 59_999), ("7.50", 40_000)],
+    [
+        version("7.00", 15_000, 40_000),
+        version("7.50", 40_000, 59_999),
+        version("8.00", 59_999, 95_000),
+        version("8.50", 95_000, 130_000),
+        version("9.00", 130_000),
+    ],
+)
 
 
 class TestSegments:
     @pytest.mark.case("V-08")
-    def test_the_same_times_again_across_a_segment_boundary(self, store: Versioned) -> None:
-        assert REPEATED_VALID_TO == put_all(store, REPEATED)
-        assert_repeated(store)
+    def test_versions_and_tombstones_replace_each_other_across_segments(self, store: Versioned) -> None:
+        check_puts(store, *CORRECTED)
 
     @pytest.mark.case("V-09")
-    def test_puts_in_order_over_several_segments(self, store: Versioned) -> None:
-        assert [None] * 6 == put_all(store, IN_ORDER)
-        assert_in_order(store)
+    def test_puts_in_time_order_span_several_segments(self, store: Versioned) -> None:
+        check_puts(store, *IN_ORDER)
 
     @pytest.mark.case("V-10")
-    def test_a_version_that_ends_earlier_moves_to_an_older_segment(self, store: Versioned) -> None:
-        assert [None, SI + 20, *[SI + 10] * 4] == put_all(store, MOVED)
-        assert_moved(store)
+    def test_a_version_that_is_cut_short_moves_to_an_older_segment(self, store: Versioned) -> None:
+        check_puts(store, *BACKDATED)
 
     @pytest.mark.case("V-10")
-    def test_tombstones_move_to_an_older_segment_too(self, store: Versioned) -> None:
-        puts: Puts = [(None, time) for time in (SI + 20, SI - 1, SI + 1, SI - 10, SI + 10)]
-        puts += [("vp5", SI + 5), ("vn5", SI - 5), ("vn6", SI - 6)]
-        expected = [None, SI + 20, SI + 20, SI - 1, SI + 20, SI + 10, SI - 1, SI - 5]
-        assert expected == put_all(store, puts)
-        assert_repeated(store)
+    def test_a_tombstone_that_is_cut_short_moves_to_an_older_segment(self, store: Versioned) -> None:
+        puts: Puts = [
+            (None, 140_000),
+            (None, 30_000),
+            (None, 80_000),
+            (None, 50_000),
+            ("6.10", 70_000),
+            ("5.80", 45_000),
+        ]
+        check_puts(store, puts, [version("5.80", 45_000, 50_000), version("6.10", 70_000, 80_000)])
 
     @pytest.mark.case("V-11")
-    def test_an_old_tombstone_is_kept_where_it_ends(self, store: Versioned) -> None:
-        puts: Puts = [("vp30", SI + 30), (None, SI - 10), ("vn5", SI - 5), ("vn1", SI - 1), (None, SI - 2)]
-        assert [None, SI + 30, SI + 30, SI + 30, SI - 1] == put_all(store, puts)
-        assert version("vp30", SI + 30) == store.get(b"k")
-        expected = [version("vn1", SI - 1, SI + 30), None, version("vn5", SI - 5, SI - 2), None]
-        assert expected == timeline(store, SI + 10, SI - 2, SI - 5, SI - 10)
+    def test_a_backdated_tombstone_ends_the_version_before_it(self, store: Versioned) -> None:
+        puts: Puts = [("1.90", 100_000), (None, 12_000), ("1.50", 25_000), ("1.70", 55_000), (None, 48_000)]
+        check_puts(
+            store, puts, [version("1.50", 25_000, 48_000), version("1.70", 55_000, 100_000), version("1.90", 100_000)]
+        )
 
     def test_an_older_segment_takes_a_version_above_its_own(self, store: Versioned) -> None:
-        puts: Puts = [(None, SI - 5), ("vn6", SI - 6), ("vp20", SI + 20), (None, SI + 10), (None, SI - 1)]
-        assert [None, SI - 5, None, SI + 20, SI + 10, SI - 1] == put_all(store, [*puts, ("vn2", SI - 2)])
-        expected = [None, None, version("vn2", SI - 2, SI - 1), None, version("vn6", SI - 6, SI - 5)]
-        assert expected == timeline(store, SI + 12, SI, SI - 2, SI - 5, SI - 6)
+        puts: Puts = [
+            ("1.20", 8_000),
+            (None, 17_000),
+            ("1.95", 150_000),
+            (None, 75_000),
+            (None, 44_000),
+            ("1.40", 33_000),
+        ]
+        check_puts(
+            store, puts, [version("1.20", 8_000, 17_000), version("1.40", 33_000, 44_000), version("1.95", 150_000)]
+        )
 
-    def test_empty_segments_between_are_passed_over(self, store: Versioned) -> None:
-        put_all(store, [(None, n * SI - 10) for n in (1, 2, 3)], key=b"ko")
-        assert store.get(b"k", SI - 20) is None
-        put_all(store, [("v", SI - 20), (None, SI - 10), ("v2", 3 * SI - 20), (None, 3 * SI - 10)])
-        assert [None, version("v", SI - 20, SI - 10), None] == timeline(store, SI - 30, SI - 15, SI - 5)
+    def test_segments_with_only_other_keys_are_passed_over(self, store: Versioned) -> None:
+        put_all(store, [("0.30", 10_000), ("0.35", 50_000), ("0.40", 100_000), (None, 160_000)], key=b"other")
+        assert store.get(b"k", 20_000) is None
+        puts: Puts = [("1.20", 14_000), (None, 36_000), ("1.60", 135_000), (None, 170_000)]
+        check_puts(store, puts, [version("1.20", 14_000, 36_000), version("1.60", 135_000, 170_000)])
 
     def test_expired_segments_are_dropped_whole(self, task: TaskUnderTest, store: Versioned) -> None:
-        put_all(store, [("a", 0), ("b", SI), ("c", 2 * SI), ("d", 3 * SI)])
-        assert ["s", f"s.{SI}", f"s.{2 * SI}", f"s.{3 * SI}"] == store.transaction.spaces()
-        put_all(store, [("e", 6 * SI - 1)])
-        assert ["s", f"s.{2 * SI}", f"s.{3 * SI}", f"s.{5 * SI}"] == store.transaction.spaces()
+        put_all(store, [("a", 0), ("b", SEGMENT), ("c", 2 * SEGMENT), ("d", 3 * SEGMENT)])
+        assert {"s", *(f"s.{n * SEGMENT}" for n in (1, 2, 3))} == set(store.transaction.spaces())
+        put_all(store, [("e", 6 * SEGMENT - 1)])
+        assert {"s", *(f"s.{n * SEGMENT}" for n in (2, 3, 5))} == set(store.transaction.spaces())
         store.commit(5)
-        assert {f"s.{SI}"}.isdisjoint(store.transaction.spaces(Isolation.READ_COMMITTED))
+        assert {f"s.{SEGMENT}"}.isdisjoint(store.transaction.spaces(Isolation.READ_COMMITTED))
 
 
 class TestGraceAndExpiry:
     @pytest.mark.case("V-15")
-    def test_a_put_at_the_end_of_grace_counts_and_an_older_one_does_not(
-        self, task: TaskUnderTest, store: Versioned
-    ) -> None:
-        store.put(b"k", b"v", RETENTION + 10)
-        assert store.put(b"k1", b"v1", 10) is None
-        assert version("v1", 10) == store.get(b"k1")
-        assert NOT_PUT == store.put(b"k2", b"v2", 9)
-        assert store.get(b"k2") is None
+    def test_a_put_older_than_the_history_retention_is_dropped(self, task: TaskUnderTest, store: Versioned) -> None:
+        store.put(b"rye", b"3.10", 42_000 + RETENTION)
+        assert NOT_PUT == store.put(b"oats", b"1.80", 41_999)
+        assert store.get(b"oats") is None
+        assert store.put(b"oats", b"1.85", 42_000) is None
+        assert version("1.85", 42_000) == store.get(b"oats")
         assert 1 == task.stores.counters["dropped-records-total", "s"]
 
     @pytest.mark.case("V-16")
-    def test_a_delete_at_the_end_of_grace_counts_and_an_older_one_does_not(
-        self, task: TaskUnderTest, store: Versioned
-    ) -> None:
-        store.put(b"k1", b"v1", 1)
-        store.put(b"k2", b"v2", 1)
-        store.put(b"kother", b"vother", RETENTION + 10)
-        assert version("v1", 1) == store.delete(b"k1", 10)
-        assert store.get(b"k1") is None
-        assert store.delete(b"k2", 9) is None
-        assert version("v2", 1) == store.get(b"k2")
+    def test_a_delete_older_than_the_history_retention_is_dropped(self, task: TaskUnderTest, store: Versioned) -> None:
+        store.put(b"oats", b"1.80", 6_000)
+        store.put(b"rye", b"3.10", 42_000 + RETENTION)
+        assert store.delete(b"oats", 41_999) is None
+        assert version("1.80", 6_000) == store.get(b"oats")
+        assert version("1.80", 6_000) == store.delete(b"oats", 42_000)
+        assert store.get(b"oats") is None
         assert 1 == task.stores.counters["dropped-records-total", "s"]
 
-    @pytest.mark.case("V-17")
-    def test_an_old_version_can_be_read_until_the_history_has_passed_it(self, store: Versioned) -> None:
-        put_all(store, [("v_old", 0), ("v", SI - 10)])
-        assert version("v_old", 0, SI - 10) == store.get(b"k", SI - 11)
-        store.put(b"ko", b"vo", RETENTION + SI - 11)
-        assert version("v_old", 0, SI - 10) == store.get(b"k", SI - 11)
-        store.put(b"ko", b"vo2", RETENTION + SI - 10)
-        assert store.get(b"k", SI - 11) is None
+    @pytest.mark.case("V-17", "V-26")
+    def test_an_old_version_is_readable_until_the_history_retention_passes_it(self, store: Versioned) -> None:
+        put_all(store, [("1.80", 6_000), ("1.95", 42_000)], key=b"oats")
+        old = version("1.80", 6_000, 42_000)
+        for now, expected in ((50_000, old), (41_999 + RETENTION, old), (42_000 + RETENTION, None)):
+            store.put(b"rye", b"3.10", now)
+            assert expected == store.get(b"oats", 41_999)
+            assert ([expected] if expected else []) == list(store.versions(b"oats", 0, 41_999))
 
-    @pytest.mark.case("V-18")
+    @pytest.mark.case("V-18", "V-26")
     def test_the_latest_version_never_expires(self, store: Versioned) -> None:
-        store.put(b"k", b"v", 1)
-        put_all(store, [("old", 1), ("new", RETENTION + 12)], key=b"ko")
-        assert version("v", 1) == store.get(b"k", 10)
-        assert store.get(b"ko", 10) is None
+        store.put(b"salt", b"0.45", 6_000)
+        put_all(store, [("1.80", 6_000), ("1.95", 5 * RETENTION)], key=b"oats")
+        assert [version("0.45", 6_000), None] == [store.get(b"salt", 7_000), store.get(b"oats", 7_000)]
+        assert [version("0.45", 6_000)] == list(store.versions(b"salt", 0, 7_000))
+        assert [] == list(store.versions(b"oats", 0, 7_000))
 
     @pytest.mark.case("V-31")
-    def test_without_history_only_the_latest_version_can_be_read(self, task: TaskUnderTest) -> None:
-        store = task.open(Versioned("zero", history_retention_ms=0, segment_interval_ms=SI, **task.setup.options))
-        assert store.put(b"k", b"v", 10) is None
-        assert [version("v", 10)] * 3 == [store.get(b"k"), *timeline(store, 10, 11)]
-        assert store.put(b"k", b"updated", 10) is None
-        assert [version("updated", 10)] * 2 == [store.get(b"k"), store.get(b"k", 10)]
-        assert store.put(b"k", b"v2", 12) is None
-        assert [version("v2", 12), version("v2", 12), None] == [store.get(b"k"), *timeline(store, 12, 11)]
-        store.delete(b"k", 13)
+    def test_with_zero_history_retention_only_the_latest_version_is_readable(self, task: TaskUnderTest) -> None:
+        store = task.open(
+            Versioned("latest", history_retention_ms=0, segment_interval_ms=SEGMENT, **task.setup.options)
+        )
+        for price, time in [("2.40", 1_000), ("2.65", 4_000), ("2.56", 4_000)]:
+            assert store.put(b"k", price.encode(), time) is None
+            assert [version(price, time)] * 3 == [store.get(b"k"), *timeline(store, time, time + 500)]
+            assert store.get(b"k", time - 1) is None
+        assert NOT_PUT == store.put(b"oats", b"1.80", 3_999)
+        assert store.get(b"oats") is None
+        store.delete(b"k", 8_000)
         assert store.get(b"k") is None
-        assert NOT_PUT == store.put(b"k2", b"v", 12)
-        assert store.get(b"k2") is None
-        assert 1 == task.stores.counters["dropped-records-total", "zero"]
+        assert 1 == task.stores.counters["dropped-records-total", "latest"]
 
     @pytest.mark.case("V-32")
-    def test_a_name_of_none_a_negative_history_and_an_empty_segment_are_refused(self) -> None:
+    def test_a_missing_name_negative_retention_or_empty_segment_interval_is_rejected(self) -> None:
         with pytest.raises(TypeError):
             Versioned(None, history_retention_ms=1)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="retention"):
@@ -329,9 +314,17 @@ class TestGraceAndExpiry:
         assert [2_000, 20_000, 60_000, 300_000, 3_600_000] == actual
 
 
-HISTORY: Puts = [("v1", SI - 30), ("v2", SI - 25), (None, SI - 20), (None, SI - 15), ("v3", SI - 10), ("v4", SI - 5)]
-V1, V2 = version("v1", SI - 30, SI - 25), version("v2", SI - 25, SI - 20)
-V3, V4 = version("v3", SI - 10, SI - 5), version("v4", SI - 5)
+HISTORY: Puts = [
+    ("6.00", 4_000),
+    (None, 11_000),
+    ("6.20", 26_000),
+    ("6.45", 31_000),
+    (None, 38_000),
+    (None, 43_000),
+    ("6.90", 50_000),
+]
+SPRING, SUMMER = version("6.00", 4_000, 11_000), version("6.20", 26_000, 31_000)
+AUTUMN, WINTER = version("6.45", 31_000, 38_000), version("6.90", 50_000)
 
 
 class TestVersions:
@@ -339,89 +332,72 @@ class TestVersions:
     @pytest.mark.parametrize(
         ("from_ms", "to_ms", "expected"),
         [
-            (SI - 30, SI - 5, [V4, V3, V2, V1]),
-            (None, None, [V4, V3, V2, V1]),
-            (-(2**63), 2**63 - 1, [V4, V3, V2, V1]),
-            (SI - 26, SI - 5, [V4, V3, V2, V1]),
-            (SI - 4, SI, [V4]),
-            (SI - 5, SI - 5, [V4]),
-            (SI - 4, SI - 4, [V4]),
-            (SI - 31, SI - 21, [V2, V1]),
-            (SI - 24, SI - 11, [V2]),
-            (SI - 11, SI - 4, [V4, V3]),
-            (SI - 15, SI - 10, [V3]),
-            (SI - 19, SI - 16, []),
-            (SI - 40, SI - 35, []),
+            (None, None, [WINTER, AUTUMN, SUMMER, SPRING]),
+            (-(2**63), 2**63 - 1, [WINTER, AUTUMN, SUMMER, SPRING]),
+            (10_999, 50_000, [WINTER, AUTUMN, SUMMER, SPRING]),
+            (11_000, 49_999, [AUTUMN, SUMMER]),
+            (0, 3_999, []),
+            (0, 4_000, [SPRING]),
+            (15_000, 26_000, [SUMMER]),
+            (31_000, 31_000, [AUTUMN]),
+            (37_999, 70_000, [WINTER, AUTUMN]),
+            (38_000, 49_999, []),
+            (50_000, 50_000, [WINTER]),
+            (90_000, 95_000, [WINTER]),
         ],
     )
-    def test_versions_valid_at_some_time_between_newest_first(
+    def test_versions_valid_within_a_time_range_come_newest_first(
         self, store: Versioned, from_ms: int | None, to_ms: int | None, expected: list[VersionedRecord]
     ) -> None:
-        put_all(store, [(None, SI - 10), (None, 2 * SI - 10), (None, 3 * SI - 10)], key=b"ko")
+        put_all(store, [("0.30", 10_000), ("0.35", 50_000), ("0.40", 100_000), (None, 160_000)], key=b"other")
         put_all(store, HISTORY)
         assert expected == list(store.versions(b"k", from_ms, to_ms))
 
     def test_a_version_that_ends_in_a_later_segment_is_found(self, store: Versioned) -> None:
-        put_all(store, [*HISTORY, ("v5", 3 * SI - 30), (None, 3 * SI - 20)])
-        assert [version("v4", SI - 5, 3 * SI - 30)] == list(store.versions(b"k", SI - 4, SI))
-        assert [V1] == list(store.versions(b"k", SI - 30, SI - 26))
-        assert [] == list(store.versions(b"k", SI - 19, SI - 16))
+        put_all(store, [*HISTORY, ("7.30", 145_000), (None, 165_000)])
+        assert [version("6.90", 50_000, 145_000)] == list(store.versions(b"k", 52_000, 58_000))
+        assert [SPRING] == list(store.versions(b"k", 4_000, 25_999))
+        assert [] == list(store.versions(b"k", 38_000, 49_999))
 
     @pytest.mark.case("V-25")
-    def test_ascending_order_in_one_segment_and_across_two(self, store: Versioned) -> None:
-        put_all(store, HISTORY)
-        assert [V1, V2, V3, V4] == list(store.versions(b"k", order=ResultOrder.ASCENDING))
-        times = [SI - 10, SI - 5, 2 * SI - 10, 2 * SI - 5]
-        put_all(store, [(f"v{n}", time) for n, time in enumerate(times, 1)], key=b"two")
-        expected = [version(f"v{n}", *pair) for n, pair in enumerate(zip(times, [*times[1:], None], strict=True), 1)]
-        assert expected == list(store.versions(b"two", order=ResultOrder.ASCENDING))
-        assert expected[::-1] == list(store.versions(b"two", order=ResultOrder.DESCENDING))
-
-    @pytest.mark.case("V-26")
-    def test_expired_versions_are_not_given_but_the_latest_is(self, store: Versioned) -> None:
-        put_all(store, [("v_old", 0), ("v", SI - 10)])
-        for time in (SI - 12, RETENTION + SI - 11):
-            store.put(b"ko", b"vo", time)
-            assert [version("v_old", 0, SI - 10)] == list(store.versions(b"k", 0, SI - 11))
-        store.put(b"ko", b"vo2", RETENTION + SI - 10)
-        assert [] == list(store.versions(b"k", 0, SI - 11))
-
-    @pytest.mark.case("V-26")
-    def test_the_latest_version_is_given_however_old(self, store: Versioned) -> None:
-        store.put(b"k", b"v", 1)
-        put_all(store, [("old", 1), ("new", RETENTION + 12)], key=b"ko")
-        assert [version("v", 1)] == list(store.versions(b"k", 0, 10))
-        assert [] == list(store.versions(b"ko", 0, 10))
+    @pytest.mark.parametrize(("puts", "expected"), [(HISTORY, [SPRING, SUMMER, AUTUMN, WINTER]), BACKDATED])
+    def test_versions_can_be_read_oldest_first_within_and_across_segments(
+        self, store: Versioned, puts: Puts, expected: list[VersionedRecord]
+    ) -> None:
+        put_all(store, puts)
+        assert expected == list(store.versions(b"k", order=ResultOrder.ASCENDING))
+        assert expected[::-1] == list(store.versions(b"k", order=ResultOrder.DESCENDING))
 
 
 class TestRestore:
     @pytest.mark.case("V-27", "V-28")
-    @pytest.mark.parametrize(
-        ("puts", "check"), [(MOVED, assert_moved), (REPEATED, assert_repeated), (IN_ORDER, assert_in_order)]
-    )
+    @pytest.mark.parametrize(("puts", "expected"), [BACKDATED, CORRECTED, IN_ORDER])
     def test_a_restored_store_equals_the_one_that_was_written(
-        self, store: Versioned, puts: Puts, check: Callable[[Versioned], None]
+        self, store: Versioned, puts: Puts, expected: list[VersionedRecord]
     ) -> None:
         restore_all(store, puts)
-        check(store)
+        assert_history(store, puts, expected)
 
     @pytest.mark.case("V-28")
-    def test_two_batches_restore_what_one_does(self, store: Versioned) -> None:
-        restore_all(store, IN_ORDER[:3])
-        restore_all(store, IN_ORDER[3:])
-        assert_in_order(store)
+    def test_a_restore_in_two_batches_gives_the_same_history(self, store: Versioned) -> None:
+        puts, expected = CORRECTED
+        restore_all(store, puts[:6])
+        restore_all(store, puts[6:])
+        assert_history(store, puts, expected)
 
     @pytest.mark.case("V-29")
     def test_a_late_record_is_not_restored_and_not_counted(self, task: TaskUnderTest, store: Versioned) -> None:
-        times = [(b"k", RETENTION + 10), (b"k1", 10), (b"k2", 9)]
+        times = [(b"rye", 42_000 + RETENTION), (b"malt", 41_999), (b"oats", 42_000)]
         store.restore([ChangelogRecord("s", key, b"v", time) for key, time in times])
-        assert [version("v", RETENTION + 10), version("v", 10), None] == [store.get(key) for key, _ in times]
+        assert [version("v", 42_000 + RETENTION), None, version("v", 42_000)] == [store.get(key) for key, _ in times]
         assert 0 == task.stores.counters["dropped-records-total", "s"]
 
     @pytest.mark.case("V-30")
-    def test_lateness_is_judged_at_the_record_and_not_by_the_batch(self, store: Versioned) -> None:
-        store.restore([ChangelogRecord("s", b"k2", b"v", 0), ChangelogRecord("s", b"k", b"v", RETENTION + 10)])
-        assert [version("v", 0), version("v", RETENTION + 10)] == [store.get(b"k2"), store.get(b"k")]
+    def test_a_restore_judges_lateness_record_by_record(self, store: Versioned) -> None:
+        store.restore(
+            [ChangelogRecord("s", b"salt", b"0.45", 6_000), ChangelogRecord("s", b"rye", b"3.10", 5 * RETENTION)]
+        )
+        assert [version("0.45", 6_000), version("3.10", 5 * RETENTION)] == [store.get(b"salt"), store.get(b"rye")]
 
     def test_stream_time_is_restored_and_survives_a_restart(self, task: TaskUnderTest, store: Versioned) -> None:
         restore_all(store, [("v", RETENTION + 10)])
@@ -447,7 +423,7 @@ class TestChangelog:
         assert expected == actual
 
     @pytest.mark.case("V-33")
-    def test_what_cannot_be_written_is_not_logged(
+    def test_a_failed_write_is_not_logged(
         self, task: TaskUnderTest, store: Versioned, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail(*_: object) -> None:
@@ -516,9 +492,9 @@ class TestTransaction:
         self, store: Versioned, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         committed = Isolation.READ_COMMITTED
-        put_all(store, [("a", 10), ("c", SI + 20)])
+        put_all(store, [("a", 10), ("c", SEGMENT + 20)])
         store.commit(2)
-        assert version("a", 10, SI + 20) == store.get(b"k", 15, committed)
+        assert version("a", 10, SEGMENT + 20) == store.get(b"k", 15, committed)
         spaces, due = store.transaction.spaces, ["b"]
 
         def spaces_and_commit(isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[str]:

@@ -15,12 +15,22 @@ from tests.statestore.conftest import TRANSACTIONAL, TaskUnderTest
 
 transactional = pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 
-T0 = 59_996
-RETENTION_MS = 120_000
-HUGE_MS = 0x7A00_0000_0000_0000
-FIRST = [(0, T0, "zero"), (1, T0 + 1, "one"), (2, T0 + 2, "two"), (3, T0 + 2, "three"), (4, T0 + 4, "four")]
-FIRST = [*FIRST, (5, T0 + 5, "five")]
-SECOND = [(2, T0 + 2 + n, f"two+{n}") for n in range(1, 7)]
+WINDOW_MS = 10_000
+RETENTION_MS = 240_000
+# The default segment interval is half the retention.
+SEGMENT_MS = 120_000
+HUGE_MS = 3 * 2**61
+# Station, window start and weather, in two segments. Within a segment, key order and time order agree.
+WEATHER = [
+    (11, 90_000, "fog"),
+    (14, 100_000, "mist"),
+    (14, 110_000, "rain"),
+    (17, 110_000, "hail"),
+    (12, 120_000, "snow"),
+    (14, 130_000, "sleet"),
+    (14, 150_000, "thaw"),
+    (19, 150_000, "sun"),
+]
 
 
 def key(number: int) -> bytes:
@@ -41,7 +51,7 @@ def opened(
     *,
     name: str = "windows",
     retention_ms: int = RETENTION_MS,
-    window_size_ms: int = 3,
+    window_size_ms: int = WINDOW_MS,
     retain_duplicates: bool = False,
 ) -> Window:
     return task.open(
@@ -67,53 +77,52 @@ def duplicates(task: TaskUnderTest) -> Window:
 
 class TestOneKey:
     @pytest.mark.case("W-01")
-    def test_fetch_gives_the_windows_of_the_key_alone(self, store: Window) -> None:
-        fill(store, FIRST)
-        assert ["zero"] == values(store.fetch(key(0), T0 - 3, T0 + 3))
+    def test_fetch_returns_only_the_windows_of_its_key(self, store: Window) -> None:
+        fill(store, WEATHER)
+        assert [(110_000, b"hail")] == list(store.fetch(key(17), 90_000, 150_000))
 
     @pytest.mark.case("W-02")
     def test_a_window_is_found_by_its_start(self, store: Window) -> None:
-        fill(store, FIRST + SECOND)
-        found = [store.fetch_one(key(2), T0 + 2 + n) for n in range(1, 7)]
-        assert [f"two+{n}".encode() for n in range(1, 7)] == found
+        fill(store, WEATHER)
+        found = [store.fetch_one(key(14), start) for start in (100_000, 105_000, 110_000, 120_000, 130_000)]
+        assert [b"mist", None, b"rain", None, b"sleet"] == found
 
     @pytest.mark.case("W-03", "W-04", "W-05", "W-06", "W-07")
     @pytest.mark.parametrize(
-        ("number", "first", "last", "expected"),
+        ("station", "first", "last", "expected"),
         [
-            (2, -5, 1, []),
-            (2, -4, 2, ["two"]),
-            (2, -3, 3, ["two", "two+1"]),
-            (2, 2, 8, ["two", "two+1", "two+2", "two+3", "two+4", "two+5", "two+6"]),
-            (2, 3, 9, ["two+1", "two+2", "two+3", "two+4", "two+5", "two+6"]),
-            (2, 9, 15, []),
-            (2, 2, 5, ["two", "two+1", "two+2", "two+3"]),
-            (2, 3, 6, ["two+1", "two+2", "two+3", "two+4"]),
-            (3, 3, 6, []),
-            (2, 8, 11, ["two+6"]),
+            (14, 0, 99_999, []),
+            (14, 0, 100_000, ["mist"]),
+            (14, 100_000, 110_000, ["mist", "rain"]),
+            (14, 100_000, 150_000, ["mist", "rain", "sleet", "thaw"]),
+            (14, 100_001, 149_999, ["rain", "sleet"]),
+            (14, 110_000, 130_000, ["rain", "sleet"]),
+            (14, 130_001, 149_999, []),
+            (14, 150_000, 900_000, ["thaw"]),
+            (14, 150_001, 900_000, []),
+            (12, 120_001, 150_000, []),
         ],
     )
-    def test_both_ends_of_an_interval_are_included(
-        self, store: Window, number: int, first: int, last: int, expected: list[str]
+    def test_a_time_range_includes_both_bounds(
+        self, store: Window, station: int, first: int, last: int, expected: list[str]
     ) -> None:
-        fill(store, FIRST + SECOND)
-        assert expected == values(store.fetch(key(number), T0 + first, T0 + last))
-        assert expected[::-1] == values(store.backward_fetch(key(number), T0 + first, T0 + last))
+        fill(store, WEATHER)
+        assert expected == values(store.fetch(key(station), first, last))
+        assert expected[::-1] == values(store.backward_fetch(key(station), first, last))
 
     @pytest.mark.case("W-20")
     def test_a_second_write_replaces_and_none_deletes(self, store: Window) -> None:
-        store.put(key(1), b"one", 0)
-        store.put(key(1), b"one v2", 0)
-        assert [(0, b"one v2")] == list(store.fetch(key(1), 0, 0))
-        store.put(key(1), None, 0)
-        assert [] == list(store.fetch(key(1), 0, 0))
+        fill(store, [(11, 40_000, "drizzle"), (11, 40_000, "downpour")])
+        assert [(40_000, b"downpour")] == list(store.fetch(key(11), 0, 50_000))
+        store.put(key(11), None, 40_000)
+        assert [] == list(store.fetch(key(11), 0, 50_000))
 
     @pytest.mark.case("W-21")
     def test_an_unknown_window_is_none(self, store: Window) -> None:
-        assert store.fetch_one(key(1), 0) is None
+        assert store.fetch_one(key(11), 40_000) is None
 
     @pytest.mark.case("W-22")
-    def test_a_key_is_bytes(self, store: Window) -> None:
+    def test_a_key_of_none_is_rejected(self, store: Window) -> None:
         with pytest.raises(TypeError):
             store.put(None, b"x", 0)  # type: ignore[arg-type]
         with pytest.raises(TypeError):
@@ -126,9 +135,9 @@ class TestOneKey:
             store.put(key(1), b"x", -1)
 
     def test_an_interval_before_time_or_inverted_is_empty(self, store: Window) -> None:
-        fill(store, FIRST)
-        assert [] == list(store.fetch(key(0), -10, -1))
-        assert [] == list(store.fetch(key(0), T0 + 1, T0))
+        fill(store, WEATHER)
+        assert [] == list(store.fetch(key(11), -10, -1))
+        assert [] == list(store.fetch(key(11), 90_001, 90_000))
         assert [] == list(store.fetch_all(-10, -1))
 
     def test_an_empty_value_is_a_value(self, store: Window) -> None:
@@ -136,110 +145,111 @@ class TestOneKey:
         assert b"" == store.fetch_one(key(1), 0)
 
     @pytest.mark.case("W-23")
-    def test_a_key_that_begins_with_another_is_not_taken_for_it(self, task: TaskUnderTest) -> None:
+    def test_a_key_is_not_confused_with_a_longer_one_and_window_ends_do_not_overflow(self, task: TaskUnderTest) -> None:
         store = opened(task, retention_ms=HUGE_MS, window_size_ms=HUGE_MS)
-        for number, (name, start) in enumerate(
-            [(b"a", 0), (b"aa", 0), (b"a", 1), (b"aa", 1), (b"a", HUGE_MS - 1)], start=1
-        ):
-            store.put(name, f"000{number}".encode(), start)
-        assert ["0001", "0003", "0005"] == values(store.fetch(b"a", 0, MAX_TIME_MS))
-        assert ["0001", "0003", "0005"] == values(store.fetch_range(b"a", b"a", 0, MAX_TIME_MS))
-        assert ["0002", "0004"] == values(store.fetch_range(b"aa", b"aa", 0, MAX_TIME_MS))
-        last = list(store.fetch_range(b"a", b"a", HUGE_MS - 1, MAX_TIME_MS))
-        assert [(Windowed(b"a", HUGE_MS - 1, MAX_TIME_MS), b"0005")] == last
+        # The first byte of this start is larger than "2", so the stored key of cam sorts after those of cam2.
+        far = 2**62
+        for camera, start, seen in [
+            (b"cam2", 8, b"owl"),
+            (b"cam", far, b"fox"),
+            (b"cam", 8, b"elk"),
+            (b"cam2", far, b"bat"),
+        ]:
+            store.put(camera, seen, start)
+        for camera, expected in ((b"cam", ["elk", "fox"]), (b"cam2", ["owl", "bat"])):
+            assert expected == values(store.fetch(camera, 0, MAX_TIME_MS))
+            assert expected == values(store.fetch_range(camera, camera, 0, MAX_TIME_MS))
+        assert [(Windowed(b"cam", far, MAX_TIME_MS), b"fox")] == list(
+            store.fetch_range(b"cam", b"cam", far, MAX_TIME_MS)
+        )
 
     @pytest.mark.case("W-24")
-    def test_binary_keys_of_any_length_do_not_mix(self, task: TaskUnderTest) -> None:
-        store = opened(task, retain_duplicates=True, retention_ms=60_000)
-        one, two, three = b"\0", b"\0\0", b"\0\0\0"
-        records = [(one, 1, 0), (two, 2, 0), (three, 3, 0), (one, 4, 1), (two, 5, 59_999), (three, 6, 59_999)]
-        for name, value, start in [*records, (one, 7, 59_999), (two, 8, 59_999), (three, 9, 59_999)]:
-            store.put(name, str(value).encode(), start)
-        assert ["1", "4", "7"] == values(store.fetch(one, 0, MAX_TIME_MS))
-        assert ["2", "5", "8"] == values(store.fetch(two, 0, MAX_TIME_MS))
-        assert ["3", "6", "9"] == values(store.fetch(three, 0, MAX_TIME_MS))
+    def test_keys_that_differ_only_in_trailing_zero_bytes_do_not_mix(self, duplicates: Window) -> None:
+        # A small window start begins with zero bytes too, so the stored keys interleave.
+        names = [b"\x07" + bytes(zeros) for zeros in (0, 1, 4, 8)]
+        starts = [0, 256, 256, SEGMENT_MS - 1]
+        for turn, start in enumerate(starts):
+            for name in names:
+                duplicates.put(name, b"%d/%d" % (len(name), turn), start)
+        for name in names:
+            expected = [(start, b"%d/%d" % (len(name), turn)) for turn, start in enumerate(starts)]
+            assert expected == list(duplicates.fetch(name, 0, MAX_TIME_MS))
 
 
 class TestAllKeys:
     @pytest.mark.case("W-08", "W-09")
-    def test_all_is_in_order_of_time(self, store: Window) -> None:
-        fill(store, FIRST)
-        expected = [(Windowed(key(n), start, start + 3), value.encode()) for n, start, value in FIRST]
+    def test_all_windows_are_returned_in_time_order_or_its_reverse(self, store: Window) -> None:
+        fill(store, WEATHER)
+        expected = [(Windowed(key(n), start, start + WINDOW_MS), value.encode()) for n, start, value in WEATHER]
         assert expected == list(store.all())
         assert expected[::-1] == list(store.backward_all())
 
     @pytest.mark.case("W-10")
     def test_deleted_windows_are_left_out(self, store: Window) -> None:
-        fill(store, [(n, T0 + n, str(n)) for n in range(5)])
-        store.put(key(1), None, T0 + 1)
-        store.put(key(3), None, T0 + 3)
-        assert ["0", "2", "4"] == values(store.all())
+        fill(store, WEATHER)
+        for station, start in ((11, 90_000), (14, 110_000), (14, 130_000)):
+            store.put(key(station), None, start)
+        assert ["mist", "hail", "snow", "thaw", "sun"] == values(store.all())
 
     @pytest.mark.case("W-11")
     def test_the_order_of_writes_does_not_matter(self, store: Window) -> None:
-        fill(store, [(n, T0 + n, str(n)) for n in (4, 0, 3, 1, 2)])
-        assert ["0", "1", "2", "3", "4"] == values(store.all())
+        fill(store, sorted(WEATHER, key=lambda report: report[2]))
+        assert [weather for _, _, weather in WEATHER] == values(store.all())
 
     @pytest.mark.case("W-12")
-    def test_an_iterator_closed_early_takes_nothing_away(self, store: Window) -> None:
-        fill(store, FIRST)
+    def test_closing_an_iterator_early_does_not_affect_the_next(self, store: Window) -> None:
+        fill(store, WEATHER)
         with store.all() as entries:
             next(entries)
-        assert 6 == len(list(store.all()))
+        assert len(WEATHER) == len(list(store.all()))
 
     @pytest.mark.case("W-13", "W-14")
     @pytest.mark.parametrize(
         ("first", "last", "expected"),
         [
-            (1, 4, ["one", "two", "three", "four"]),
-            (0, 3, ["zero", "one", "two", "three"]),
-            (1, 5, ["one", "two", "three", "four", "five"]),
+            (0, 100_000, ["fog", "mist"]),
+            (110_000, 130_000, ["rain", "hail", "snow", "sleet"]),
+            (120_001, 150_000, ["sleet", "thaw", "sun"]),
         ],
     )
-    def test_fetch_all_cuts_by_time(self, store: Window, first: int, last: int, expected: list[str]) -> None:
-        fill(store, FIRST)
-        assert expected == values(store.fetch_all(T0 + first, T0 + last))
-        assert expected[::-1] == values(store.backward_fetch_all(T0 + first, T0 + last))
+    def test_fetch_all_filters_by_time(self, store: Window, first: int, last: int, expected: list[str]) -> None:
+        fill(store, WEATHER)
+        assert expected == values(store.fetch_all(first, last))
+        assert expected[::-1] == values(store.backward_fetch_all(first, last))
 
     @pytest.mark.case("W-15", "W-16", "W-17", "W-18", "W-19")
     @pytest.mark.parametrize(
         ("lower", "upper", "first", "last", "expected"),
         [
-            (0, 1, -3, 3, ["zero", "one"]),
-            (1, 3, -3, 3, ["one", "two", "three"]),
-            (0, 5, -3, 3, ["zero", "one", "two", "three"]),
-            (0, 5, -3, 8, ["zero", "one", "two", "three", "four", "five"]),
-            (0, 5, 2, 8, ["two", "three", "four", "five"]),
-            (4, 5, 2, 3, []),
-            (0, 3, 3, 8, []),
-            (None, 2, -3, 8, ["zero", "one", "two"]),
-            (2, None, -3, 8, ["two", "three", "four", "five"]),
-            (None, None, -3, 8, ["zero", "one", "two", "three", "four", "five"]),
+            (11, 12, 0, 200_000, ["fog", "snow"]),
+            (14, 17, 0, 200_000, ["mist", "rain", "hail", "sleet", "thaw"]),
+            (12, 17, 110_000, 120_000, ["rain", "hail", "snow"]),
+            (11, 19, 130_000, 200_000, ["sleet", "thaw", "sun"]),
+            (15, 16, 0, 200_000, []),
+            (17, 19, 110_001, 149_999, []),
+            (None, 13, 0, 200_000, ["fog", "snow"]),
+            (17, None, 0, 200_000, ["hail", "sun"]),
+            (None, None, 0, 110_000, ["fog", "mist", "rain", "hail"]),
         ],
     )
-    def test_key_ranges_include_both_ends_and_may_be_open(
-        self,
-        store: Window,
-        lower: int | None,
-        upper: int | None,
-        first: int,
-        last: int,
-        expected: list[str],
+    def test_a_key_range_includes_both_bounds_and_may_be_open(
+        self, store: Window, lower: int | None, upper: int | None, first: int, last: int, expected: list[str]
     ) -> None:
-        fill(store, FIRST)
+        fill(store, WEATHER)
         first_key, last_key = (None if bound is None else key(bound) for bound in (lower, upper))
-        assert expected == values(store.fetch_range(first_key, last_key, T0 + first, T0 + last))
-        assert expected[::-1] == values(store.backward_fetch_range(first_key, last_key, T0 + first, T0 + last))
+        assert expected == values(store.fetch_range(first_key, last_key, first, last))
+        assert expected[::-1] == values(store.backward_fetch_range(first_key, last_key, first, last))
 
     @pytest.mark.case("W-25")
-    def test_a_range_of_one_key_gives_what_the_key_gives(self, store: Window) -> None:
-        fill(store, [(1, 0, "one"), (2, 1, "two"), (2, 2, "three"), (3, 3, "four")])
-        assert values(store.fetch(key(2), 0, 5)) == values(store.fetch_range(key(2), key(2), 0, 5)) == ["two", "three"]
+    def test_a_range_of_one_key_equals_a_fetch_of_that_key(self, store: Window) -> None:
+        fill(store, WEATHER)
+        assert ["mist", "rain", "sleet"] == values(store.fetch(key(14), 0, 140_000))
+        assert ["mist", "rain", "sleet"] == values(store.fetch_range(key(14), key(14), 0, 140_000))
 
     def test_keys_come_before_times_on_disk_and_after_them_in_memory(self, store: Window) -> None:
-        for name, start in ((b"a", 0), (b"b", 0), (b"a", 1), (b"b", 1), (b"a", 100_000)):
+        for name, start in ((b"a", 0), (b"b", 0), (b"a", 1), (b"b", 1), (b"a", SEGMENT_MS)):
             store.put(name, b"", start)
-        by_key = [(b"a", 0), (b"a", 1), (b"b", 0), (b"b", 1), (b"a", 100_000)]
+        by_key = [(b"a", 0), (b"a", 1), (b"b", 0), (b"b", 1), (b"a", SEGMENT_MS)]
         expected = by_key if store.persistent() else sorted(by_key, key=lambda pair: pair[::-1])
         assert expected == [(windowed.key, windowed.start_ms) for windowed, _ in store.all()]
         assert expected[::-1] == [(windowed.key, windowed.start_ms) for windowed, _ in store.backward_all()]
@@ -248,41 +258,41 @@ class TestAllKeys:
 class TestIterators:
     @pytest.mark.case("W-29")
     def test_peeking_does_not_advance(self, store: Window) -> None:
-        store.put(key(1), b"one", 0)
-        entries = store.fetch_all(0, 0)
-        assert entries.peek_next_key() == entries.peek_next_key() == Windowed(key(1), 0, 3)
-        assert (Windowed(key(1), 0, 3), b"one") == next(entries)
+        fill(store, WEATHER)
+        entries = store.fetch_all(115_000, 125_000)
+        assert entries.peek_next_key() == entries.peek_next_key() == Windowed(key(12), 120_000, 130_000)
+        assert (Windowed(key(12), 120_000, 130_000), b"snow") == next(entries)
         assert not entries.has_next()
 
     @pytest.mark.case("W-30")
-    def test_the_key_of_a_key_s_windows_is_their_start(self, store: Window) -> None:
-        store.put(key(1), b"one", 7)
-        assert 7 == store.fetch(key(1), 0, 10).peek_next_key()
+    def test_an_iterator_over_one_key_peeks_at_window_starts(self, store: Window) -> None:
+        fill(store, WEATHER)
+        assert 110_000 == store.fetch(key(14), 105_000, 200_000).peek_next_key()
 
     @pytest.mark.case("W-31")
-    def test_an_iterator_sees_what_is_written_before_it_comes_there(self, store: Window) -> None:
-        fill(store, [(1, 0, "one"), (1, 30, "two")])
+    def test_an_iterator_sees_writes_ahead_of_it(self, store: Window) -> None:
+        fill(store, WEATHER[:1])
         entries = store.all()
-        fill(store, [(1, 60, "three"), (2, 90, "four")])
-        assert ["one", "two", "three", "four"] == values(entries)
+        fill(store, WEATHER[1:4])
+        assert ["fog", "mist", "rain", "hail"] == values(entries)
 
     @pytest.mark.case("W-32")
     def test_closing_the_store_ends_its_iterators(self, store: Window) -> None:
-        fill(store, [(1, 1, "one"), (1, 2, "two"), (1, 3, "three")])
-        entries = store.fetch(key(1), 1, 3)
+        fill(store, WEATHER)
+        entries = store.fetch(key(14), 0, 200_000)
         next(entries)
         assert entries.has_next()
         store.close()
         assert not entries.has_next()
         with pytest.raises(InvalidStateStore):
-            store.fetch(key(1), 1, 3)
+            store.fetch(key(14), 0, 200_000)
 
     @transactional
     def test_a_committed_iterator_stays_on_its_version(self, store: Window) -> None:
-        fill(store, [(1, 0, "one"), (1, 100_000, "two")])
+        fill(store, [(1, 0, "one"), (1, SEGMENT_MS, "two")])
         store.commit(2)
         entries = store.all(Isolation.READ_COMMITTED)
-        fill(store, [(1, 0, "changed"), (1, 100_000, "changed"), (1, 100_001, "three")])
+        fill(store, [(1, 0, "changed"), (1, SEGMENT_MS, "changed"), (1, SEGMENT_MS + 1, "three")])
         store.commit(5)
         assert ["one", "two"] == values(entries)
         assert ["changed", "changed", "three"] == values(store.all(Isolation.READ_COMMITTED))
@@ -315,22 +325,33 @@ class TestIsolation:
 
 class TestDuplicates:
     @pytest.mark.case("W-33")
-    def test_every_value_written_is_kept(self, duplicates: Window) -> None:
-        written = ["zero", "zero", "zero+", "zero++"]
-        fill(duplicates, [(0, T0, value) for value in written])
-        for shift in range(4):
-            assert written == values(duplicates.fetch(key(0), T0 - 3 + shift, T0 + 3 + shift))
-        assert [] == values(duplicates.fetch(key(0), T0 + 1, T0 + 7))
+    def test_a_store_with_duplicates_keeps_every_value(self, duplicates: Window) -> None:
+        written = ["gust", "lull", "gust", "gust", "squall"]
+        fill(duplicates, [(11, 70_000, value) for value in written])
+        for first, last in ((0, 70_000), (70_000, 70_000), (70_000, 200_000)):
+            assert written == values(duplicates.fetch(key(11), first, last))
+        assert [] == values(duplicates.fetch(key(11), 70_001, 200_000))
 
     @pytest.mark.case("W-34")
     def test_duplicates_come_in_the_order_written(self, duplicates: Window) -> None:
-        fill(duplicates, [(1, 0, "one"), (1, 0, "one-2"), (1, 30, "two"), (1, 30, "two-2"), (1, 60, "three")])
-        expected = [(0, b"one"), (0, b"one-2"), (30, b"two"), (30, b"two-2")]
-        assert expected == list(duplicates.fetch(key(1), 0, 30))
-        assert expected[::-1] == list(duplicates.backward_fetch(key(1), 0, 30))
+        fill(
+            duplicates,
+            [
+                (11, 20_000, "west"),
+                (11, 10_000, "south"),
+                (11, 30_000, "calm"),
+                (11, 20_000, "east"),
+                (11, 10_000, "north"),
+            ],
+        )
+        expected = [(10_000, b"south"), (10_000, b"north"), (20_000, b"west"), (20_000, b"east")]
+        assert expected == list(duplicates.fetch(key(11), 0, 29_999))
+        assert expected[::-1] == list(duplicates.backward_fetch(key(11), 0, 29_999))
 
     @pytest.mark.case("W-35")
-    def test_a_deletion_is_ignored_and_logged(self, task: TaskUnderTest, duplicates: Window) -> None:
+    def test_with_duplicates_a_delete_is_logged_but_removes_nothing(
+        self, task: TaskUnderTest, duplicates: Window
+    ) -> None:
         duplicates.put(key(1), b"one", 0)
         duplicates.put(key(1), None, 0)
         assert ["one"] == values(duplicates.fetch(key(1), 0, 0))
@@ -339,7 +360,7 @@ class TestDuplicates:
         ]
 
     @pytest.mark.case("W-36")
-    def test_each_write_has_its_own_changelog_key(self, task: TaskUnderTest, duplicates: Window) -> None:
+    def test_each_duplicate_has_its_own_changelog_key(self, task: TaskUnderTest, duplicates: Window) -> None:
         duplicates.put(key(1), b"one", 0)
         duplicates.put(key(1), b"one", 0)
         assert [bytes(11) + b"\1", bytes(11) + b"\2"] == [record.key[4:] for record in task.logged]
@@ -367,22 +388,25 @@ class TestDuplicates:
 
 @pytest.mark.case("W-55")
 def test_the_position_is_that_of_the_newest_write(task: TaskUnderTest, store: Window) -> None:
-    for offset in range(1, 5):
-        task.at(offset)
-        store.put(key(offset), b"", 0)
-    assert Position({"": {0: 4}}) == store.position()
+    for offset, report in enumerate(WEATHER, start=500):
+        task.at(offset, topic="weather", partition=2)
+        fill(store, [report])
+    assert Position({"weather": {2: 507}}) == store.position()
 
 
 @pytest.mark.case("W-56")
 @pytest.mark.parametrize(
-    ("retention_ms", "window_size_ms", "interval_ms"), [(2, 3, None), (-1, 3, None), (3, -1, None), (3, 3, 0)]
+    ("retention_ms", "window_size_ms", "interval_ms"),
+    [(999, 1000, None), (-60, 10, None), (60, -10, None), (60, 10, 0)],
 )
-def test_impossible_lengths_are_refused(retention_ms: int, window_size_ms: int, interval_ms: int | None) -> None:
+def test_invalid_window_size_retention_or_segment_interval_is_rejected(
+    retention_ms: int, window_size_ms: int, interval_ms: int | None
+) -> None:
     with pytest.raises(ValueError, match="ms"):
         Window("s", retention_ms=retention_ms, window_size_ms=window_size_ms, segment_interval_ms=interval_ms)
 
 
 @pytest.mark.case("W-56")
-def test_a_store_has_a_name() -> None:
+def test_a_window_store_needs_a_name() -> None:
     with pytest.raises(TypeError):
         Window(None, retention_ms=3, window_size_ms=3)  # type: ignore[arg-type]

@@ -16,15 +16,14 @@ from statestore.kinds.window import Window
 from statestore.layouts import window as layout
 from statestore.store import Isolation
 from tests.statestore.conftest import PERSISTENT, SETUPS, TRANSACTIONAL, TaskUnderTest
-from tests.statestore.kinds.test_window import HUGE_MS, RETENTION_MS, fill, key, opened, values
+from tests.statestore.kinds.test_window import HUGE_MS, RETENTION_MS, SEGMENT_MS, WINDOW_MS, fill, key, opened, values
 
 on_disk = pytest.mark.parametrize("setup", PERSISTENT, ids=str)
 in_memory = pytest.mark.parametrize("setup", [setup for setup in SETUPS if not setup.persistent], ids=str)
 transactional = pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 
-MINUTE_MS = 60_000
 DROPPED = "dropped-records-total"
-PUTS = [(0, 120_000), (1, 150_000), (2, 180_000), (4, 240_000), (5, 270_000), (6, 300_000), (7, 330_000), (8, 360_000)]
+PUTS = [(21, 30_000), (22, 125_000), (23, 359_999), (24, 360_000), (25, 250_000), (26, 700_000), (27, 470_000)]
 
 
 @pytest.fixture
@@ -56,115 +55,113 @@ def put(store: Window, number: int, start: int) -> None:
 
 class TestSegments:
     @pytest.mark.case("W-38", "W-40")
-    def test_they_follow_stream_time(self, store: Window) -> None:
-        expected = [[2], [2], [2, 3], [2, 3, 4], [2, 3, 4], [3, 4, 5], [3, 4, 5], [4, 5, 6]]
+    def test_segments_are_created_and_dropped_as_stream_time_advances(self, store: Window) -> None:
+        expected = [[0], [0, 1], [0, 1, 2], [1, 2, 3], [1, 2, 3], [3, 5], [3, 5]]
         found = []
         for number, start in PUTS:
             put(store, number, start)
             found.append(segments(store))
         assert expected == found
-        assert [] == list(store.fetch(key(4), 0, 240_000))
+        # Its segment is still there, but the window is past the retention.
+        assert [] == list(store.fetch(key(24), 0, 700_000))
 
     @pytest.mark.case("W-39")
-    def test_reads_begin_exactly_one_after_the_retention(self, store: Window) -> None:
-        for number, start in PUTS[:5]:
-            put(store, number, start)
-        assert [] == list(store.fetch(key(0), 120_000 - 3, 120_000 + 3))
-        assert [] == list(store.fetch(key(1), 150_000 - 3, 150_000 + 3))
-        assert ["2", "4", "5"] == values(store.all())
-        put(store, 1, 150_001)
-        assert ["1", "2", "4", "5"] == values(store.all())
+    def test_a_window_expires_exactly_one_retention_after_its_start(self, store: Window) -> None:
+        put(store, 1, 150_000)
+        put(store, 2, 150_001)
+        put(store, 3, 150_000 + RETENTION_MS)
+        assert [] == list(store.fetch(key(1), 0, 200_000))
+        assert ["2", "3"] == values(store.all())
+        put(store, 4, 150_001 + RETENTION_MS)
+        assert ["3", "4"] == values(store.all())
 
     @pytest.mark.case("W-42")
-    def test_duplicates_expire_like_the_rest(self, task: TaskUnderTest) -> None:
+    def test_duplicates_expire_like_other_windows(self, task: TaskUnderTest) -> None:
         store = opened(task, retain_duplicates=True)
-        for start in (0, 59_999, 59_999, 60_000):
-            put(store, 1, start)
-        assert 4 == len(list(store.fetch(key(1), 0, 240_000)))
-        assert [0, 1] == segments(store)
-        put(store, 1, 180_000)
-        assert [180_000] == [start for start, _ in store.fetch(key(1), 0, 240_000)]
-        assert [1, 3] == segments(store)
-        put(store, 1, 300_000)
-        assert [300_000] == [start for start, _ in store.fetch(key(1), 240_000, 1_000_000)]
-        assert [3, 5] == segments(store)
+        steps = [
+            ([200_000, 200_000, 250_000, 250_000], [200_000, 200_000, 250_000, 250_000], [1, 2]),
+            ([470_000], [250_000, 250_000, 470_000], [1, 2, 3]),
+            ([730_000], [730_000], [6]),
+        ]
+        for written, readable, live in steps:
+            for start in written:
+                put(store, 8, start)
+            assert readable == [start for start, _ in store.fetch(key(8), 0, HUGE_MS)]
+            assert live == segments(store)
 
     @pytest.mark.case("W-45", "W-46")
-    def test_what_comes_for_a_dead_segment_makes_none(self, task: TaskUnderTest, store: Window) -> None:
-        put(store, 0, 0)
-        put(store, 1, MINUTE_MS)
-        put(store, 2, 7 * MINUTE_MS)
-        put(store, 3, 0)
-        assert [7] == segments(store)
+    def test_a_write_for_an_expired_segment_does_not_recreate_it(self, task: TaskUnderTest, store: Window) -> None:
+        for number, start in enumerate((130_000, 260_000, 1_150_000, 140_000)):
+            put(store, number, start)
+        assert [9] == segments(store)
         assert 1 == dropped(task, store)
 
     @pytest.mark.case("W-47")
-    def test_every_form_of_read_is_cut(self, task: TaskUnderTest) -> None:
-        store = opened(task, retention_ms=1000)
-        for number, start in enumerate((10, 500, 1000, 60_000)):
+    def test_every_kind_of_read_hides_expired_windows(self, task: TaskUnderTest) -> None:
+        store = opened(task, retention_ms=20_000)
+        for number, start in enumerate((22_000, 31_000, 51_000)):
             put(store, number, start)
-        everything = (0, 100_000)
-        assert ["3"] == values(store.all()) == values(store.fetch_all(*everything))
-        assert ["3"] == values(store.fetch_range(key(0), key(3), *everything))
-        assert [] == values(store.fetch(key(2), *everything))
-        assert [None, b"3"] == [store.fetch_one(key(2), 1000), store.fetch_one(key(3), 60_000)]
+        assert ["2"] == values(store.all()) == values(store.fetch_all(0, 55_000))
+        assert ["2"] == values(store.fetch_range(key(0), key(2), 0, 55_000))
+        assert [] == values(store.fetch(key(1), 0, 55_000))
+        assert [None, b"2"] == [store.fetch_one(key(1), 31_000), store.fetch_one(key(2), 51_000)]
 
     @pytest.mark.case("W-48")
-    def test_a_removed_window_is_gone(self, store: Window) -> None:
-        put(store, 1, 10)
-        store.put(key(1), None, 10)
-        assert [] == list(store.fetch(key(1), 0, 1000))
+    def test_a_window_is_removed_from_an_older_segment(self, store: Window) -> None:
+        put(store, 5, 80_000)
+        put(store, 5, 190_000)
+        store.put(key(5), None, 80_000)
+        assert [190_000] == [start for start, _ in store.fetch(key(5), 0, 200_000)]
 
     @pytest.mark.case("W-28")
-    def test_an_interval_that_is_wholly_expired_is_empty(self, store: Window) -> None:
-        put(store, 1, 0)
-        put(store, 1, 4 * RETENTION_MS)
-        assert [] == list(store.fetch(key(1), 0, 10))
+    def test_a_fully_expired_time_range_is_empty(self, store: Window) -> None:
+        put(store, 5, 80_000)
+        put(store, 5, 2_000_000)
+        assert [] == list(store.fetch(key(5), 50_000, 150_000))
 
 
 class TestLateness:
     @pytest.mark.case("W-27")
     def test_a_late_write_is_counted_and_dropped(self, task: TaskUnderTest, store: Window) -> None:
-        fill(store, [(1, 240_000, "initial"), (1, 0, "late"), (1, 120_001, "on time")])
+        fill(store, [(7, 900_000, "newest"), (7, 660_001, "oldest kept"), (7, 300_000, "stale")])
         assert 1 == dropped(task, store)
         assert task.stores.metrics.figures(store.name)["dropped-records-rate"] > 0
-        assert ["on time", "initial"] == values(store.all())
+        assert ["oldest kept", "newest"] == values(store.all())
 
     @pytest.mark.case("W-54")
-    def test_on_disk_a_segment_is_late_as_a_whole_in_memory_every_window_by_itself(
+    def test_lateness_is_judged_by_segment_on_disk_and_by_window_in_memory(
         self, task: TaskUnderTest, store: Window
     ) -> None:
-        put(store, 1, 200_000)
-        put(store, 2, 79_999)
+        put(store, 1, 400_000)
+        put(store, 2, 160_000)
         assert (0 if store.persistent() else 1) == dropped(task, store)
-        put(store, 3, 80_001)
+        put(store, 3, 160_001)
         assert ["3", "1"] == values(store.all())
 
     def test_a_late_write_is_in_the_changelog_as_in_kafka_streams(self, task: TaskUnderTest, store: Window) -> None:
-        put(store, 1, 240_000)
+        put(store, 1, 900_000)
         put(store, 1, 0)
-        assert [layout.pack(key(1), 240_000), layout.pack(key(1), 0)] == [record.key for record in task.logged]
+        assert [layout.pack(key(1), 900_000), layout.pack(key(1), 0)] == [record.key for record in task.logged]
 
 
 class TestOpenIterators:
     @pytest.mark.case("W-44")
     @on_disk
-    def test_on_disk_they_lose_segments_that_are_dropped(self, store: Window) -> None:
-        for number, start in enumerate((0, MINUTE_MS, 2 * MINUTE_MS)):
-            store.put(key(1), str(number).encode(), start)
-        entries = store.fetch(key(1), 0, 2 * MINUTE_MS)
-        put(store, 1, 3 * MINUTE_MS)
-        assert ["1", "2"] == values(entries)
+    def test_on_disk_an_open_iterator_loses_a_dropped_segment(self, store: Window) -> None:
+        fill(store, [(6, 20_000, "dawn"), (6, 140_000, "noon"), (6, 200_000, "tea"), (6, 255_000, "dusk")])
+        entries = store.fetch(key(6), 0, 300_000)
+        put(store, 9, 365_000)
+        assert ["noon", "tea", "dusk"] == values(entries)
 
     @pytest.mark.case("W-52")
     @in_memory
-    def test_in_memory_they_keep_them(self, store: Window) -> None:
-        fill(store, [(1, 0, "a"), (2, 5, "b"), (1, 10, "c"), (2, 15, "d")])
-        first, second = store.fetch(key(1), 0, 50), store.fetch(key(2), 0, 50)
-        put(store, 1, 2 * RETENTION_MS)
-        assert ["a", "c"] == values(first)
-        assert ["b", "d"] == values(second)
-        assert [] == list(store.fetch(key(1), 0, 50))
+    def test_in_memory_an_open_iterator_keeps_a_dropped_segment(self, store: Window) -> None:
+        fill(store, [(6, 20_000, "dawn"), (6, 140_000, "noon"), (9, 130_000, "ebb")])
+        days, tides = store.fetch(key(6), 0, 300_000), store.fetch(key(9), 0, 300_000)
+        put(store, 9, 3_000_000)
+        assert ["ebb"] == values(tides)
+        assert ["dawn", "noon"] == values(days)
+        assert [] == list(store.fetch(key(6), 0, 300_000))
 
     @in_memory
     def test_readers_may_open_them_while_segments_are_dropped(self, store: Window, often_switching: None) -> None:
@@ -180,30 +177,29 @@ class TestOpenIterators:
             reading = [readers.submit(read) for _ in range(2)]
             try:
                 for number in range(1_000):
-                    put(store, 1, number * MINUTE_MS)
+                    put(store, 1, number * SEGMENT_MS)
             finally:
                 ended.set()
             for one in reading:
                 one.result()
-        assert [998, 999] == [start // MINUTE_MS for start, _ in store.fetch(key(1), 0, HUGE_MS)]
+        assert [998, 999] == [start // SEGMENT_MS for start, _ in store.fetch(key(1), 0, HUGE_MS)]
 
     @pytest.mark.case("W-51")
     @in_memory
-    def test_an_iterator_keeps_the_lower_bound_of_its_start(self, store: Window) -> None:
-        names = ["one", "two", "three", "four", "five"]
-        fill(store, [(1, n * 30_000, name) for n, name in enumerate(names)])
-        entries = store.fetch_all(0, 120_000)
-        fill(store, [(1, 150_000, "six")])
-        assert names[1:] == values(entries)
-        assert ["three", "four", "five", "six"] == values(store.fetch_all(0, 150_000))
+    def test_an_iterator_applies_the_retention_as_of_its_opening(self, store: Window) -> None:
+        fill(store, [(6, 100_000, "dawn"), (6, 150_000, "noon"), (6, 345_000, "dusk")])
+        entries = store.fetch_all(0, 350_000)
+        fill(store, [(6, 400_000, "night")])
+        assert ["noon", "dusk"] == values(entries)
+        assert ["dusk", "night"] == values(store.fetch_all(0, 400_000))
 
     @transactional
     def test_a_committed_iterator_keeps_segments_that_a_commit_drops(self, store: Window) -> None:
         put(store, 1, 0)
-        put(store, 2, MINUTE_MS)
+        put(store, 2, SEGMENT_MS)
         store.commit(2)
         entries = store.all(Isolation.READ_COMMITTED)
-        put(store, 3, 10 * MINUTE_MS)
+        put(store, 3, 10 * SEGMENT_MS)
         store.commit(3)
         assert ["1", "2"] == values(entries)
 
@@ -213,67 +209,73 @@ class TestCommit:
     def test_a_rollback_brings_dropped_segments_back(self, store: Window) -> None:
         put(store, 1, 0)
         store.commit(1)
-        put(store, 2, 10 * MINUTE_MS)
+        put(store, 2, 10 * SEGMENT_MS)
         assert ([10], [0]) == (segments(store), segments(store, Isolation.READ_COMMITTED))
         store.rollback()
         assert ([0], ["1"]) == (segments(store), values(store.all()))
-        put(store, 2, 10 * MINUTE_MS)
+        put(store, 2, 10 * SEGMENT_MS)
         store.commit(2)
         assert [10] == segments(store, Isolation.READ_COMMITTED)
 
     @pytest.mark.case("W-43")
     @on_disk
-    def test_segments_that_are_dead_at_the_stored_stream_time_go_when_the_store_opens(
+    def test_leftover_expired_segments_are_dropped_by_a_write_and_on_opening(
         self, task: TaskUnderTest, store: Window
     ) -> None:
-        for number in range(7):
-            store.transaction.base.write({f"windows.{number * MINUTE_MS}": [(layout.pack(b"k", 0), b"")]})
-        store.put(key(1), b"", 6 * MINUTE_MS)
-        assert [4, 5, 6] == segments(store)
+        for number in range(2, 12):
+            store.transaction.base.write({f"windows.{number * SEGMENT_MS}": [(layout.pack(b"k", 0), b"")]})
+        store.put(key(1), b"", 11 * SEGMENT_MS)
+        assert [9, 10, 11] == segments(store)
         store.commit(1)
         store.transaction.base.write({"windows.0": [(layout.pack(b"k", 0), b"")]})
-        again = task.restart(Window("windows", retention_ms=RETENTION_MS, window_size_ms=3, **task.setup.options))
-        assert 6 * MINUTE_MS == again.stream_time_ms
-        assert [4, 5, 6] == segments(again)
+        again = task.restart(
+            Window("windows", retention_ms=RETENTION_MS, window_size_ms=WINDOW_MS, **task.setup.options)
+        )
+        assert 11 * SEGMENT_MS == again.stream_time_ms
+        assert [9, 10, 11] == segments(again)
 
     @on_disk
     def test_another_segment_interval_is_refused(self, task: TaskUnderTest, store: Window) -> None:
         put(store, 1, 0)
         store.commit(1)
         with pytest.raises(FormatUnsupported):
-            task.restart(Window("windows", retention_ms=10 * RETENTION_MS, window_size_ms=3, **task.setup.options))
+            task.restart(
+                Window("windows", retention_ms=10 * RETENTION_MS, window_size_ms=WINDOW_MS, **task.setup.options)
+            )
 
 
 class TestRestore:
     def restored(self, task: TaskUnderTest, records: list[ChangelogRecord], **options: Any) -> Window:
-        store = Window("again", retention_ms=RETENTION_MS, window_size_ms=3, **options, **task.setup.options)
+        store = Window("again", retention_ms=RETENTION_MS, window_size_ms=WINDOW_MS, **options, **task.setup.options)
         task.open(store).restore(records, offset=len(records))
         return store
 
     @pytest.mark.case("W-41", "W-37")
-    def test_it_gives_what_was_written(self, task: TaskUnderTest, store: Window) -> None:
+    def test_a_restore_gives_the_same_windows_segments_and_stream_time(
+        self, task: TaskUnderTest, store: Window
+    ) -> None:
         for number, start in PUTS:
             put(store, number, start)
         again = self.restored(task, task.logged)
-        assert ["5", "6", "7", "8"] == values(again.all())
-        assert [4, 5, 6] == segments(again)
-        assert (360_000, 8) == (again.stream_time_ms, again.committed_offset())
+        assert ["27", "26"] == values(again.all())
+        assert [3, 5] == segments(again)
+        assert (700_000, len(PUTS)) == (again.stream_time_ms, again.committed_offset())
         assert list(store.all(Isolation.READ_COMMITTED)) == [] or not store.transactional()
-        assert ["5", "6", "7", "8"] == values(again.all(Isolation.READ_COMMITTED))
+        assert ["27", "26"] == values(again.all(Isolation.READ_COMMITTED))
 
     @pytest.mark.case("W-50")
-    def test_what_is_dead_at_the_newest_time_of_a_batch_is_skipped_and_not_counted(self, task: TaskUnderTest) -> None:
-        times = [0, 360_000]
+    def test_a_restore_skips_windows_that_its_batch_expires_without_counting_them(self, task: TaskUnderTest) -> None:
+        times = [0, 6 * SEGMENT_MS]
         records = [ChangelogRecord("again", layout.pack(b"k", time), b"v", time) for time in times]
         again = self.restored(task, records)
         assert [6] == segments(again)
         assert 0 == dropped(task, again)
 
     @pytest.mark.case("W-53")
-    def test_windows_come_back_in_order(self, task: TaskUnderTest) -> None:
-        triples = [(1, 0, "one"), (2, 3, "two"), (3, 6, "three")]
+    def test_restored_windows_are_read_in_order(self, task: TaskUnderTest) -> None:
+        triples = [(6, 140_000, "noon"), (6, 20_000, "dawn"), (9, 200_000, "ebb")]
         records = [ChangelogRecord("again", layout.pack(key(n), at), value.encode(), at) for n, at, value in triples]
-        assert ["one", "two", "three"] == values(self.restored(task, records).fetch_all(0, 6))
+        assert ["dawn", "noon", "ebb"] == values(self.restored(task, records).fetch_all(0, 200_000))
 
     def test_a_restored_store_goes_on_with_the_sequence_of_its_duplicates(self, task: TaskUnderTest) -> None:
         store = opened(task, retain_duplicates=True)
@@ -284,5 +286,5 @@ class TestRestore:
 
     def test_a_segment_that_dies_during_a_restore_is_dropped_at_once(self, task: TaskUnderTest) -> None:
         again = self.restored(task, [ChangelogRecord("again", layout.pack(b"k", 0), b"v", 0)])
-        again.restore([ChangelogRecord("again", layout.pack(b"k", 360_000), b"v", 0)])
+        again.restore([ChangelogRecord("again", layout.pack(b"k", 6 * SEGMENT_MS), b"v", 0)])
         assert [6] == segments(again, Isolation.READ_COMMITTED)

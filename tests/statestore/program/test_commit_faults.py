@@ -35,73 +35,73 @@ def failing(*faults: Fault | None) -> FaultyProducers:
 
 
 @pytest.mark.case("TX-18")
-def test_a_retriable_error_is_not_noticed(start: Start, feed: Input) -> None:
+def test_a_retriable_commit_error_does_not_reach_the_caller(start: Start, feed: Input) -> None:
     program = start(make_producer=failing(RETRIABLE))
-    feed.send(2, keys=1)
+    feed.send(7, keys=1)
     program.run()
-    assert {"k0": 2} == program.content()["indexed"]
+    assert {"k0": 7} == program.content()["indexed"]
     assert (0, True) == (program.unavailable, program.task.is_open)
     exact(program, feed)
 
 
 @pytest.mark.case("TX-19")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_commits_of_which_a_third_fails_count_each_record_once(start: Start, feed: Input, seed: int) -> None:
+def test_randomly_failing_commits_count_each_record_once(start: Start, feed: Input, seed: int) -> None:
     seeded = random.Random(seed)
 
     def faults() -> Iterator[Fault | None]:
         for _ in range(40):
-            yield seeded.choice([RETRIABLE, ABORTABLE, TIMED_OUT, ANSWER_LOST]) if seeded.random() < 0.3 else None
+            yield seeded.choice([RETRIABLE, ABORTABLE, TIMED_OUT, ANSWER_LOST]) if seeded.random() < 1 / 3 else None
 
     program = start(make_producer=FaultyProducers(chain(OPENED, faults())))
     program.commit_every = 2
-    feed.send(25)
+    feed.send(34)
     program.run()
-    assert 25 == sum(program.content()["indexed"].values())
+    assert 34 == sum(program.content()["indexed"].values())
     exact(program, feed)
 
 
 @pytest.mark.case("TX-20")
-def test_five_errors_in_a_row_are_survived(start: Start, feed: Input) -> None:
+def test_several_failed_commits_in_a_row_count_each_record_once(start: Start, feed: Input) -> None:
     # Every failed commit is followed by an opening, whose claim succeeds.
-    five = chain.from_iterable(zip(repeat(ABORTABLE, 5), repeat(None)))
-    program = start(make_producer=failing(*five))
-    feed.send(200, keys=10)
+    in_a_row = chain.from_iterable(zip(repeat(ABORTABLE, 6), repeat(None)))
+    program = start(make_producer=failing(*in_a_row))
+    feed.send(126, keys=7)
     program.run()
-    assert 5 == program.unavailable
-    assert dict.fromkeys((f"k{number}" for number in range(10)), 20) == program.content()["indexed"]
+    assert 6 == program.unavailable
+    assert dict.fromkeys((f"k{number}" for number in range(7)), 18) == program.content()["indexed"]
     exact(program, feed)
 
 
 @pytest.mark.case("TX-21")
 @pytest.mark.parametrize(("fault", "repeated"), [(TIMED_OUT, 1), (ANSWER_LOST, 0), (FATAL, 1)])
-def test_an_unknown_outcome_is_found_out(start: Start, feed: Input, fault: Fault, repeated: int) -> None:
+def test_a_commit_with_an_unknown_outcome_is_resolved(start: Start, feed: Input, fault: Fault, repeated: int) -> None:
     program = start(make_producer=failing(None, fault))
     program.commit_every = 1_000
-    feed.send(100, keys=10)
+    feed.send(48, keys=6)
     program.run()
-    feed.send(100, keys=10)
+    feed.send(30, keys=6)
     program.run()
     assert repeated == program.unavailable
-    assert set(program.content()["indexed"].values()) == {20}
+    assert set(program.content()["indexed"].values()) == {13}
     assert program.task.is_open
     exact(program, feed)
 
 
 @pytest.mark.case("TX-22")
-def test_a_fenced_task_stops_and_its_new_owner_goes_on(start: Start, feed: Input) -> None:
+def test_a_fenced_task_stops_and_its_new_owner_continues(start: Start, feed: Input) -> None:
     older = start()
-    feed.send(100, keys=10)
+    feed.send(48, keys=6)
     older.run()
-    feed.send(50, keys=10)
+    feed.send(30, keys=6)
     older.commit_every = 1_000
     newer = start(folder="elsewhere")
     with pytest.raises(Fenced):
         older.process()
     assert not older.task.is_open
-    feed.send(50, keys=10)
+    feed.send(12, keys=6)
     newer.run()
-    assert set(newer.content()["indexed"].values()) == {20}
+    assert set(newer.content()["indexed"].values()) == {15}
     exact(newer, feed)
 
 
@@ -149,7 +149,7 @@ def test_going_on_without_asking_where_is_refused_after_a_failed_commit(start: S
 
 
 @pytest.mark.case("TX-15")
-def test_more_than_the_share_of_the_budget_is_committed_early(start: Start, feed: Input) -> None:
+def test_a_task_over_its_share_of_the_memory_budget_commits_early(start: Start, feed: Input) -> None:
     program = start(of=("indexed",), budget=UncommittedBudget(10_000))
     program.commit_every = 1_000
     feed.send(100)
@@ -268,7 +268,7 @@ class TestAFailedWrite:
         program = start(of=("indexed", "secondary", "memory"))
         program.commit_every = 10
         monkeypatch.setattr(SecondaryStoreTransaction, "put", noting_failure(full))
-        feed.send(25)
+        feed.send(34)
         return program
 
     def test_the_record_is_processed_again_from_where_the_task_says(self, program: Counting, feed: Input) -> None:

@@ -644,7 +644,7 @@ def test_a_damaged_folder_is_restored_from_the_changelogs(start: Start, feed: In
 
 
 @pytest.mark.case("TX-23")
-def test_at_least_once_takes_what_it_finds_and_goes_on(start: Start, feed: Input) -> None:
+def test_at_least_once_resumes_from_the_local_state(start: Start, feed: Input) -> None:
     program = start(of=("direct",), config={"exactly_once": False})
     feed.send(10)
     program.run()

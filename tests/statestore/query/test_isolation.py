@@ -186,7 +186,7 @@ class TestStalledWriter:
 
     @pytest.mark.case("TX-03", "TX-04", "TX-06")
     @pytest.mark.parametrize("default", [UNCOMMITTED, COMMITTED])
-    def test_a_reader_without_a_level_gets_the_default_and_one_with_a_level_its_own(
+    def test_the_isolation_level_of_a_query_overrides_the_default(
         self, stalled: tuple[Kind, StalledWriter], case: Case, default: Isolation
     ) -> None:
         stores = queryable(stalled[0], default)
@@ -224,7 +224,7 @@ class TestStalledWriter:
 
 @pytest.mark.case("TX-30")
 @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
-def test_a_position_comes_back_through_the_changelog(task: TaskUnderTest, case: Case) -> None:
+def test_the_position_is_restored_from_the_changelog(task: TaskUnderTest, case: Case) -> None:
     task.stores.positions_in_changelog = True
     store = task.open(case.make(**task.setup.options))
     for n in (1, 2):
@@ -260,7 +260,7 @@ def test_a_cache_is_read_past_only_if_there_are_transactions(task: TaskUnderTest
 @pytest.mark.case("TX-04")
 @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 @pytest.mark.parametrize("default", [UNCOMMITTED, COMMITTED])
-def test_a_store_in_hand_keeps_to_its_isolation(task: TaskUnderTest, default: Isolation) -> None:
+def test_a_store_handle_keeps_its_isolation_level(task: TaskUnderTest, default: Isolation) -> None:
     store = task.open(KeyValue("s", **task.setup.options))
     store.put(KEY, b"1")
     store.commit(1)
