@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -142,3 +143,16 @@ def test_the_plugin_collects_folders_and_shows_the_difference(tmp_path: Path, ca
     assert pytest.ExitCode.TESTS_FAILED == status
     assert summary in shown
     assert "topic ROUTED: record 1 differs" in shown
+
+
+def test_the_examples_of_the_manual_pass_and_fail_as_shown(tmp_path):
+    page = (Path(__file__).parents[2] / "docs" / "testing.md").read_text("utf-8")
+    for name, text in re.findall(r"^`(cases/\S+)`:\n\n```\w+\n(.*?)```", page, re.MULTILINE | re.DOTALL):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert {"depot-totals": None, "misspelt-column": None} == run(tmp_path / "cases", "--strict")
+    expected = tmp_path / "cases" / "depot-totals" / "output.json"
+    expected.write_text(expected.read_text().replace("11", "12"))
+    *report, summary = CliRunner().invoke(app, ["test", str(expected.parent)]).stdout.splitlines()
+    assert "```text\n" + "\n".join(report) + "\n```" in page
+    assert summary.startswith("0 passed, 1 failed")
