@@ -278,7 +278,7 @@ class TestStoreInHand:
             stores.add(store, partition)
             opened.append(task)
         parameters = StoreQueryParameters.from_name_and_type("s", QueryableStoreType.KEY_VALUE)
-        with pytest.raises(InvalidStateStore, match=r"several partitions here.*partitions=`0, 1`"):
+        with pytest.raises(InvalidStateStore, match=r"several partitions in this process.*partitions=`0, 1`"):
             stores.store(parameters)
         assert [b"v", b"v"] == [stores.store(parameters.with_partition(p)).get(b"key%d" % p) for p in range(2)]
         for task in opened:
