@@ -6,6 +6,7 @@ Java takes seconds to start, and so does Python with all that a driver imports: 
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import shutil
 import sys
@@ -92,7 +93,7 @@ def end() -> None:
     global _ended
     with _launching:
         _ended = True
-    _silence_accumulator_server()
+    _silence_lost_connections()
     deadline = time.monotonic() + _END_S
     while True:
         ours = psutil.Process().children()
@@ -106,11 +107,14 @@ def end() -> None:
         wait([_launched], timeout=0.1)
 
 
-def _silence_accumulator_server() -> None:
-    """PySpark's accumulator server reads from a connection of the JVM, and prints a traceback when the kill closes it.
+def _silence_lost_connections() -> None:
+    """Two background threads print a traceback when the kill closes their connection to the JVM.
 
-    Shutting the server down first would work too, but takes up to a second.
+    One is PySpark's accumulator server, whose orderly shutdown would take up to a second. The other is py4j's, which
+    tells the JVM about collected objects and logs to the root logger as well as to its own.
     """
+    logging.getLogger("py4j").setLevel(logging.CRITICAL)
+    logging.getLogger().addFilter(lambda record: Path(record.pathname).parent.name != "py4j")
     server = getattr(SparkContext._active_spark_context, "_accumulatorServer", None)
     if server is not None:
         server.handle_error = lambda _request, _address: None
