@@ -39,13 +39,16 @@ def contents(counts, windows, sessions, versions):
     return dict(counts.all()), windows.fetch_one("w", 5000), sessions.fetch_session("s", 4000, 5000), *history
 
 
-def config(bootstrap_servers, name, folder):
-    return StreamConfig(name, KafkaConfig(bootstrap_servers), (name,), 0, Path(folder), commit_interval_ms=30_000)
+def stream_task(bootstrap_servers, name, folder, built):
+    config = StreamConfig(name, KafkaConfig(bootstrap_servers), (name,), 0, Path(folder), commit_interval_ms=30_000)
+    # The records' timestamps are in 1970, so the broker would delete or compact them at its next check.
+    keep = {"retention.ms": "-1", "min.compaction.lag.ms": str(10**13)}
+    return StreamTask(config, built, topic_configs={store.name: keep for store in built})
 
 
 def main(bootstrap_servers, name, folder):
     counts, windows, sessions, versions = built = build_stores()
-    with StreamTask(config(bootstrap_servers, name, folder), built) as task:
+    with stream_task(bootstrap_servers, name, folder, built) as task:
         task.take(RecordContext(name, 0, task.next_offset(name), 5000))
         counts.put_all([("kept", 1), ("changed", 2), ("deleted", 3)])
         windows.put("w", 4, 5000)

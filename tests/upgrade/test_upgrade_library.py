@@ -5,10 +5,8 @@ import shutil
 import pytest
 
 from statestore.context import RecordContext
-from statestore.streamtask import StreamTask
-from tests.upgrade import library_program
 from tests.upgrade.installation import Version, crash_library_program, extract_release
-from tests.upgrade.library_program import COMMITTED, build_stores, contents
+from tests.upgrade.library_program import COMMITTED, build_stores, contents, stream_task
 from tests.upgrade.topics import Topics
 
 pytestmark = pytest.mark.full
@@ -24,12 +22,11 @@ def release(tmp_path_factory):
 def test_the_program_continues_after_its_last_commit(release, kafka, unique, tmp_path, source):
     crash_library_program(release, Topics(kafka), unique, tmp_path)
     assert {release.code} == set().union(*release.origins().values())
-    config = library_program.config(kafka, unique, tmp_path)
     if source == "changelog":
         shutil.rmtree(tmp_path / unique)
 
     stores = build_stores()
-    with StreamTask(config, stores) as task:
+    with stream_task(kafka, unique, tmp_path, stores) as task:
         assert (2, COMMITTED) == (task.next_offset(unique), contents(*stores))
         task.take(RecordContext(unique, 0, 2, 7000))
         stores[0].put("new", 40)
@@ -38,6 +35,6 @@ def test_the_program_continues_after_its_last_commit(release, kafka, unique, tmp
     # The changelogs now hold records of both versions.
     shutil.rmtree(tmp_path / unique)
     stores = build_stores()
-    with StreamTask(config, stores) as task:
+    with stream_task(kafka, unique, tmp_path, stores) as task:
         assert (3, 8) == (task.next_offset(unique), stores[3].get("v").value)
         assert ({**COMMITTED[0], "new": 40}, *COMMITTED[1:]) == contents(*stores)
