@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,9 @@ class Ours:
         self.timed = stores.timestamped_key_value_store_builder(timed, STRING, STRING).build()
         self.windows = stores.window_store_builder(windows, STRING, STRING).build()
         self.sessions = stores.session_store_builder(sessions, STRING, STRING).build()
-        self.task = StreamTask(config, [self.plain, self.timed, self.windows, self.sessions])
+        versions = stores.persistent_transactional_versioned_key_value_store("versions", HOUR_MS)
+        self.versions = stores.versioned_key_value_store_builder(versions, STRING, STRING).build()
+        self.task = StreamTask(config, [self.plain, self.timed, self.windows, self.sessions, self.versions])
         self._input = config.inputs[0]
         self._reader = Reader(config.kafka)
 
@@ -64,6 +67,7 @@ class Ours:
         self.timed.put(key, None if value is None else ValueAndTimestamp(value, at_ms))
         self.windows.put(key, value, start)
         self.sessions.put(Windowed(key, start, start + WINDOW_MS // 2), value)
+        self.versions.put(key, value, version_time(at_ms))
 
     def listed(self, keys: set[str]) -> list[str]:
         """Every entry on a line, as the other program prints them."""
@@ -73,7 +77,16 @@ class Ours:
         for key in keys:
             found = self.sessions.fetch(key)
             lines += [f"sessions {key} {session.start_ms} {session.end_ms} {value}" for session, value in found]
+            version = self.versions.get(key)
+            while version is not None:
+                lines.append(f"versions {key} {version.valid_from_ms} {version.value}")
+                version = self.versions.get(key, version.valid_from_ms - 1)
         return sorted(lines)
+
+
+def version_time(at_ms: int) -> int:
+    """Up to six seconds early, so that some versions are out of order."""
+    return at_ms - at_ms % 7 * 1_000
 
 
 def model(records: Input) -> list[str]:
@@ -91,6 +104,9 @@ def model(records: Input) -> list[str]:
     lines += [f"timed {key} {at_ms} {value}" for key, (value, at_ms) in plain.items()]
     for (key, start), value in windows.items():
         lines += [f"windows {key} {start} {value}", f"sessions {key} {start} {start + WINDOW_MS // 2} {value}"]
+    for key in {key for key, _, _ in records}:
+        history = sorted(((version_time(at_ms), value) for k, value, at_ms in records if k == key), reverse=True)
+        lines += [f"versions {key} {at_ms} {value}" for at_ms, value in takewhile(lambda v: v[1] != "-", history)]
     return sorted(lines)
 
 
@@ -142,7 +158,7 @@ def test_kafka_streams_and_we_take_turns(kafka: str, unique: str, peer: list[str
             shutil.rmtree(config.folder)
         ours = Ours(config)
         with ours.task:
-            ways = {plan.way for plan in ours.task.plans.values()}
+            ways = {plan.way for name, plan in ours.task.plans.items() if name != "versions.history"}
             assert ways == ({Way.ROLL_FORWARD} if disk == "kept" else {Way.FULL_REPLAY})
             assert model(records + more) == ours.listed(keys), disk
     last = some(200, 230, now_ms)

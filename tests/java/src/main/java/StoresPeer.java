@@ -21,6 +21,8 @@ import org.apache.kafka.streams.state.SessionStore;
 import org.apache.kafka.streams.state.Stores;
 import org.apache.kafka.streams.state.TimestampedKeyValueStore;
 import org.apache.kafka.streams.state.ValueAndTimestamp;
+import org.apache.kafka.streams.state.VersionedKeyValueStore;
+import org.apache.kafka.streams.state.VersionedRecord;
 import org.apache.kafka.streams.state.WindowStore;
 
 /**
@@ -33,6 +35,7 @@ import org.apache.kafka.streams.state.WindowStore;
 public final class StoresPeer {
   static final long WINDOW_MS = 1_000;
   static final Duration RETENTION = Duration.ofHours(1);
+  static volatile VersionedKeyValueStore<String, String> versions;
 
   static final class Putting implements Processor<String, String, Void, Void> {
     private final CountDownLatch awaited;
@@ -51,6 +54,7 @@ public final class StoresPeer {
       timed = context.getStateStore("timed");
       windows = context.getStateStore("windows");
       sessions = context.getStateStore("sessions");
+      versions = context.getStateStore("versions");
     }
 
     @Override
@@ -62,6 +66,8 @@ public final class StoresPeer {
       timed.put(key, value == null ? null : ValueAndTimestamp.make(value, record.timestamp()));
       windows.put(key, value, start);
       sessions.put(new Windowed<>(key, new SessionWindow(start, start + WINDOW_MS / 2)), value);
+      // Up to six seconds early, so that some versions are out of order.
+      versions.put(key, value, record.timestamp() - record.timestamp() % 7 * 1_000);
       awaited.countDown();
     }
   }
@@ -85,6 +91,10 @@ public final class StoresPeer {
     topology.addStateStore(
         Stores.sessionStoreBuilder(
             Stores.persistentSessionStore("sessions", RETENTION), Serdes.String(), Serdes.String()),
+        "put");
+    topology.addStateStore(
+        Stores.versionedKeyValueStoreBuilder(
+            Stores.persistentVersionedKeyValueStore("versions", RETENTION), Serdes.String(), Serdes.String()),
         "put");
     return topology;
   }
@@ -112,6 +122,12 @@ public final class StoresPeer {
           e ->
               lines.add(
                   "sessions " + e.key.key() + " " + e.key.window().start() + " " + e.key.window().end() + " " + e.value));
+    }
+    for (int number = 0; number < 40; number++) {
+      String key = String.format("schl\u00fcssel-%02d", number);
+      for (VersionedRecord<String> at = versions.get(key); at != null; at = versions.get(key, at.timestamp() - 1)) {
+        lines.add("versions " + key + " " + at.timestamp() + " " + at.value());
+      }
     }
     return lines;
   }
