@@ -1,6 +1,6 @@
 """The sensor that keeps job assets, results and stores up to date.
 
-A change of state is reported by the next tick, and a change of lag within `LAG_EVERY_S`. An idle pipeline causes no
+A change of state is reported by the next tick, and a change of lag within two. An idle pipeline causes no
 events.
 """
 
@@ -15,18 +15,18 @@ from dagster._core.storage.asset_check_execution_record import AssetCheckExecuti
 from ops.dagster import status
 from ops.dagster.deployed import Deployed, opened, showable
 from ops.dagster.lag import newest_batches
-from ops.dagster.reported import AssetEvent, Reported, latest, materialization, sweep
+from ops.dagster.reported import EVERY_TICK_S, AssetEvent, Reported, latest, materialization, sweep
 from ops.dagster.status import Status
 from ops.dagster.versions import batch_materializations
 from ops.environment import settings_now
 
-# Just under two ticks.
-LAG_EVERY_S = 9.0
+# Between one and two ticks, so that lag is reported by every second one.
+LAG_EVERY_S = 6.0
 
 
 @dg.sensor(
     name="observe_pipelines",
-    minimum_interval_seconds=5,
+    minimum_interval_seconds=EVERY_TICK_S,
     default_status=dg.DefaultSensorStatus.RUNNING,
     description="Reports each pipeline's state and lag on its job asset, and its newest batch on its tables and stores.",
 )

@@ -16,6 +16,7 @@ from ops import control
 from ops.dagster.deployed import Broken, opened, read_deployed
 from ops.dagster.incidents import Action, Decision, Incident, Memory, decide
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
+from ops.dagster.reported import EVERY_TICK_S
 from ops.dagster.runs import PIPELINE_TAG, runs_in_progress
 from ops.environment import settings_now
 from pipelines.settings import Settings
@@ -26,7 +27,7 @@ INCIDENT_TAG = "rollforward/incident"
 @dg.sensor(
     name="reconcile",
     jobs=JOBS,
-    minimum_interval_seconds=5,
+    minimum_interval_seconds=EVERY_TICK_S,
     default_status=dg.DefaultSensorStatus.RUNNING,
     description="Starts, recovers and stops drivers to bring each pipeline to its desired state.",
 )

@@ -17,6 +17,8 @@ from ops.dagster.deployed import Deployed
 from statestore.errors import text_of
 
 DEPLOYED_AT = "deployed at"
+# The daemon looks for due sensors every 5 s. A sensor with an interval of 5 s often just misses that and waits for 10.
+EVERY_TICK_S = 1
 # Half of the time after which Dagster abandons a tick.
 TICK_S_MAX = 30.0
 AssetEvent = dg.AssetMaterialization | dg.AssetObservation | dg.AssetCheckEvaluation

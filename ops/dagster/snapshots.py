@@ -5,7 +5,6 @@ A materialization lists the newest snapshot of every task as it is found in the 
 
 # Annotations stay real here: Dagster reads an asset's context from them.
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import dagster as dg
@@ -30,7 +29,6 @@ _COLUMNS = {
     "source offsets": "string",
     "changelog offsets": "string",
     "bytes": "int",
-    "taken at": "string",
     "manifest": "string",
 }
 
@@ -66,7 +64,8 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
         description=(
             "Materialize to take a snapshot.\n\nA snapshot is a copy of a task's stores in object storage. A recovery "
             "restores it and replays only the changelog after it. A running pipeline also takes snapshots on its own. "
-            "For a pipeline that is not running, materializing only reports the newest existing snapshot."
+            "For a pipeline that is not running, materializing only reports the newest existing snapshot. "
+            "*Unsynced* means that batches were committed after the snapshot; the changelog has them."
         ),
         group_name=pipeline.name,
         kinds={"rocksdb"},
@@ -115,8 +114,7 @@ def newest_snapshots(
     tasks = [_task(task, manifest, kept[task].layout.manifest(manifest.batch)) for task, manifest in manifests.items()]
     pipeline = deployed(row)
     metadata = {
-        # Each query numbers its batches on its own.
-        **({"batch": min(batches)} if len(pipeline.outline.results) == 1 else {}),
+        **_batches(manifests),
         "bytes": sum(manifest.total_bytes for manifest in manifests.values()),
         "location": f"{config_of(settings).objects.url.rstrip('/')}/{row.name}/",
         "taken at": dg.MetadataValue.timestamp(max(manifest.taken_at_ms for manifest in manifests.values()) / 1000),
@@ -125,15 +123,22 @@ def newest_snapshots(
     return materialization(pipeline, pipeline.outline.keys.snapshots, ",".join(map(str, batches)), metadata)
 
 
+def _batches(manifests: dict[str, "Manifest"]) -> dict[str, int]:
+    """The oldest batch among each query's snapshots; queries number their batches separately."""
+    oldest: dict[str, int] = {}
+    for manifest in manifests.values():
+        oldest[manifest.query] = min(manifest.batch, oldest.get(manifest.query, manifest.batch))
+    return {"batch" if len(oldest) == 1 else f"batch of {query}": batch for query, batch in oldest.items()}
+
+
 def _task(task: str, manifest: "Manifest", key: str) -> dict[str, str | int]:
     ends = next((step.ends for step in manifest.steps if step.batch == manifest.batch), {})
     return {
         "task": task,
         "batch": manifest.batch,
-        "source offsets": ", ".join(f"{partition}: {offset}" for partition, offset in ends.items()),
-        "changelog offsets": ", ".join(f"{store}: {at.offset}" for store, at in manifest.stores.items()),
+        "source offsets": ", ".join(f"{partition}={offset}" for partition, offset in ends.items()),
+        "changelog offsets": ", ".join(f"{store}={at.offset}" for store, at in manifest.stores.items()),
         "bytes": manifest.total_bytes,
-        "taken at": datetime.fromtimestamp(manifest.taken_at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         "manifest": key.removeprefix(f"{manifest.pipeline}/"),
     }
 

@@ -47,7 +47,7 @@ def test_a_new_snapshot_is_reported_once_with_batch_offsets_size_and_location(wo
     snapshots = shown(instance, "sales", "snapshots")
     assert (snapshots.values["batch"], snapshots.values["bytes"]) == (2, 2000)
     first = snapshots.rows("snapshots by task")[0]
-    assert (first["batch"], first["source offsets"], first["changelog offsets"]) == (3, "0: 300", "cities: 30")
+    assert (first["batch"], first["source offsets"], first["changelog offsets"]) == (3, "0=300", "cities=30")
     manifest = snapshots.values["location"] + first["manifest"]
     assert manifest in [path.as_uri() for path in world.home.rglob("*.json")]
 
