@@ -24,8 +24,8 @@ from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer
 from tests.support.small_disk import FileSizeLimit, SmallDisk
 
-# How long one example takes says nothing on a machine that does other work as well.
-hypothesis.settings.register_profile("rollforward", deadline=None)
+# How long one example takes says nothing on a machine that does other work as well. Every run tries the same examples.
+hypothesis.settings.register_profile("rollforward", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("rollforward")
 
 # Half of what a start of a driver costs is Spark's, and most tests' batches are small. Those of crashes ask for it.

@@ -6,17 +6,25 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 
+from infra.broker import JVM_OPTIONS
 from infra.stack import Stack
+
+
+def _up(stack: Stack) -> None:
+    # A test's broker moves little data, and the optimizing compiler would take most of its CPU time.
+    with patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1")):
+        stack.up(components=["kafka"])
 
 
 @contextmanager
 def own_broker(home: Path) -> Iterator[Stack]:
     """A local stack with a broker, gone behind it."""
     stack = Stack(home)
-    stack.up(components=["kafka"])
+    _up(stack)
     yield stack
     stack.down(wipe=True)
 
@@ -32,4 +40,4 @@ def lose_end(stack: Stack, segment: Path, size: int) -> None:
     """Cut a log to this size in bytes: what a killed broker had not yet brought to its disk. It runs again then."""
     kill(stack)
     os.truncate(segment, size)
-    stack.up(components=["kafka"])
+    _up(stack)
