@@ -19,17 +19,18 @@ from statestore.kinds.timestamped import TimestampedKeyValue
 from statestore.kinds.versioned import Versioned
 from statestore.kinds.window import Window
 from statestore.layouts.timestamped import pack
+from statestore.store import TransactionalMechanism
 from statestore.streamtask import StreamTask
 from statestore.windows import MAX_TIME_MS
 from tests.support.counting import Input
 from tests.support.store_calls import RETENTION_MS, TYPES, Calls, compacted, reads
 
-# The calls use timestamps of 1970, which a broker would delete by time.
-KEPT = {"retention.ms": "-1"}
+# The calls use timestamps of 1970, which a broker would delete or compact before the test asks for it.
+KEPT = {"retention.ms": "-1", "min.compaction.lag.ms": str(2**62)}
 
 
 def task_of(config: StreamConfig) -> tuple[StreamTask, list[Kind]]:
-    stores = [make(name, {}) for name, make in TYPES.items()]
+    stores = [make(name, {"mechanism": TransactionalMechanism.INDEXED_BATCH}) for name, make in TYPES.items()]
     return StreamTask(config, stores, topic_configs=dict.fromkeys(TYPES, KEPT)), stores
 
 
@@ -73,26 +74,29 @@ def test_a_broker_compacts_as_the_model_does_and_every_store_is_restored(
     admin, reader = Admin(config.kafka), Reader(config.kafka)
 
     def records(topic: str) -> list[Record]:
-        return [record for chunk in reader.read(topic, 0, start=0) for record in chunk]
+        return [record for chunk in reader.read(topic, 0, start=0, end=ends[topic]) for record in chunk]
 
     topics = [t for t in admin.topics() if t.startswith(config.application) and admin.is_compacted(t)]
+    ends = {topic: reader.begin_and_end(topic, 0)[1] for topic in topics}
     before = {topic: records(topic) for topic in topics}
     assert len(TYPES) + 1 == len(topics), "two history changelogs more, and duplicates are not compacted"
-    # Closes the active segments without another record, and lets the cleaner drop tombstones on its second pass.
     eager = {"min.cleanable.dirty.ratio": "0", "min.compaction.lag.ms": "0", "delete.retention.ms": "1"}
     with StreamTask(replace(config, application=f"{config.application}-roller"), []) as roller:
         for topic in topics:
-            admin.configure(topic, {**eager, "segment.ms": "1"})
+            admin.configure(topic, {**eager, "segment.ms": "1", "segment.bytes": str(1024 * 1024)})
+        # The cleaner leaves the active segment alone, and drops tombstones on its second pass. Records after the offset
+        # that the task has committed roll the segment: first by size, since some segments start in the far future.
+        fillers = [random.Random(0).randbytes(600_000)] * 2
         deadline, waiting = time.monotonic() + 300, set(topics)
         while waiting:
             assert time.monotonic() < deadline, f"not compacted: {waiting}"
+            value = fillers.pop() if fillers else b""
             for topic in sorted(waiting):
-                # A tombstone of a key that no store has. It lies after the offset that the task has committed.
-                roller.send(topic, key=b"roll", value=None, partition=0, timestamp_ms=time.time_ns() // 1_000_000)
-                found = [record for record in records(topic) if record.key != b"roll"]
-                if found == compacted(before[topic], len(before[topic]), drop_tombstone=lambda: True):
+                roller.send(topic, key=b"roll", value=value, partition=0)
+                if records(topic) == compacted(before[topic], len(before[topic]), drop_tombstone=lambda: True):
                     waiting.remove(topic)
             roller.commit()
+            time.sleep(2)
     for topic in topics:
         admin.configure(topic, {"delete.retention.ms": "86400000"})
     assert_restored(config, tmp_path / "replayed", live)
