@@ -29,7 +29,7 @@ from pipelines.metastore.embedded import want
 from pipelines.registry import RUNNING, BatchRow
 from pipelines.settings import Settings
 from tests.game_day.faults import FAULTS, Fault
-from tests.game_day.verdict import FINISHED, RUNS, Outage, unexpected
+from tests.game_day.verdict import FINISHED, RED, RUNS, Outage, unexpected
 from tests.support.feed import Feed, create_topic
 from tests.support.small_disk import SmallDisk
 from tests.support.stores import all_differences
@@ -156,7 +156,8 @@ def _morning(home: Path, stack: Stack, disk: SmallDisk, seed: int) -> Watched:
 
 
 def _suffer(fault: Fault, world: Watched, stack: Stack, dice: random.Random) -> Told:
-    known = {run["runId"] for run in world.runs()}
+    # A launch or recovery that is still watching its driver would fail because of this fault.
+    known = {run["runId"] for run in _all_runs(world)}
     began = time.time()
     done = fault(world, stack, dice)
     over = time.time()
@@ -201,6 +202,7 @@ def _evening(world: Watched, told: list[Told], seed: int) -> dict[str, Any]:
         "differences": wrong,
         "incidents": [asdict(one) for one in told],
         "runs": dict(Counter(f"{run['jobName']} {run['status'].lower()}" for run in runs)),
+        "red_runs": [run for run in runs if run["status"] in RED],
         "unexpected_red_runs": unexpected(runs, [one.outage for one in told]),
         "median_s": median,
         "goal_median_s": GOAL_MEDIAN_S,
