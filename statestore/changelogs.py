@@ -35,6 +35,8 @@ class Changelogs:
         self._reader = reader
         self._topic_configs = topic_configs or {}
         self._partitions = 0
+        # The topic id of each input, as `check` found it.
+        self.input_ids: dict[str, str] = {}
         # Per topic and setting: the value it has and the higher one that the store needs.
         self._too_low: dict[str, dict[str, tuple[int, int]]] = {}
         self._record_bytes: dict[str, int] = {}
@@ -42,7 +44,7 @@ class Changelogs:
     def check(self, kinds: Iterable[Kind]) -> None:
         """Raise `InvalidConfig` if an input is missing or a changelog does not match the inputs. Changes nothing."""
         self._partitions = self._input_partitions()
-        topics = [changelog_topic(self._config.application, kind.name) for kind in kinds if kind.logged]
+        topics = [self._topic(kind) for kind in kinds if kind.logged]
         for about in self._admin.describe(topics).values():
             if about.partitions != self._partitions:
                 raise InvalidConfig(
@@ -60,8 +62,14 @@ class Changelogs:
         """
         return {kind.name: self._look(kind, note) for kind in kinds if kind.logged}
 
+    def _topic(self, kind: Kind) -> str:
+        if isinstance(kind, VersionLog):
+            # It does not end in `-changelog`, so it collides with no store's topic, even though Kafka equates . and _.
+            return f"{self._topic(kind.owner)}-history"
+        return changelog_topic(self._config.application, kind.name)
+
     def _look(self, kind: Kind, note: CommitNote | None) -> Changelog:
-        topic, partition = changelog_topic(self._config.application, kind.name), self._config.partition
+        topic, partition = self._topic(kind), self._config.partition
         if note is not None and kind.name in note.stores and topic not in self._admin.describe([topic]):
             raise Unrecoverable(
                 "the changelog topic is missing, but the task has committed records to it",
@@ -134,6 +142,7 @@ class Changelogs:
                 inputs=", ".join(config.inputs),
                 partition=config.partition,
             )
+        self.input_ids = {topic: inputs[topic].topic_id for topic in config.inputs}
         return max(about.partitions for about in inputs.values())
 
     def require_empty(self, changelogs: Iterable[Changelog]) -> None:
@@ -146,7 +155,7 @@ class Changelogs:
                     "the changelog is not new, but the consumer group has no committed input offsets",
                     topic=changelog.topic,
                     group=self._config.application,
-                    hint="offsets expire after the broker's offsets.retention.minutes; set the group's offsets to where processing stopped, or use a new application name",
+                    hint="offsets expire after the broker's offsets.retention.minutes and are deleted with their topic; set the group's offsets to where processing stopped, or use a new application name",
                 )
 
 

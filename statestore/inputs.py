@@ -20,12 +20,15 @@ class LostInput:
     """A loss that `StreamConfig.accept_loss` let pass: the task was at `committed_offset` and resumed at `resumed_at`.
 
     `resumed_at` is higher if records were deleted before the task read them, and lower if the topic was truncated.
+    If `recreated` is set, the topic was deleted and created again: `resumed_at` is the start of the new topic, and
+    `committed_offset` is -1 if Kafka deleted it with the old one.
     """
 
     topic: str
     partition: int
     committed_offset: int
     resumed_at: int
+    recreated: bool = False
 
 
 class Inputs:
@@ -38,11 +41,20 @@ class Inputs:
         self._gaps: dict[TopicPartition, int] = {}
         self.lost: list[LostInput] = []
 
-    def resume(self, committed: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """The next offset of each input; the log start for a new one. Raises `Unrecoverable` for a loss not accepted."""
+    def resume(
+        self, committed: Mapping[TopicPartition, int], committed_ids: Mapping[str, str], ids: Mapping[str, str]
+    ) -> dict[TopicPartition, int]:
+        """The next offset of each input; the log start for a new one. Raises `Unrecoverable` for a loss not accepted.
+
+        `ids` are the current topic ids, and `committed_ids` those of the last commit, where it has them.
+        """
         offsets = {}
         for where in ((topic, self._config.partition) for topic in self._config.inputs):
             first, end = self._reader.begin_and_end(*where)
+            if committed_ids.get(where[0]) not in (None, ids[where[0]]):
+                offsets[where] = first
+                self._accept(LostInput(*where, committed.get(where, -1), first, recreated=True))
+                continue
             at = committed.get(where, first)
             # A partition that was never written to has lost nothing: the program may number its input itself.
             offsets[where] = min(max(at, first), end) if end else at
@@ -55,6 +67,9 @@ class Inputs:
         if self._config.accept_loss:
             log.warning("input was lost; resuming because accept_loss is set", resumed_at=lost.resumed_at, **fields)
             self.lost.append(lost)
+        elif lost.recreated:
+            hint = "set accept_loss=True in StreamConfig to read the new topic from its start"
+            raise Unrecoverable("the input topic was deleted and created again", hint=hint, **fields)
         elif lost.resumed_at > lost.committed_offset:
             hint = "set accept_loss=True in StreamConfig to resume at the log start, and raise the topic's retention"
             raise Unrecoverable(

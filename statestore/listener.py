@@ -19,7 +19,8 @@ LOG_EVERY_S = 5.0
 class Restoring:
     """One restore: `store` reads its changelog from offset `start` (inclusive) to `end` (exclusive).
 
-    There can be fewer records than offsets, because of transaction markers and compaction.
+    There can be fewer records than offsets, because of transaction markers and compaction. A versioned store has a
+    second restore, with the same `store` and its history changelog as `topic`.
     """
 
     store: str

@@ -34,12 +34,16 @@ def _file(folder: Path) -> Path:
 
 
 class FolderLock:
-    """Held from its making until `close`. Raises `LockHeld` if another process, or another lock of this one, has it."""
+    """Held from its making until `close`. Raises `LockHeld` if another process, or another lock of this one, has it.
+
+    A forked child does not hold it.
+    """
 
     def __init__(self, folder: Path) -> None:
         path = _file(folder)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        _open_locks.add(self)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(self._fd, 0)
@@ -54,9 +58,30 @@ class FolderLock:
 
     def close(self) -> None:
         """Give the folder free. Twice is harmless."""
+        try:
+            if self._fd >= 0:
+                # A child that was forked a moment ago may still have a copy of the descriptor.
+                fcntl.flock(self._fd, fcntl.LOCK_UN)
+        finally:
+            self._close_descriptor()
+
+    def _close_descriptor(self) -> None:
         fd, self._fd = self._fd, -1
+        _open_locks.discard(self)
         if fd >= 0:
             os.close(fd)
+
+
+_open_locks: set[FolderLock] = set()
+
+
+def _close_inherited() -> None:
+    """A child shares its parent's locks and would keep them after the parent dies. Unlocking would release them for both."""
+    for lock in list(_open_locks):
+        lock._close_descriptor()
+
+
+os.register_at_fork(after_in_child=_close_inherited)
 
 
 def end_zombie(folder: Path) -> bool:

@@ -24,6 +24,7 @@ from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.reader import Reader
 from statestore.kinds.base import Kind
+from statestore.kinds.version_log import VersionLog
 from statestore.listener import RestoreListener, Restoring, told
 from statestore.load import load
 from statestore.planning.hazards import Tail, why_beheaded, why_not_from
@@ -175,7 +176,8 @@ def _replay(
     kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, asked: Moment
 ) -> int:
     age = _Age.of(kind, plan, changelog, asked)
-    restoring = Restoring(kind.name, changelog.topic, changelog.partition, plan.start, plan.end)
+    store = kind.owner.name if isinstance(kind, VersionLog) else kind.name
+    restoring = Restoring(store, changelog.topic, changelog.partition, plan.start, plan.end)
     records = 0
     with told(listener, restoring) as on_batch:
         for chunk in reader.read(changelog.topic, changelog.partition, start=plan.start, end=plan.end):

@@ -182,7 +182,7 @@ class StreamTask:
 
         A plan has `way`, `reason` and the changelog offsets `start` and `end`.
         """
-        return self.session.plans
+        return {name: plan for name, plan in self.session.plans.items() if name in self._stores}
 
     @property
     def lost_input(self) -> list[LostInput]:
@@ -243,6 +243,10 @@ class StreamTask:
         Partition -1 chooses the partition by key, as the Java client does. The default timestamp is that of the record
         being processed.
         """
+        for part in (key, value):
+            # The Kafka client would reject it only at the commit. It encodes a str as UTF-8.
+            if not isinstance(part, bytes | str | None):
+                raise TypeError(f"an output's key and value must be bytes or None, not {type(part).__name__}")
         record = self.context.record
         time_ms = timestamp_ms if timestamp_ms is not None else record.timestamp_ms if record else UNKNOWN
         self.session.outbox.add(Output(topic, key, value, partition, time_ms, headers))

@@ -76,6 +76,7 @@ class Committed:
 
     offsets: dict[TopicPartition, int]
     note: CommitNote | None
+    input_ids: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def read(cls, config: StreamConfig, *, stable: bool = True) -> Committed:
@@ -84,7 +85,10 @@ class Committed:
         found = group.committed([(topic, config.partition) for topic in config.inputs], stable=stable)
         notes = [note for _, text in found.values() if (note := CommitNote.decode(text)) is not None]
         offsets = {where: offset for where, (offset, _) in found.items()}
-        return cls(offsets, max(notes, key=lambda note: note.number, default=None))
+        notes.sort(key=lambda note: note.number)
+        # An input that was left out for some runs is only in its own, older note.
+        input_ids = {topic: topic_id for note in notes for topic, topic_id in note.input_ids.items()}
+        return cls(offsets, notes[-1] if notes else None, input_ids)
 
 
 @dataclass(frozen=True)
@@ -152,7 +156,7 @@ class TaskSession:
         reach("program.after-init")
         # 2 Look.
         committed = Committed.read(config)
-        self.next = self.inputs.resume(committed.offsets)
+        self.next = self.inputs.resume(committed.offsets, committed.input_ids, self.topics.input_ids)
         changelogs = self.topics.look(self._kinds.values(), committed.note)
         if not committed.offsets:
             self.topics.require_empty(changelogs.values())
@@ -353,7 +357,7 @@ class TaskSession:
             for name, offset in self.outbox.offsets.items()
         }
         times = {name: at for name in stores if (at := self._kinds[name].stream_time_ms) >= 0}
-        self.note = CommitNote(self.parts.owner, self.note.number + 1, stores, times)
+        self.note = CommitNote(self.parts.owner, self.note.number + 1, stores, times, self.topics.input_ids)
         self.outbox.producer.send_offsets(
             config.application, self.next, note=self.note.encode(), member=None if member is None else member()
         )

@@ -430,7 +430,7 @@ class Kind(StateStore):
         """Reject a value that the changelog could not give back, before anything is written."""
         if value is None:
             return
-        if not isinstance(value, (bytes, bytearray)):
+        if not isinstance(value, bytes):
             raise TypeError(f"a value must be bytes or None, not {type(value).__name__}")
         if self.timestamped and len(value) < SIZE:
             raise ValueError(f"a value of a timestamped store must start with an 8-byte timestamp: {value!r}")

@@ -21,8 +21,8 @@ import structlog
 from statestore import changelog_topic
 from statestore.context import ChangelogRecord
 from statestore.kinds.base import Kind, logged_time, require_key, require_time
+from statestore.kinds.version_expiry import VersionExpiry
 from statestore.kinds.version_log import LoggedVersion, VersionLog
-from statestore.layouts.history import History
 from statestore.layouts.segments import Segments
 from statestore.layouts.timelines import Cells, Timelines, VersionedRecord
 from statestore.layouts.timestamped import header_time, time_header
@@ -76,9 +76,11 @@ class Versioned(Kind):
         self._segments = Segments(name, history_retention_ms, segment_interval_ms)
         self._timelines = Timelines(self._segments)
         self._version_log: VersionLog | None = None
+        self._expiry = VersionExpiry(self._segments, self._timelines)
 
     def _opened(self) -> None:
         self._timelines.known = tuple(self._segments.numbers(self.transaction.spaces()))
+        self._expiry.reset()
 
     # Writes.
 
@@ -97,10 +99,12 @@ class Versioned(Kind):
             return NOT_PUT
         self._observe(timestamp_ms)
         history = self._version_log if self._version_log is not None and self._version_log.is_open() else None
-        if history is not None:
-            self._log_expired(history)
+        if history is None:
+            self._timelines.drop_expired(transaction, self._stream_time_ms)
+        else:
+            self._expiry.sweep(transaction, history, self._stream_time_ms)
         before = None if history is None else self._timelines.valid_at(transaction, key, timestamp_ms)
-        valid_to = self._insert(transaction, key, value, timestamp_ms)
+        valid_to = self._timelines.insert(transaction, key, value, timestamp_ms)
         self._advance_position()
         self._log_version(key, value, timestamp_ms)
         if valid_to is not None and (newest := self._timelines.newest(transaction, key)) is not None:
@@ -126,10 +130,6 @@ class Versioned(Kind):
     def _count_late(self, timestamp_ms: int) -> None:
         self.context.count("dropped-records-total", self._name)
         _log.warning("late record dropped", store=self._name, time_ms=timestamp_ms, stream_time_ms=self._stream_time_ms)
-
-    def _insert(self, cells: Cells, key: bytes, value: bytes | None, time_ms: int) -> int | None:
-        self._timelines.drop_expired(cells, self._stream_time_ms)
-        return self._timelines.insert(cells, key, value, time_ms)
 
     # Reads.
 
@@ -218,7 +218,8 @@ class Versioned(Kind):
             time_ms = logged_time(record)
             if not self._is_late(time_ms) or header_time(record.headers) is not None:
                 self._observe(time_ms)
-                self._insert(batch, record.key, record.value, time_ms)
+                self._timelines.drop_expired(batch, self._stream_time_ms)
+                self._timelines.insert(batch, record.key, record.value, time_ms)
         self._dead = batch.dropped
         return {space: changes.items() for space, changes in batch.changes.items()}
 
@@ -234,20 +235,6 @@ class Versioned(Kind):
         if self._version_log is None:
             self._version_log = VersionLog(self, self._restored_versions)
         return self._version_log
-
-    def _log_expired(self, history: VersionLog) -> None:
-        """Log a tombstone for each version in the segments that the next insert drops."""
-        oldest = self._segments.oldest_live(self._stream_time_ms)
-        for segment in self._timelines.known:
-            if segment >= oldest:
-                return
-            for key, raw in self.transaction.scan(self._segments.space(segment)):
-                row = History.from_bytes(raw)
-                for time_ms in sorted({row.next_ms, *(valid_from for valid_from, _ in row.versions)}):
-                    # A version that starts at the end of the row may outlive it.
-                    found = self._timelines.valid_at(self.transaction, key, time_ms) if time_ms == row.next_ms else None
-                    if found is None:
-                        history.append(LoggedVersion(key, time_ms, expired=True))
 
     def _restored_versions(self, versions: Sequence[LoggedVersion]) -> Mapping[str, Changes]:
         batch = _RestoreBatch(self.transaction.base)

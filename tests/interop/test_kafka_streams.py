@@ -158,7 +158,7 @@ def test_kafka_streams_and_we_take_turns(kafka: str, unique: str, peer: list[str
             shutil.rmtree(config.folder)
         ours = Ours(config)
         with ours.task:
-            ways = {plan.way for name, plan in ours.task.plans.items() if name != "versions.history"}
+            ways = {plan.way for plan in ours.task.plans.values()}
             assert ways == ({Way.ROLL_FORWARD} if disk == "kept" else {Way.FULL_REPLAY})
             assert model(records + more) == ours.listed(keys), disk
     last = some(200, 230, now_ms)

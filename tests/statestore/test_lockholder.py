@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import resource
 import subprocess
 import sys
@@ -41,6 +42,42 @@ def zombie(folder: Path) -> Iterator[psutil.Process]:
         process.suspend()
         yield process
         child.kill()
+
+
+FORKING = """
+import os, sys
+from pathlib import Path
+from statestore.lockholder import FolderLock
+lock = FolderLock(Path(sys.argv[1]))
+if os.fork() == 0:
+    lock.close()
+    print("forked", flush=True)
+    sys.stdin.read()
+    os._exit(0)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize(
+    "code", [FORKING, FORKING.replace("lock.close()", "pass")], ids=["child closes", "child idles"]
+)
+def test_a_forked_child_neither_releases_the_lock_nor_keeps_it(folder: Path, code: str) -> None:
+    command = [sys.executable, "-c", code, str(folder)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
+        assert "forked\n" == parent.stdout.readline()
+        with pytest.raises(LockHeld):
+            FolderLock(folder)
+        parent.kill()
+        parent.wait()
+        # The orphan lives until its input is closed.
+        FolderLock(folder).close()
+
+
+def test_close_releases_the_lock_while_a_copy_of_its_descriptor_is_open(folder: Path) -> None:
+    lock = FolderLock(folder)
+    with os.fdopen(os.dup(lock._fd)):
+        lock.close()
+        FolderLock(folder).close()
 
 
 def test_a_zombie_is_ended_and_the_folder_is_free(folder: Path, zombie: psutil.Process) -> None:

@@ -74,10 +74,10 @@ def test_offset_metadata_is_read_with_and_without_stream_times() -> None:
     released = '{"v":1,"owner":"o","number":3,"stores":{"a":["id",7],"b":["id",9]}}'
     note = CommitNote("o", 3, {"a": ChangelogPosition("id", 7), "b": ChangelogPosition("id", 9)})
     assert (note, released) == (CommitNote.decode(released), note.encode())
-    timed = CommitNote("o", 3, note.stores, {"b": 0})
+    timed = CommitNote("o", 3, note.stores, {"b": 0}, {"clicks": "id"})
     assert timed == CommitNote.decode(timed.encode())
     many = {f"store-{number:034}": ChangelogPosition("x" * 14, 1) for number in range(60)}
-    assert len(CommitNote("o", 3, many, dict.fromkeys(many, 2**60)).encode()) <= 4096
+    assert len(CommitNote("o", 3, many, dict.fromkeys(many, 2**60), dict.fromkeys(many, "id")).encode()) <= 4096
 
 
 CLIENTS = {

@@ -14,6 +14,7 @@ import pytest
 
 from statestore.columns import Columns
 from statestore.context import ChangelogRecord
+from statestore.kinds import version_expiry
 from statestore.kinds.base import Kind
 from statestore.kinds.versioned import Versioned
 from statestore.layouts.timestamped import header_time
@@ -134,11 +135,26 @@ def test_a_restored_store_equals_the_live_one(store_type: str, tmp_path: Path) -
         check(store_type, IN_MEMORY, tmp_path, seed, transactions=8)
 
 
-@pytest.mark.parametrize("store_type", TYPES)
-@pytest.mark.parametrize("each", [s for s in SETUPS if s != IN_MEMORY], ids=str)
+def every_pair() -> list[object]:
+    """The default tier has one pair for each store type, with the mechanisms in turn. The other pairs are `full`."""
+    setups = [setup for setup in SETUPS if setup != IN_MEMORY]
+    return [
+        pytest.param(store_type, setup, marks=() if row % len(setups) == column else pytest.mark.full)
+        for row, store_type in enumerate(TYPES)
+        for column, setup in enumerate(setups)
+    ]
+
+
+@pytest.mark.parametrize(("store_type", "each"), every_pair(), ids=str)
 def test_it_does_with_every_mechanism(store_type: str, each: Setup, tmp_path: Path) -> None:
     for seed in range(SEEDS // 50 or 1):
         check(store_type, each, tmp_path / str(seed), 1_000 * SETUPS.index(each) + seed, transactions=3)
+
+
+def test_it_does_while_expired_segments_are_partly_swept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(version_expiry, "TOMBSTONES_PER_PUT", 1)
+    for seed in range(SEEDS or 20):
+        check("versioned", IN_MEMORY, tmp_path, seed, transactions=8)
 
 
 def test_the_newest_versions_need_no_history_changelog(tmp_path: Path) -> None:

@@ -106,6 +106,30 @@ class TestLostInput:
             opened()
         assert 3 == opened(accept_loss=True).next_offset(task.config.inputs[0])
 
+    @pytest.mark.parametrize("offsets", ["deleted with the topic", "committed again"])
+    def test_an_input_that_was_deleted_and_created_again(
+        self, opened: Opened, config: StreamConfig, offsets: str
+    ) -> None:
+        admin, [topic], other = Admin(config.kafka), config.inputs, f"{config.application}-other"
+        admin.create(other, partitions=1, settings={})
+        inputs = (topic, other) if offsets == "deleted with the topic" else (topic,)
+        task = opened(inputs=inputs)
+        take(task, 0)
+        task.commit()
+        admin.delete([topic])
+        admin.await_gone(topic)
+        admin.create(topic, partitions=1, settings={})
+        if offsets == "committed again":
+            take(task, 1)
+            task.commit()
+        task.close()
+        with pytest.raises(Unrecoverable, match=r"input topic was deleted and created again.*accept_loss"):
+            opened(inputs=inputs)
+        task = opened(inputs=inputs, accept_loss=True)
+        assert [(topic, 0, True)] == [(lost.topic, lost.resumed_at, lost.recreated) for lost in task.lost_input]
+        task.close()
+        assert 0 == opened(inputs=inputs).next_offset(topic)
+
     @pytest.mark.parametrize("how", ["idle", "stopped"])
     def test_a_deleted_transaction_marker_is_no_loss(self, opened: Opened, config: StreamConfig, how: str) -> None:
         [topic], now_s = config.inputs, [0.0]
@@ -163,6 +187,19 @@ class TestErrorsThatNoRetryFixes:
         task.send(f"{config.application}-{suffix}", key=b"k", value=b"v", partition=partition)
         with pytest.raises(InvalidConfig, match="the output topic"):
             task.commit()
+
+    def test_a_bytearray_is_rejected_at_the_call(self, opened: Opened, config: StreamConfig) -> None:
+        task, value = opened(), bytearray(b"v")
+        take(task, 0)
+        for call in (
+            lambda: task.store("s").put(b"1", value),
+            lambda: task.store("s").put_all([(b"1", b"v"), (b"2", value)]),
+            lambda: task.send(f"{config.application}-out", key=b"k", value=value),
+        ):
+            with pytest.raises(TypeError, match="not bytearray"):
+                call()
+        task.commit()
+        assert [0] == seen(task)
 
     def test_settings_that_the_broker_rejects(self, opened: Opened, config: StreamConfig) -> None:
         with pytest.raises(InvalidConfig, match="s-changelog"):
