@@ -14,10 +14,14 @@ from pipelines.deploy import deployed_queries
 from pipelines.periods import DAY_MS, backfill_queries, require_time_group
 from pipelines.plan import Query
 from pipelines.recomputes import DONE, FAILED, RecomputeRow, Recomputes
-from pipelines.registry import Registry
+from pipelines.registry import RUNNING, Registry
 from statestore.errors import InvalidInput, Unavailable
 
 _POLL_S = 0.2
+
+
+class PipelineStopped(Unavailable):
+    """The pipeline was stopped while a backfill with `await_driver` was waiting."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +86,7 @@ def backfill(
     """Have the driver recompute `from_ms` (inclusive) to `to_ms` (exclusive); returns what differed.
 
     `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
-    driver if none runs now.
+    driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
     require_whole(query, from_ms, to_ms)
@@ -100,7 +104,7 @@ def backfill(
         published=published,
     )
     on_asked(request)
-    row = _wait(registry, rows, request, pipeline, timeout_s, tell)
+    row = _wait(registry, rows, request, pipeline, timeout_s, tell, await_driver)
     if row.state == FAILED:
         changed = row.next_ms > from_ms and not dry_run
         raise InvalidInput(
@@ -124,7 +128,13 @@ def _require_running(registry: Registry, pipeline: str) -> None:
 
 
 def _wait(
-    registry: Registry, rows: Recomputes, request: str, pipeline: str, timeout_s: float, tell: Progress
+    registry: Registry,
+    rows: Recomputes,
+    request: str,
+    pipeline: str,
+    timeout_s: float,
+    tell: Progress,
+    until_stop: bool,
 ) -> RecomputeRow:
     """Until the request is settled. A driver that dies meanwhile is waited for: the next one goes on with it."""
     deadline = time.monotonic() + timeout_s
@@ -134,7 +144,11 @@ def _wait(
             raise Unavailable("backfill request is missing from the database", request=request, hint="run it again")
         if row.state in (DONE, FAILED):
             return row
-        state = control.status(registry, pipeline).state
+        status = control.status(registry, pipeline)
+        if until_stop and status.desired != RUNNING:
+            fate = "is cancelled" if rows.withdraw(request) else "continues at the next start"
+            raise PipelineStopped(f"pipeline was stopped; the backfill {fate}", pipeline=pipeline, query=row.query)
+        state = status.state
         progress = f", done up to {moment(row.next_ms)}" if row.next_ms > row.from_ms else ""
         tell(row.query, f"{row.state}{progress}; pipeline {state}")
         if time.monotonic() > deadline:

@@ -16,6 +16,7 @@ from ops.dagster import markdown
 from ops.dagster.backfill import CHECK, BackfillConfig, check_fields, metadata_of, run_backfill
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import told_to_dagster
+from ops.dagster.maintenance import SCHEDULED_TAG
 from ops.dagster.partitions import results_of
 from ops.dagster.runs import UNFINISHED
 from ops.environment import settings_now
@@ -48,6 +49,9 @@ class LookbackConfig(BackfillConfig):
 @dg.op(name=OP, description="Backfills the look-back range of every table in the pipeline's backfill schedule.")
 def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) -> None:
     """A table that fails does not keep the others from being backfilled; the run fails at the end."""
+    # Loading the definitions must not import the Kafka and RocksDB libraries.
+    from ops.backfill import PipelineStopped
+
     with told_to_dagster(), current(settings_now()) as registry:
         pipeline = deployed(registry.pipeline(config.pipeline))
         schedule = stored_schedule(registry, pipeline.name)
@@ -61,6 +65,9 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
         for query in schedule.select(pipeline.queries):
             try:
                 _backfill(context, registry, pipeline, query, schedule.period(query, at_ms), config)
+            except PipelineStopped as error:
+                context.log.warning(f"{error}. Any remaining tables are skipped.")
+                break
             except RollforwardError as error:
                 context.log.error(f"{query.name}: {error}")
                 failures.append(error)
@@ -78,11 +85,14 @@ def _backfill(
 ) -> None:
     # A driver that has just died is about to be recovered, and its successor takes the request.
     done = run_backfill(context.log, registry, pipeline.name, query, period, config, await_driver=True)
+    metadata = {**metadata_of(done), "run": dg.MetadataValue.dagster_run(context.run_id)}
     for result in results_of(pipeline, DataStarts(registry.engine)):
         if result.query.name != query.name:
             continue
         for partition in () if done.dry_run else result.covered(*period):
-            context.log_event(dg.AssetMaterialization(result.key, partition=partition, metadata=metadata_of(done)))
+            # Not an event of this run: the partition must stay filled when the run is deleted.
+            event = dg.AssetMaterialization(result.key, partition=partition, metadata=metadata)
+            context.instance.report_runless_asset_event(event)
         context.log_event(dg.AssetCheckEvaluation(result.key, CHECK, **check_fields(done)))  # type: ignore[arg-type]
 
 
@@ -141,4 +151,4 @@ def _tick(
     for run in context.instance.get_runs(dg.RunsFilter(tags=tags, statuses=UNFINISHED), limit=1):
         return dg.SkipReason(f"The previous backfill, run {run.run_id[:8]}, is still in progress.")
     config = LookbackConfig(pipeline=pipeline, at=context.scheduled_execution_time.timestamp())
-    return dg.RunRequest(run_config=dg.RunConfig(ops={OP: config}), tags=tags)
+    return dg.RunRequest(run_config=dg.RunConfig(ops={OP: config}), tags={**tags, SCHEDULED_TAG: JOB})

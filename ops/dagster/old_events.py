@@ -1,7 +1,8 @@
 """Thins the events that our sensors report, which belong to no run and which Dagster would keep for ever.
 
 For each asset and kind of event, everything from the last `ALL_KEPT` stays, then the last event of each hour back to
-`HOURLY_KEPT`. The latest event always stays, because the sensors continue from it. Dagster has no API for this.
+`HOURLY_KEPT`. The latest event always stays, because the sensors continue from it. Of a partition, only the
+latest event stays. Dagster has no API for this.
 """
 
 from __future__ import annotations
@@ -42,11 +43,12 @@ def thin_events(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey], *, no
 
 
 def _thin_asset_events(storage: SqlEventLogStorage, asset: str, now: datetime) -> int:
-    wanted = select(Events.c.id, Events.c.dagster_event_type, Events.c.timestamp).where(
+    wanted = select(Events.c.id, Events.c.dagster_event_type, Events.c.timestamp, Events.c.partition).where(
         Events.c.asset_key == asset, Events.c.run_id == _NO_RUN, Events.c.dagster_event_type.in_(_ASSET_EVENTS)
     )
     with storage.index_connection() as connection:
-        surplus = list(_surplus(connection.execute(wanted.order_by(Events.c.id.desc())).all(), now))
+        rows = connection.execute(wanted.order_by(Events.c.id.desc())).all()
+    surplus = [*_surplus([row for row in rows if row.partition is None], now), *_superseded(rows)]
     for start in range(0, len(surplus), _AT_ONCE):
         ids = [row[0] for row in surplus[start : start + _AT_ONCE]]
         with storage.index_connection() as connection:
@@ -67,6 +69,15 @@ def _thin_check_results(storage: SqlEventLogStorage, asset: str, now: datetime) 
             connection.execute(Events.delete().where(Events.c.id.in_([row[3] for row in rows])))
             connection.execute(Checks.delete().where(Checks.c.id.in_([row[0] for row in rows])))
     return len(surplus)
+
+
+def _superseded(rows: Sequence[Row[Any]]) -> Iterator[Row[Any]]:
+    """Events of partitions that have a later one of the same kind. The newest row comes first."""
+    seen: set[tuple[str, str]] = set()
+    for row in rows:
+        if row.partition is not None and (row.dagster_event_type, row.partition) in seen:
+            yield row
+        seen.add((row.dagster_event_type, row.partition))
 
 
 def _surplus(rows: Sequence[Row[Any]], now: datetime) -> Iterator[Row[Any]]:

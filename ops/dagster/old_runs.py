@@ -1,6 +1,6 @@
 """Runs of our own schedules that are some days old go: Dagster keeps every run for ever, and these are hundreds a day.
 
-They are known by the tag of a run by the clock. Runs by hand and of alerts, and those that start, recover, reset, backfill or archive are somebody's history, and stay.
+They are known by the tag of a run by the clock. Runs by hand and of alerts, and those that start, recover, reset or archive are somebody's history, and stay.
 """
 
 # Annotations stay real here: Dagster reads an op's configuration from them.
@@ -14,10 +14,11 @@ import dagster as dg
 from dagster._core.storage.event_log import SqlEventLogStorage, SqliteEventLogStorage
 from dagster._core.storage.event_log.schema import AssetCheckExecutionsTable
 
-from ops.dagster import drift, health
+from ops.dagster import backfill_schedules, drift, health
 from ops.dagster.deployed import opened, showable
 from ops.dagster.maintenance import SCHEDULED_TAG, TAGS, WORK_JOBS, ClockConfig, clocked, wait_s
 from ops.dagster.old_events import thin_events
+from ops.dagster.partitions import results_of
 from ops.environment import settings_now
 
 DELETE_OP, DELETE_JOB = "delete_runs", "delete_old_runs"
@@ -25,9 +26,16 @@ KEPT_DAYS = 7
 # Of one run, which takes a quarter of an hour for so many: the backlog of years goes in some nights.
 DELETED_MAX = 10_000
 _AT_ONCE = 100
-_DELETES = f"Deletes scheduled maintenance runs after {KEPT_DAYS} days, and thins the old events of pipeline assets."
+_DELETES = f"Deletes scheduled maintenance and backfill runs after {KEPT_DAYS} days, and thins the old events of pipeline assets."
 _FINISHED = [dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED]
-JOBS = (health.LOOK_JOB, health.VERIFY_JOB, drift.JOB, DELETE_JOB, *(job.name for job in WORK_JOBS))
+JOBS = (
+    health.LOOK_JOB,
+    health.VERIFY_JOB,
+    drift.JOB,
+    backfill_schedules.JOB,
+    DELETE_JOB,
+    *(job.name for job in WORK_JOBS),
+)
 
 
 def delete_runs(instance: dg.DagsterInstance, *, before: datetime) -> int:
@@ -61,7 +69,9 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     time.sleep(wait_s(config.jitter_s, settings_now().service + context.op.name))
     count = delete_runs(context.instance, before=datetime.now(UTC) - timedelta(days=KEPT_DAYS))
     with opened(settings_now()) as registry:
-        keys = [key for pipeline in showable(registry) for key in pipeline.outline.keys.all()]
+        pipelines = showable(registry)
+    keys = [key for pipeline in pipelines for key in pipeline.outline.keys.all()]
+    keys += [result.key for pipeline in pipelines for result in results_of(pipeline, None)]
     events = thin_events(context.instance, keys, now=datetime.now(UTC))
     context.log.info(f"Deleted {count} runs and {events} asset events")
     return count

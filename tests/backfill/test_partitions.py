@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import dagster as dg
@@ -13,6 +13,7 @@ from ops import backfill
 from ops.dagster.backfill_partitions import RECHECK_MAX_S, backfill_partitions, is_due
 from ops.dagster.backfill_schedules import BACKFILL_TAG, JOB, OP, scheduled_backfill
 from ops.dagster.definitions import build_definitions
+from ops.dagster.old_runs import delete_old_runs, delete_runs
 from ops.environment import settings_now
 from pipelines.data_starts import DataStartRow, DataStarts, record_start
 from pipelines.metastore.command import put
@@ -173,3 +174,43 @@ def test_a_tick_backfills_the_lookback_unless_there_is_a_reason_to_skip(
     assert "Pipeline shop is stopped." == tick().skip_message
     world.log.desire("shop", RUNNING)
     assert "changed or removed" in tick().skip_message
+
+
+def test_old_scheduled_runs_are_deleted_and_each_partition_keeps_its_latest_event(
+    world: World, instance: dg.DagsterInstance, answering: list[tuple[str, int, int]]
+) -> None:
+    deploy(world, "shop")
+    declare(world, "shop", lookback_hours=1)
+    schedule = build_definitions(settings_now()).resolve_schedule_def("shop_backfill")
+    tick = schedule.evaluate_tick(dg.build_schedule_context(instance, scheduled_execution_time=TICK))
+    [request] = present(tick.run_requests)
+    runs = [
+        scheduled_backfill.execute_in_process(request.run_config, instance=instance, tags=request.tags)
+        for _ in range(2)
+    ]
+    assert 2 == delete_runs(instance, before=datetime.now(UTC) + timedelta(minutes=1))
+    assert delete_old_runs.execute_in_process(instance=instance).success
+    [record] = instance.fetch_materializations(HOURS, limit=10).records
+    assert runs[-1].run_id == present(record.asset_materialization).metadata["run"].value
+    assert {"2026-03-03-00:00"} == instance.get_materialized_partitions(HOURS)
+
+
+def test_stopping_the_pipeline_ends_its_scheduled_backfill_green(
+    world: World, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(world, "shop")
+    declare(world, "shop", queries=[])
+    ask, asked = Recomputes.ask, []
+
+    def ask_and_stop(*args: Any, **named: Any) -> str:
+        asked.append(ask(*args, **named))
+        declare(world, "shop", STOPPED)
+        return asked[-1]
+
+    monkeypatch.setattr(Recomputes, "ask", ask_and_stop)
+    config = {"ops": {OP: {"config": {"pipeline": "shop", "timeout_s": 20}}}}
+    done = scheduled_backfill.execute_in_process(config, instance=instance)
+    assert done.success
+    assert ["withdrawn"] == [present(Recomputes(world.registry.engine).get(request)).state for request in asked]
+    assert any("the backfill is cancelled" in entry.user_message for entry in instance.all_logs(done.run_id))
+    assert set() == instance.get_materialized_partitions(DAYS)
