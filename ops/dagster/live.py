@@ -58,7 +58,8 @@ def _job_events(
 ) -> Iterator[AssetEvent]:
     key, fields = pipeline.outline.keys.job, current.check()
     changed = (last.values.get(status.STATE), last.values.get(status.DETAIL)) != (current.state, current.detail)
-    lag_is_due = last.values.get(status.LAG) != current.lag and now - last.at >= LAG_EVERY_S
+    lag = current.lag if isinstance(current.lag, int) else None
+    lag_is_due = last.values.get(status.LAG) != lag and now - last.at >= LAG_EVERY_S
     # Dagster's own "Never materialized" is right for a pipeline that never ran.
     if (changed or lag_is_due) and (current.state != status.NEVER_STARTED or last.values):
         yield materialization(pipeline, key, current.state, current.metadata())

@@ -29,18 +29,17 @@ STOPPING, STOPPED, FAILED, NEVER_STARTED = "stopping", "stopped", "failed", "nev
 
 @dataclass(frozen=True)
 class Status:
-    """`lag` is in source offsets, None if Kafka did not answer. `detail` changes only when the situation does."""
+    """`lag` is in source offsets, or the reason why it is unknown. `detail` changes only when the situation does."""
 
     state: str
     detail: str
-    lag: int | None
+    lag: int | str
     spark_url: str | None = None
 
     def metadata(self) -> dict[str, Any]:
         """For the job asset's materialization."""
         metadata: dict[str, Any] = {STATE: self.state, DETAIL: self.detail}
-        if self.lag is not None:
-            metadata[LAG] = self.lag
+        metadata[LAG if isinstance(self.lag, int) else "lag is unknown"] = self.lag
         if self.spark_url:
             metadata["Spark UI"] = dg.MetadataValue.url(self.spark_url)
         if self.state == FAILED:
@@ -71,7 +70,7 @@ def statuses(
     recovering = {run.tags.get(PIPELINE_TAG) for run in recoveries}
     found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
     return {
-        name: Status(*_state(seen, recovering=name in recovering), lags.get(name), seen.spark_url)
+        name: Status(*_state(seen, recovering=name in recovering), lags[name], seen.spark_url)
         for name, (seen, _) in found.items()
     }
 

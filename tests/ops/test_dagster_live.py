@@ -1,6 +1,7 @@
 """What the sensors report on job assets and tables, and what materializing a job asset does."""
 
 import re
+import threading
 import time
 from urllib.parse import parse_qs, urlsplit
 
@@ -20,6 +21,7 @@ from ops.environment import settings_now
 from pipelines.plan import query_to_json
 from pipelines.registry import STOPPED, BatchRow
 from pipelines.sql import parse_pipeline
+from statestore.kafka.admin import Admin
 from tests.ops.dagster_world import SQL, instance, living_driver, report, shown_check, world
 from tests.support.feed import Feed, create_topic
 
@@ -83,6 +85,30 @@ def test_the_lag_of_a_stopped_pipeline_follows_its_source_topic(world, instance,
     monkeypatch.setattr(live, "LAG_EVERY_S", 0)
     tick(instance)
     assert values(instance, JOB)["lag"] == 49
+
+
+def test_a_topic_that_hangs_or_is_missing_hides_only_the_lag_of_its_own_pipeline(
+    world, instance, kafka, unique, monkeypatch
+):
+    monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
+    create_topic(kafka, unique)
+    Feed(kafka, unique, seed=1).send(40)
+    for name, topic in (("hangs", "silent"), ("missing", f"{unique}-gone"), ("sales", unique)):
+        world.deploy(name, topic=topic)
+        world.dead_driver(name)
+    describe, over = Admin.describe, threading.Event()
+
+    def describe_or_hang(admin, topics):
+        if "silent" in topics:
+            over.wait(60)
+        return describe(admin, topics)
+
+    monkeypatch.setattr(Admin, "describe", describe_or_hang)
+    tick(instance)
+    over.set()
+    assert values(instance, JOB)["lag"] == 40
+    assert "in time" in values(instance, dg.AssetKey(["hangs", "job"]))["lag is unknown"]
+    assert "does not exist" in values(instance, dg.AssetKey(["missing", "job"]))["lag is unknown"]
 
 
 def test_a_table_has_its_newest_batch_as_data_version_with_schema_and_row_count(world, instance):
