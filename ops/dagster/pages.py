@@ -185,8 +185,9 @@ class Dagster:
         """Open the dialog that materializes partitions, and choose some; gives the button that launches."""
         self._asset(path)
         self.page.get_by_role("button", name="Materialize").first.click()
-        box = self.page.get_by_placeholder("ex: ")
+        box = self.page.get_by_placeholder(re.compile("^ex: |^No matching partitions"))
         box.wait_for()
+        self._settle()
         # Of many partitions, Dagster offers only the newest at first.
         show_all = self.page.get_by_role("button", name="Show all partitions")
         if show_all.is_visible():

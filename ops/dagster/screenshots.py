@@ -43,7 +43,7 @@ def take_screenshots(
         try:
             return _all(Dagster(page, dagster_url, pipeline), folder, partitions)
         except Error as error:
-            reason, hint = error.message.splitlines()[0], "check that Dagster answers at this URL, then try again"
+            reason, hint = " ".join(error.message.split()), "check that Dagster answers at this URL, then try again"
             raise InfraError("could not take a screenshot", url=dagster_url, error=reason, hint=hint) from error
 
 
@@ -57,21 +57,21 @@ def _all(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
     store = dagster.asset_of(ends_with="_store")
     dagster.plots([*store[:-1], store[-1].removesuffix("_store")], "records per second", "lag")
     pictures.append(dagster.picture(folder / "table.png", height=2100))
-    dagster.asset([pipeline, "dead_letters"], "reasons")
-    pictures.append(dagster.picture(folder / "dead-letters.png", height=1000))
     summary = dagster.text_of_run(dagster.newest_run("recover_pipeline"), "summary")
     pictures.append(folder / "recovery.png")
     summary.screenshot(path=pictures[-1])
+    dagster.asset([pipeline, "snapshots"], "location")
+    pictures.append(dagster.picture(folder / "snapshots.png", height=1250))
+    # The graph is centred once, when it loads.
+    dagster.page.set_viewport_size({"width": 1400, "height": 900})
+    dagster.graph()
+    pictures.append(dagster.picture(folder / "assets.png", height=900))
     launch = dagster.choose_partitions(timed, partitions)
     pictures.append(dagster.picture(folder / "backfill-launch.png", height=860))
     done = dagster.backfill(launch, timed, timeout_s=_BACKFILL_S)
     print(f"backfill of {'/'.join(timed)}, run {done.run}: {done.figures}", file=sys.stderr)
     dagster.asset(timed, "equal")
     pictures.append(dagster.picture(folder / "backfill.png", height=1150))
-    dagster.asset([pipeline, "snapshots"], "location")
-    pictures.append(dagster.picture(folder / "snapshots.png", height=1250))
-    dagster.graph()
-    pictures.append(dagster.picture(folder / "assets.png", height=900))
     return pictures
 
 

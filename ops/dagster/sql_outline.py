@@ -56,7 +56,9 @@ def _values(query: Query) -> list[Column]:
 
 def _readable(expression: str, aggregates: Mapping[str, Aggregate]) -> str:
     """The expression with each aggregate's call in place of the plan's name for it."""
-    return _QUOTED.sub(lambda name: _call(aggregates[name[0]]) if name[0] in aggregates else name[1], expression)
+    text = _QUOTED.sub(lambda name: _call(aggregates[name[0]]) if name[0] in aggregates else name[1], expression)
+    # The planner expands some operators, such as division, into lambdas that no user would recognize.
+    return "see the SQL" if " -> " in text else text
 
 
 def _result_type(aggregate: Aggregate) -> str:

@@ -211,6 +211,11 @@ def test_a_stream_is_described_as_one_with_the_types_of_its_columns(world):
     assert [(column.name, column.type) for column in columns] == [("CITY", "string"), ("AMOUNT", "int")]
 
 
+def test_a_column_does_not_show_the_code_that_the_planner_generated_for_it(world):
+    define(world, "sales", SQL.format(topic="events", table="cities").replace("AVG(amount)", "AVG(amount) / COUNT(*)"))
+    assert assets()["sales/cities"].metadata["dagster/column_schema"].columns[-1].description == "see the SQL"
+
+
 def test_a_result_may_have_several_sources_and_stores_and_no_sql(world, monkeypatch):
     code, columns = Program("python", "orders.join(payments)"), (Column("id", "bigint"),)
     joined = Result(
