@@ -7,7 +7,6 @@ assets.png              the pipeline's asset graph
 job.png                 its job asset, with state and lag
 table.png               a table's metrics over time
 snapshots.png           its snapshots asset
-dead-letters.png        its dead letters by reason
 recovery.png            the summary of the latest recovery run
 backfill-launch.png     the dialog that launches a backfill
 backfill.png            the asset after that backfill
