@@ -2,8 +2,8 @@
 
 JSON objects are read all at once (`jsonfields.py`). A block is accepted only if it can hold exactly one object a record: every
 value starts with `{` and ends with `}` (so none can reach into the next: after a complete inner object, `{` is a syntax
-error), and as many rows come out as values went in. Otherwise the block is halved until the bad record stands alone; the
-others are decoded as usual. A record that Arrow's reader does not take, or may take for another, and every record of
+error), and as many rows come out as values went in. Otherwise the block is halved until the part with the bad record is small; the
+other parts are decoded as usual. A record that Arrow's reader does not take, or may take for another, and every record of
 another format or with types that it does not know, is read by `values.py`, which converts as ksqlDB does. So a record's row
 depends on the record alone: not on its neighbours, and not on what was read before.
 """
@@ -19,13 +19,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.engine.arrowtypes import arrow_type
-from pipelines.engine.jsonfields import JsonFields, are_known
+from pipelines.engine.jsonfields import JsonFields
 from pipelines.engine.jsonlines import joined
 from pipelines.engine.jsonnames import Rows
+from pipelines.engine.jsontypes import is_readable
 from pipelines.engine.values import value_reader
 from pipelines.plan import Source
 
 NULL_VALUE = "value is null"
+# Reading this many records one by one costs about as much as halving their block further.
+_HALVED_MIN = 32
 
 
 @dataclass
@@ -48,7 +51,7 @@ class BlockValues:
         self.names = [column.name for column in columns]
         self._types = [arrow_type(column.type) for column in columns]
         self._read = value_reader(source, columns)
-        whole = source.value_format == "json" and source.wrapped and are_known(self._types)
+        whole = source.value_format == "json" and source.wrapped and all(map(is_readable, self._types))
         # A field may be two columns' only in `values.py`.
         whole = whole and len({column.field.upper() for column in columns}) == len(columns)
         self._fields = JsonFields(columns) if whole else None
@@ -85,6 +88,13 @@ class BlockValues:
             columns, others = shaped
             found.pieces.append(self._with_others(columns, values, others, first, found, self._block))
             return
+        unsafe = self._fields.types.unsafe(values)
+        if unsafe is not None:
+            others = np.flatnonzero(unsafe.to_numpy(zero_copy_only=False))
+            columns = self._of_rows(values, others, first, found, self._singly)
+            safe = np.delete(np.arange(count), others)
+            found.pieces.append(self._with_others(columns, values, safe, first, found, self._block))
+            return
         text = joined(values)
         parsed = None if text is None else self._fields.parse(text, values)
         if parsed is not None:
@@ -92,7 +102,7 @@ class BlockValues:
             kept = [_left_out(column, others) for column in columns]
             found.pieces.append(self._with_others(kept, values, others, first, found, self._singly))
             return
-        if count == 1:
+        if count <= _HALVED_MIN:
             self._singly(values, first, found)
             return
         half = count // 2
@@ -105,17 +115,19 @@ class BlockValues:
         """The columns with those values at their places that are decoded by `read`: the rows `others`."""
         if not len(others):
             return columns
-        apart = _Found()
-        read(values.take(pa.array(others)), 0, apart)
-        found.reasons.update({first + int(others[row]): reason for row, reason in apart.reasons.items()})
+        apart = self._of_rows(values, others, first, found, read)
         places = np.empty(len(values), np.int64)
         places[np.delete(np.arange(len(values)), others)] = np.arange(len(values) - len(others))
         places[others] = np.arange(len(values) - len(others), len(values))
         order = pa.array(places)
-        return [
-            pa.concat_arrays([column, *(piece[number] for piece in apart.pieces)]).take(order)
-            for number, column in enumerate(columns)
-        ]
+        return [pa.concat_arrays(pair).take(order) for pair in zip(columns, apart, strict=True)]
+
+    def _of_rows(self, values: pa.BinaryArray, rows: Rows, first: int, found: _Found, read: _Read) -> list[pa.Array]:
+        """The columns of some rows, at least one, decoded by `read`. Adds their reasons to `found`."""
+        apart = _Found()
+        read(values.take(pa.array(rows)), 0, apart)
+        found.reasons.update({first + int(rows[row]): reason for row, reason in apart.reasons.items()})
+        return [pa.concat_arrays(pieces) for pieces in zip(*apart.pieces, strict=True)]
 
     def _singly(self, values: pa.BinaryArray, first: int, found: _Found) -> None:
         """The same, record by record. All reasons are from here: a dead letter is grouped by its text, so that is no other."""

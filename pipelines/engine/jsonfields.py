@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import numpy as np
@@ -20,7 +20,8 @@ import pyarrow.json as paj
 
 from pipelines.engine.arrowtypes import arrow_type
 from pipelines.engine.jsonlines import lines
-from pipelines.engine.jsonnames import Names, Rows
+from pipelines.engine.jsonnames import Names, Rows, has_other_spellings
+from pipelines.engine.jsontypes import JsonTypes
 from pipelines.engine.values import usual_spellings
 from pipelines.plan import Column
 
@@ -41,17 +42,13 @@ _NAMED = r'"(%s)"[ \t\n\r]*:'
 _NO_ROWS = np.empty(0, np.int64)
 
 
-def are_known(types: Iterable[pa.DataType]) -> bool:
-    """Whether fields of these types are read here: not decimals, which Arrow takes from JSON strings alone."""
-    return all(pa.types.is_primitive(kind) or kind == pa.string() for kind in types)
-
-
 class JsonFields:
-    """Columns, of types that `are_known`, and the names under which each may come."""
+    """Columns, of types that `jsontypes.is_readable` accepts, and the names under which each may come."""
 
     def __init__(self, columns: Sequence[Column]) -> None:
         self._columns = columns
         self._types = [arrow_type(column.type) for column in columns]
+        self.types = JsonTypes(self._types)
         self._spellings = [usual_spellings(column.field) for column in self._columns]
         self._names = Names([column.field for column in columns])
         # STRASSE is a usual spelling of straße, and not the same in another case.
@@ -71,7 +68,8 @@ class JsonFields:
 
     def _options(self, spellings: list[list[str]], *, others: Literal["ignore", "error"]) -> paj.ParseOptions:
         """For fields of these names; what becomes of fields of other names."""
-        schema = pa.schema([(name, kind) for names, kind in zip(spellings, self._types, strict=True) for name in names])
+        kinds = map(self.types.to_read, self._types)
+        schema = pa.schema([(name, kind) for names, kind in zip(spellings, kinds, strict=True) for name in names])
         return paj.ParseOptions(explicit_schema=schema, newlines_in_values=False, unexpected_field_behavior=others)
 
     def shaped(self, values: pa.BinaryArray) -> tuple[list[pa.Array], Rows] | None:
@@ -103,12 +101,18 @@ class JsonFields:
 
         None if they are not one object each, or some does not fit.
         """
+        misread = self.types.misread(text, values)
+        if misread is not None and self.types.learn(values[int(_rows(misread)[0])].as_py()):
+            self._expect(list(self._expected))
+            misread = self.types.misread(text, values)
         try:
             columns, others = self._parsed(text, values)
+            columns = [self.types.from_read(*pair) for pair in zip(columns, self._types, strict=True)]
         except pa.ArrowInvalid:
             return None
-        constants = _with_constants(text, values)
-        return columns, others if constants is None else np.union1d(others, _rows(constants))
+        for doubtful in (misread, _with_constants(text, values)):
+            others = others if doubtful is None else np.union1d(others, _rows(doubtful))
+        return columns, others
 
     def _parsed(self, text: bytes, values: pa.BinaryArray) -> tuple[list[pa.Array], Rows]:
         """The same, but for constants. Raises ArrowInvalid where it is None."""
@@ -142,7 +146,8 @@ class JsonFields:
         """Of each column the spellings, with those under which fields without a value, in the rows `missing`, have one."""
         text = lines(values.filter(missing))
         unset = [number for number, column in enumerate(columns) if column.null_count]
-        if not any(_has_others(text, self._spellings[number]) for number in unset):
+        lower = text.lower()
+        if not any(has_other_spellings(text, lower, self._spellings[number]) for number in unset):
             return self._spellings
         found = set(self._any_case.findall(text.decode()))
         return [
@@ -159,7 +164,8 @@ class JsonFields:
             present = [name for name, array in arrays.items() if array.null_count < len(array)]
             if len(present) == 1:
                 expected[number] = present[0]
-            merged = pc.coalesce(*(arrays[name] for name in present or list(arrays)[:1]))
+            given = [arrays[name] for name in present or list(arrays)[:1]]
+            merged = pc.coalesce(*given) if len(given) > 1 else given[0]
             picked.append(pa.concat_arrays(merged.chunks) if merged.num_chunks else pa.array([], kind))
         if expected != list(self._expected):
             self._expect(expected)
@@ -202,11 +208,3 @@ def _in_order(name: str, spellings: set[str]) -> list[str]:
     """The order in which `values.py` looks for them."""
     usual = usual_spellings(name)
     return [*usual, *sorted(spellings.difference(usual))]
-
-
-def _has_others(text: bytes, spellings: list[str]) -> bool:
-    """Whether there may be spellings of a name in the text that are not among these. To count them is quick."""
-    if not spellings[0].isascii():
-        return True
-    known = sum(text.count(b'"%b"' % name.encode()) for name in spellings)
-    return text.lower().count(b'"%b"' % spellings[0].lower().encode()) > known

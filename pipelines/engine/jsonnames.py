@@ -57,3 +57,11 @@ class Names:
             number if number == _NO_COLUMN or name in spellings[number] else _STRANGE
             for number, name in zip(numbers, names, strict=True)
         ]
+
+
+def has_other_spellings(text: bytes, lower: bytes, spellings: Sequence[str]) -> bool:
+    """Whether the text may spell a name in another case than these spellings of it. `lower` is `text.lower()`."""
+    if not spellings[0].isascii():
+        return True
+    known = sum(text.count(b'"%b"' % name.encode()) for name in spellings)
+    return lower.count(b'"%b"' % spellings[0].lower().encode()) > known
