@@ -33,6 +33,7 @@ from pyspark.errors import PySparkException
 
 from pipelines.deploy import DeployedQuery
 from pipelines.engine.ahead import Ahead
+from pipelines.engine.columntimes import ColumnTimes
 from pipelines.engine.intake import Intake
 from pipelines.engine.isolate import cause_of, data_error, without_refused
 from pipelines.engine.job import StagedBatch, TaskResult
@@ -143,9 +144,9 @@ class QueryDriver:
             rows=self._rows,
             fixed_states=has_fixed_states(self.query),
         )
-        # Only windows close, and make late what comes behind. What a column's times are is known when it has been read.
-        is_by_time = self.query.window is not None and self.query.source.timestamp is None
-        by_time = TimeCut(self._source.first_at, now_ms()) if is_by_time else None
+        # Only with windows does the order across partitions decide which records are late.
+        times = self._source if self.query.source.timestamp is None else ColumnTimes(self.query.source, self._source)
+        by_time = None if self.query.window is None else TimeCut(times.first_at, now_ms())
         self._cut = None if by_time is None else by_time.shortened
         self._intake = Intake(self._source, self._pace, by_time)
         self._stager = Stager(deployed, settings, self._source, servers, spark)

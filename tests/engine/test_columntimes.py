@@ -1,0 +1,78 @@
+"""A backlog whose event time comes from a column is cut by that time, so records in time order are never late."""
+
+import json
+from collections import Counter
+
+import confluent_kafka as ck
+import pytest
+
+from pipelines.engine.columntimes import ColumnTimes
+from pipelines.engine.intake import Intake
+from pipelines.engine.pace import Bounds, Pace
+from pipelines.engine.source import SourceTopic
+from pipelines.engine.timecut import TimeCut
+from pipelines.sql import parse_pipeline
+from statestore.batches import Planned, count_offsets
+from statestore.clock import now_ms
+from statestore.config import KafkaConfig
+from tests.support.feed import create_topic, read_topic
+from tests.support.pipeline import PipelineUnderTest
+
+SQL = """
+CREATE STREAM scans (depot VARCHAR, at BIGINT) WITH (kafka_topic='{topic}', value_format='json', timestamp='at');
+CREATE TABLE hourly AS SELECT depot, COUNT(*) AS n FROM scans
+  WINDOW TUMBLING (SIZE 1 HOUR, GRACE PERIOD 10 MINUTES) GROUP BY depot EMIT CHANGES;
+"""
+BEGIN_MS, HOUR_MS = 1_357_002_000_000, 3_600_000
+
+
+def send(kafka, topic, count):
+    """One scan a second, in time order; depot 0 becomes busy halfway. Returns each partition's times by offset."""
+    create_topic(kafka, topic, partitions=4)
+    producer = ck.Producer(
+        {"bootstrap.servers": kafka, "enable.idempotence": True, "queue.buffering.max.messages": 2 * count}
+    )
+    times = {partition: [] for partition in range(4)}
+    for n in range(count):
+        depot = 0 if n > count // 2 and n % 10 else n % 23
+        at = None if n % 1_001 == 0 else BEGIN_MS + n * 1_000
+        value = "not json" if at is None else json.dumps({"depot": f"d{depot}", "at": at})
+        producer.produce(topic, value, partition=depot % 4)
+        times[depot % 4].append(at)
+    assert 0 == producer.flush(60)
+    return times
+
+
+def test_every_batch_ends_before_the_times_of_the_next(kafka, unique):
+    times = send(kafka, unique, 30_000)
+    (query,) = parse_pipeline(SQL.format(topic=unique), pipeline=unique, default_tasks=4).queries
+    topic = SourceTopic(query, KafkaConfig(kafka), accept_loss=False)
+    topic.look()
+    cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
+    intake = Intake(topic, Pace(Bounds(4_000, 10**12, 1.0)), cut)
+    intake.take_in(topic.begins(), first=True)
+    in_batch_order, sizes = [], []
+    while (ranges := intake.next(topic.stable_ends())) is not None:
+        in_batch_order += sorted(filter(None, (at for r in ranges for at in times[r.partition][r.start : r.end])))
+        sizes.append(count_offsets(ranges))
+        intake.stands(Planned(len(sizes), "h", ranges))
+    assert sorted(filter(None, (at for some in times.values() for at in some))) == in_batch_order
+    assert all(3_200 <= size <= 4_000 for size in sizes[:-1]), sizes
+
+
+@pytest.mark.full
+def test_no_record_of_a_skewed_backlog_is_late(settings, kafka, unique):
+    times = send(kafka, unique, 200_000)
+    pipeline = PipelineUnderTest(settings, unique, SQL.format(topic=unique))
+    try:
+        assert 0 == pipeline.run_until_end(), pipeline.tail()
+        batches = pipeline.registry.batches(pipeline=unique)
+    finally:
+        pipeline.close()
+    assert len(batches) > 1
+    assert 0 == sum(batch.late_records for batch in batches)
+    newest = {message.key(): json.loads(message.value())["N"] for message in read_topic(kafka, f"{unique}-hourly")}
+    counted = Counter()
+    for key, count in newest.items():
+        counted[int.from_bytes(key[-8:], "big")] += count
+    assert Counter(at // HOUR_MS * HOUR_MS for some in times.values() for at in some if at) == counted
