@@ -170,12 +170,12 @@ class Settings(BaseSettings):
         "in memory.",
     )
     target_batch_s: Annotated[float, Field(gt=0)] = Field(
-        1.0, description="While there is a backlog, batches are sized to take about this long."
+        1.0, description="Batches are sized to take about this long while the backlog is short."
     )
     catch_up_batch_s: Annotated[float, Field(ge=0)] = Field(
-        0.0,
-        description="A longer batch time for catching up sooner, used while the backlog is at least ten times this "
-        "long. 0 always uses `target_batch_s`.",
+        10.0,
+        description="Behind a backlog, a batch may take a tenth of the time that the backlog needs, up to this many "
+        "seconds. Longer batches have higher throughput. 0 always uses `target_batch_s`.",
     )
     batch_attempts: _Positive = Field(5, description="Attempts at one batch before the driver exits with an error.")
     on_error: Literal["dead-letter", "stop"] = Field(
