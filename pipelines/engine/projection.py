@@ -1,6 +1,6 @@
 """A batch of a stateless query as one Spark job: decode, filter, project, WRITE. No shuffle, no READ.
 
-Task n is source partition n: a partition is read by one Spark task and in its order, so results keep the order of their
+A partition's task is its number modulo the task count, so the source may gain partitions. A partition is read by one Spark task and in its order, so results keep the order of their
 input, per key and per partition. Everything else is as in `batch.py`: rows are staged on the task's store server, and
 output, dead letters and position leave in one transaction when the driver says so. Where the worker that decodes a row
 can make its result, it does (`project.py`).
@@ -31,17 +31,21 @@ from pipelines.engine.input import Input, Part
 from pipelines.engine.job import Job, drained
 from pipelines.engine.merge import DEAD, FAILED, key_bytes
 from pipelines.engine.project import Project, project_of
-from pipelines.engine.records import Records, partitions
+from pipelines.engine.records import Records
 from pipelines.engine.small import SmallBatches
 from pipelines.engine.statecodec import record_times
 from pipelines.engine.windowed_keys import joined_key
 from pipelines.plan import Query
 from statestore.client import Writing
-from statestore.errors import InvalidConfig, InvariantBroken
+from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
 from statestore.staging import SCHEMA
 
 _NO_TIME = "result has no time"
+EXPLODED_BYTES_MAX = 64 * 1024 * 1024
+_TOO_MUCH_OUTPUT = f"the rows that this record explodes into exceed {EXPLODED_BYTES_MAX >> 20} MiB"
+# Fewer rows are not measured: at Kafka's default record size limit they cannot exceed the bound.
+_MEASURED_ROWS_MIN = 64
 
 
 class ProjectionJob(Job):
@@ -53,12 +57,12 @@ class ProjectionJob(Job):
         self.small = None if self.projected is None else SmallBatches(partial(self._by_task, self.projected), _step)
 
     def _decoder(self, count: Count, refused: Reasons | None) -> Decoder:
-        # Any row may turn out to have a result without a time.
-        raw_if_null = () if self.query.timestamp is None else None
-        return with_partition(decoder(self.query.source, raw_if_null, count, refused))
+        # Any row may turn out to have a result without a time, or too many results.
+        raw_if_null = () if self.query.timestamp is None and not self.query.tables else None
+        return with_partition(decoder(self.query.source, raw_if_null, count, refused), self.query.tasks)
 
     def _by_task(self, projected: Project, part: Part, count: Count) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """The results of one part with their task, which is the source partition."""
+        """The results of one part with their task."""
         for rows in map(projected.results, self._decoder(count, None)(part.records())):
             if rows.num_rows:
                 yield rows.column("__partition")[0].as_py(), rows
@@ -104,15 +108,34 @@ class ProjectionJob(Job):
     def _exploded(self, decoded: DataFrame) -> DataFrame:
         """A row for each item of the arrays, none without items; a bad record as it is."""
         shown = f"__error IS NULL AND ({self.query.where or 'true'})"
-        names = [table.name for table in self.query.tables]
         arrays = [
             f"CASE WHEN {shown} THEN coalesce({table.expression}, CAST(array() AS {table.type})) END AS {table.name}"
             for table in self.query.tables
         ]
-        rows = f"explode_outer(arrays_zip({', '.join(names)})) AS __items"
-        found = decoded.selectExpr("*", *arrays).selectExpr("*", rows).drop(*names)
-        items = [f"__items.{name} AS {name}" for name in names]
-        return found.where(f"({FAILED}) OR __items IS NOT NULL").selectExpr("*", *items)
+        names = [table.name for table in self.query.tables]
+        zipped = decoded.selectExpr("*", *arrays).selectExpr("*", f"arrays_zip({', '.join(names)}) AS __rows")
+        found = self._bounded(zipped.drop(*names)).selectExpr("*", "explode_outer(__rows) AS __items").drop("__rows")
+        return found.where(f"({FAILED}) OR __items IS NOT NULL").selectExpr("*", *self._items("__items"))
+
+    def _bounded(self, zipped: DataFrame) -> DataFrame:
+        """Makes a record a dead letter if its `__rows` would be too large, estimated from the middle one."""
+        middle = zipped.selectExpr("*", *self._items("get(__rows, CAST(size(__rows) / 2 AS INT))"))
+        encoded = (value_bytes(self.query), key_bytes(self.query, self.query.group_by))
+        row_bytes = " + ".join(f"CAST(coalesce(octet_length({part}), 0) AS BIGINT)" for part in encoded)
+        too_large = f"size(__rows) * ({row_bytes}) > {EXPLODED_BYTES_MAX}"
+        error = (
+            f"CASE WHEN coalesce(size(__rows), 0) < {_MEASURED_ROWS_MIN} THEN __error "
+            f"WHEN {too_large} THEN '{_TOO_MUCH_OUTPUT}' END"
+        )
+        checked = middle.withColumn("__error", expr(error)).drop(*(table.name for table in self.query.tables))
+        kept = {"__rows": expr("CASE WHEN __error IS NULL THEN __rows END")}
+        if self.query.timestamp is None:
+            kept["__raw"] = expr("CASE WHEN __error IS NOT NULL THEN __raw END")
+        return checked.withColumns(kept)
+
+    def _items(self, row: str) -> list[str]:
+        """The items of one exploded row under the names that the outputs use."""
+        return [f"{row}.{table.name} AS {table.name}" for table in self.query.tables]
 
     def _time(self) -> str:
         """A result's time; a tombstone and a bad record keep their own."""
@@ -159,9 +182,13 @@ class ProjectionJob(Job):
         ]
 
 
-def with_partition(decode: Decoder) -> Decoder:
-    """The decoder with the source partition of each row as a last column."""
-    return with_columns(decode, {"__partition": partitions})
+def with_partition(decode: Decoder, tasks: int = 0) -> Decoder:
+    """The decoder with each row's task as a last column. Without `tasks`, as before deploy, that is its partition."""
+
+    def task(records: Records) -> pa.Array:
+        return pa.repeat(pa.scalar(records.partition % tasks if tasks else records.partition, pa.int32()), len(records))
+
+    return with_columns(decode, {"__partition": task})
 
 
 def _step(exchanges: Exchanges, tasked: Tasked) -> ArrowFunction:
@@ -197,14 +224,6 @@ class _Stage:
     """One attempt of one task's rows."""
 
     def __init__(self, exchange: Exchange, task: int, attempt: int) -> None:
-        if task >= len(exchange.sockets):
-            raise InvalidConfig(
-                "source has more partitions than the query has tasks",
-                query=exchange.query,
-                partition=task,
-                tasks=len(exchange.sockets),
-                hint="deploy the query under another name",
-            )
         self.task, self._exchange = task, exchange
         self._attempt, self._dead = attempt, 0
         self._client = exchange.client(task)
@@ -220,7 +239,7 @@ class _Stage:
         return self._exchange.write(self._client, self.task, attempt=self._attempt, token=token)
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Stage rows, which must all be of one source partition."""
+        """Stage rows, which must all belong to this task."""
         if pc.any(pc.not_equal(rows.column("__partition"), self.task)).as_py():
             raise InvariantBroken(
                 "rows from two source partitions arrived in one block", task=self._exchange.task_name(self.task)

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import asdict, replace
+from itertools import chain, islice
 from statistics import fmean
 from typing import TYPE_CHECKING
 
@@ -70,15 +72,6 @@ class SourceTopic:
         if found is None:
             raise InvalidConfig(
                 "source topic does not exist", topic=name, hint="create it, or stop the pipeline that reads it"
-            )
-        if self._query.stateless and found.partitions > self._query.tasks:
-            raise InvalidConfig(
-                "source topic has gained partitions since the deploy, but a stateless query has a fixed task "
-                "for each partition",
-                topic=name,
-                partitions=found.partitions,
-                tasks=self._query.tasks,
-                hint="deploy the query under another name",
             )
         if self._topic is not None:
             self._require_same(found, self._topic.topic_id)
@@ -175,22 +168,17 @@ class SourceTopic:
         return Range(self.topic.name, self.topic.topic_id, partition, start, end)
 
     def value_bytes(self, ranges: tuple[Range, ...]) -> float | None:
-        """About how many bytes a value in these ranges has, by a few records of them; None where none was met, 0 for nulls.
+        """An estimate of the value bytes for each offset of these ranges; None if only the archive has them.
 
-        Looks at the beginning and the end of the ranges that hold most, and gives the larger mean.
+        Samples the beginning and the end of the longest ranges that hold a record, and returns the largest result.
         """
-        begins, reader, means = self.begins(), Reader(self._kafka), []
+        begins, reader = self.begins(), Reader(self._kafka)
+        in_kafka = (replace(r, start=min(max(r.start, begins[r.partition]), r.end)) for r in ranges)
+        wanted = sorted((r for r in in_kafka if r.offsets), key=lambda r: -r.offsets)
         with reader.kept():
-            for r in sorted(ranges, key=lambda r: -r.offsets)[:_SAMPLED_PARTITIONS]:
-                # What lies in the archive alone is not looked at.
-                begin = min(max(r.start, begins[r.partition]), r.end)
-                for start in {begin, max(begin, r.end - _SAMPLED_RECORDS)}:
-                    end = min(start + _SAMPLED_RECORDS, r.end)
-                    chunks = reader.read(r.topic, r.partition, start=start, end=end) if end > start else ()
-                    values = [record.value for chunk in chunks for record in chunk]
-                    # A few among many nulls are as large as they are.
-                    means += [fmean(map(len, filter(None, values)))] if any(values) else [0.0] if values else []
-        return max(means, default=None)
+            sampled = (_sampled_bytes(reader, r) for r in wanted)
+            sizes = list(islice((size for size in sampled if size is not None), _SAMPLED_PARTITIONS))
+        return max(sizes, default=0.0 if wanted else None)
 
     def deleted(self, starts: dict[int, int], begins: dict[int, int]) -> tuple[Range, ...]:
         """Records from `starts` on that are gone. Raises `Unrecoverable` unless the operator accepts the loss."""
@@ -255,9 +243,17 @@ class SourceTopic:
         return Input(session, self.parts(ranges))
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
-        """The same, one part a partition that has any."""
+        """The same, as one part for each partition that has records.
+
+        A stateless task stages its rows from one Spark task, so partitions that share a task are one part.
+        """
         begins = {} if self._archive is None else self.begins()
-        return tuple(self._part(r, begins.get(r.partition, 0)) for r in ranges if r.end > r.start)
+        parts: dict[int, list[Part]] = {}
+        for r in ranges:
+            if r.offsets:
+                owner = r.partition % self._query.tasks if self._query.stateless else r.partition
+                parts.setdefault(owner, []).append(self._part(r, begins.get(r.partition, 0)))
+        return tuple(some[0] if len(some) == 1 else PartsInTurn(tuple(some)) for some in parts.values())
 
     def _part(self, wanted: Range, begin: int) -> Part:
         """One range: one task reads a partition, so that its records stay in their order."""
@@ -270,6 +266,22 @@ class SourceTopic:
         gone = replace(wanted, end=min(wanted.end, begin))
         archived = archived_part(self._archive, open_archive(self._archive, self.topic), gone)
         return PartsInTurn((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end))))
+
+
+def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
+    """Value bytes for each offset, from the range's first and last records; None if it holds no record."""
+
+    def sizes(start: int) -> list[int]:
+        with closing(reader.read(wanted.topic, wanted.partition, start=start, end=wanted.end)) as chunks:
+            return [len(record.value or b"") for record in islice(chain.from_iterable(chunks), _SAMPLED_RECORDS)]
+
+    first = sizes(wanted.start)
+    if len(first) < _SAMPLED_RECORDS:
+        # These are all of its records, as in a compacted topic, so the size is exact.
+        return sum(first) / wanted.offsets if first else None
+    # A few values among many nulls count with their own size: the next records may all have one.
+    samples = (first, sizes(wanted.end - _SAMPLED_RECORDS))
+    return max(fmean(filter(None, sample)) if any(sample) else 0.0 for sample in samples)
 
 
 def without_lost(planned: Planned, deleted: tuple[Range, ...], cut: tuple[Range, ...]) -> Planned:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -198,7 +198,7 @@ class Reader(Asking):
         start: int,
         end: int | None = None,
         uncommitted: bool = False,
-    ) -> Iterator[list[Record]]:
+    ) -> Generator[list[Record], None, None]:
         """Chunks of the committed records from `start` up to `end` (exclusive), or to the log's end.
 
         With `uncommitted` those of aborted and of open transactions are among them.

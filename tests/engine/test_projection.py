@@ -11,9 +11,10 @@ from confluent_kafka.admin import AdminClient, NewPartitions
 
 from pipelines.settings import Settings
 from statestore.failpoints import arm, is_armed
-from tests.support.feed import create_topic, read_topic
+from tests.support.feed import create_topic, headers_of, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
+from tests.support.waiting import await_
 
 SQL = """
 CREATE STREAM orders (shop VARCHAR KEY, item VARCHAR, n INT) WITH (kafka_topic='{topic}', value_format='json');
@@ -105,15 +106,57 @@ def done(pipeline: PipelineUnderTest, end: int) -> bool:
     return len(newest) == 3 and all(sum(stop for _, stop in row.offsets.values()) == end for row in newest)
 
 
-@pytest.mark.timeout(120)
-def test_a_source_that_got_partitions_is_refused(settings: Settings, kafka: str, unique: str) -> None:
-    create_topic(kafka, unique, partitions=1)
-    sql = "".join(SQL.format(topic=unique, item="item").splitlines(keepends=True)[:3])
-    pipeline = PipelineUnderTest(settings, unique, sql)
+@pytest.mark.full
+@pytest.mark.parametrize(("item", "small"), [("item", 30_000), ("item", 0), ("UCASE(item)", 0)])
+def test_a_source_may_gain_partitions(settings, kafka, unique, points, item, small):
+    create_topic(kafka, unique, partitions=2)
+    sql = "".join(SQL.format(topic=unique, item=item).splitlines(keepends=True)[:3])
+    settings = settings.model_copy(update={"small_batch_records": small})
+    pipeline = PipelineUnderTest(settings, unique, sql, {"ROLLFORWARD_FAILPOINTS": str(points)})
     try:
         admin = AdminClient({"bootstrap.servers": kafka})
-        admin.create_partitions([NewPartitions(unique, 2)])[unique].result()
-        assert pipeline.run_until_end() == 4
-        assert "source topic has gained partitions since the deploy" in pipeline.tail()
+        admin.create_partitions([NewPartitions(unique, 5)])[unique].result()
+        producer = ck.Producer({"bootstrap.servers": kafka, "enable.idempotence": True})
+        await_("the new partitions", lambda: len(producer.list_topics(unique, 10).topics[unique].partitions) == 5)
+        for n in range(100, 200):
+            producer.produce(unique, json.dumps({"item": "tea", "n": n}), f"s{n % 5}", n % 5, timestamp=n)
+        producer.produce(unique, "not json", partition=4)
+        assert 0 == producer.flush(60)
+        arm(points, "driver.some-committed")
+        assert 0 != pipeline.run_until_end()
+        pipeline.await_no_orphans()
+        assert 0 == pipeline.run_until_end(), pipeline.tail()
     finally:
         pipeline.close()
+    results = read_topic(kafka, f"{unique}-large")
+    for partition in range(5):
+        times = [message.timestamp()[1] for message in results if message.key() == b"s%d" % partition]
+        assert list(range(100 + partition, 200, 5)) == times
+    (letter,) = read_topic(kafka, f"{unique}-dead-letters")
+    assert b"4" == headers_of(letter)["source-partition"]
+
+
+EXPLODING = """
+CREATE STREAM notes (text VARCHAR, tags ARRAY<INT>) WITH (kafka_topic='{topic}', value_format='json');
+CREATE STREAM tagged AS SELECT text, EXPLODE(tags) AS tag FROM notes EMIT CHANGES;
+"""
+
+
+@pytest.mark.full
+def test_a_record_that_explodes_into_gigabytes_is_a_dead_letter(settings, kafka, unique):
+    create_topic(kafka, unique, partitions=1)
+    producer = ck.Producer({"bootstrap.servers": kafka})
+    notes = [("before", [1, 2]), ("x" * 100_000, [7] * 100_000), ("after", list(range(1_000)))]
+    for text, tags in notes:
+        producer.produce(unique, json.dumps({"text": text, "tags": tags}))
+    assert 0 == producer.flush(60)
+    pipeline = PipelineUnderTest(settings, unique, EXPLODING.format(topic=unique))
+    try:
+        assert 0 == pipeline.run_until_end(), pipeline.tail()
+    finally:
+        pipeline.close()
+    expected = [{"TEXT": text, "TAG": tag} for text, tags in notes[::2] for tag in tags]
+    assert expected == [json.loads(message.value()) for message in read_topic(kafka, f"{unique}-tagged")]
+    (letter,) = read_topic(kafka, f"{unique}-dead-letters")
+    assert b"exceed 64 MiB" in headers_of(letter)["reason"]
+    assert notes[1][1] == json.loads(letter.value())["tags"]

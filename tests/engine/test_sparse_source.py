@@ -1,0 +1,47 @@
+"""Offsets without records, as compaction and aborted transactions leave them, are passed in large batches."""
+
+from dataclasses import replace
+
+import confluent_kafka as ck
+
+from pipelines.engine.intake import Intake
+from pipelines.engine.pace import Bounds, Pace
+from pipelines.engine.source import SourceTopic
+from pipelines.sql import parse_pipeline
+from statestore.batches import Planned, count_offsets
+from statestore.config import KafkaConfig
+from tests.support.feed import create_topic
+
+SQL = """
+CREATE STREAM prices (n BIGINT) WITH (kafka_topic='{topic}', value_format='json');
+CREATE STREAM copied AS SELECT n FROM prices EMIT CHANGES;
+"""
+
+
+def test_a_few_records_over_many_offsets_take_few_batches(kafka, unique):
+    create_topic(kafka, unique, partitions=1)
+    producer = ck.Producer(
+        {"bootstrap.servers": kafka, "transactional.id": unique, "queue.buffering.max.messages": 400_000}
+    )
+    producer.init_transactions(60)
+    commit, abort = producer.commit_transaction, producer.abort_transaction
+    for count, end in ((1, commit), (300_000, abort), (50, commit)):
+        producer.begin_transaction()
+        for _ in range(count):
+            producer.produce(unique, b'{"n":1}')
+        producer.flush(60)
+        end(60)
+    (query,) = parse_pipeline(SQL.format(topic=unique), pipeline=unique, default_tasks=1).queries
+    topic = SourceTopic(replace(query, tasks=1), KafkaConfig(kafka), accept_loss=False)
+    topic.look()
+    pace = Pace(Bounds(4_000_000, 512 * 2**20, 1.0))
+    intake = Intake(topic, pace)
+    intake.take_in(topic.begins(), first=True)
+    batches = []
+    while (ranges := intake.next(topic.stable_ends())) is not None and len(batches) < 20:
+        values = sum(len(block) for part in topic.parts(ranges) for block in part.records())
+        pace.took(offsets=count_offsets(ranges), values=values, read_bytes=7 * values, seconds=0.1)
+        intake.stands(Planned(len(batches), "h", ranges))
+        batches.append(values)
+    assert 51 == sum(batches)
+    assert len(batches) <= 5, batches
