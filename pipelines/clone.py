@@ -180,9 +180,9 @@ class _Copying:
 
     def _content(self, version: PastVersion) -> dict[int, Iterator[Entry]]:
         """Each task's entries, by its number. A stateless query has none, and nothing is built of it."""
-        specs = [past.spec for past in version.cut.tasks]
-        stateless = self.copy.query.stateless
-        return {spec.number: iter(()) if stateless else version.entries(spec) for spec in specs}
+        if self.copy.query.stateless:
+            return {number: iter(()) for number in range(self.copy.query.tasks)}
+        return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
 
 
 def _require_apart(queries: Sequence[DeployedQuery]) -> None:
@@ -211,7 +211,9 @@ def _require_alike(original: Query, copy: Query) -> None:
         "emission",
         "changelog",
     )
-    different = [name for name in fields if getattr(original, name) != getattr(copy, name)]
+    # A stateless copy has more tasks if the source has gained partitions, and no state that depends on their number.
+    compared = [name for name in fields if name != "tasks" or not original.stateless]
+    different = [name for name in compared if getattr(original, name) != getattr(copy, name)]
     if different:
         raise InvalidInput(
             "the clone's plan differs from the original's",

@@ -1,7 +1,8 @@
 """Finds where a partition reaches an event time that comes from a column, which brokers cannot look up.
 
-The driver reads ahead of the batches and decodes the time column of each record once. The answer is exact, so the batches
-of a backlog take their records in the same order as one batch of the whole backlog would.
+The driver reads ahead of the batches and decodes the time column of each record once. For records in time order the answer
+is exact. A lone record with a later time is passed over: the query may well discard it, and ending the partition's batch there
+would let the other partitions run ahead and make all the records after it late.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import numpy.typing as npt
-import pyarrow.compute as pc
 import structlog
 
 from pipelines.engine.decode import decoder
@@ -21,8 +21,8 @@ from pipelines.plan import Source
 
 log = structlog.get_logger()
 _Ints = npt.NDArray[np.int64]
-# The time of a record that becomes a dead letter: it never ends a batch.
-_NO_TIME = -1
+# A partition has reached a time at a record of that time if most of this many records from there on have reached it too.
+_WITNESSES = 32
 # A read has a fixed cost, so it takes at least this many offsets, and otherwise a part of a batch.
 _STEP_MIN = 5_000
 _STEPS_PER_BATCH = 4
@@ -34,7 +34,7 @@ def _nothing() -> _Ints:
 
 @dataclass
 class _ReadAhead:
-    """The offsets and times of one partition's records from `start` up to `end`, exclusive."""
+    """The offsets and times of one partition's records that have a time, from `start` up to `end`, exclusive."""
 
     start: int
     end: int
@@ -48,10 +48,19 @@ class _ReadAhead:
         first = np.searchsorted(self.offsets, start)
         return _ReadAhead(start, self.end, self.offsets[first:], self.times[first:])
 
-    def first(self, time_ms: int) -> int | None:
-        """The offset of the first record with this time or a later one."""
+    @property
+    def undecided(self) -> int:
+        """The first offset for which too few records have been read to tell whether a time is reached there."""
+        return int(self.offsets[-_WITNESSES:][0]) if len(self.offsets) else self.end
+
+    def first(self, time_ms: int, *, is_complete: bool) -> int | None:
+        """The offset at which this time is reached; None if it is not, or if that depends on records not yet read."""
         reached = self.times >= time_ms
-        return int(self.offsets[reached.argmax()]) if reached.any() else None
+        counts = np.concatenate([[0], np.cumsum(reached)])
+        rows = np.flatnonzero(reached)
+        stops = np.minimum(rows + _WITNESSES, len(reached))
+        confirmed = 2 * (counts[stops] - counts[rows]) > (stops - rows if is_complete else _WITNESSES)
+        return int(self.offsets[rows[confirmed.argmax()]]) if confirmed.any() else None
 
 
 class ColumnTimes:
@@ -65,35 +74,40 @@ class ColumnTimes:
         self._topic = topic
         self._ahead: dict[int, _ReadAhead] = {}
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int) -> dict[int, int]:
-        """By partition, the first offset from `starts` on with this time or a later one; the log's end if there is none.
+    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]) -> dict[int, int]:
+        """By partition, the offset between `starts` and `ends` at which this time is reached; the end if it is not.
 
         Reading stops once more than `most` offsets lie before the answers. The remaining answers are then lower bounds.
         """
         step = max(_STEP_MIN, most // (_STEPS_PER_BATCH * len(starts)))
-        ends, found, room = self._topic.stable_ends(), {}, most
+        found, room = {}, most
         for partition, start in sorted(starts.items()):
             ahead = self._ahead[partition] = self._ahead.get(partition, _ReadAhead(start, start)).since(start)
-            while (first := ahead.first(time_ms)) is None and ahead.end < min(ends[partition], start + room + 1):
-                self._read(partition, ahead, min(ends[partition], ahead.end + step))
-            found[partition] = ahead.end if first is None else first
+            end = ends[partition]
+            while True:
+                first = ahead.first(time_ms, is_complete=ahead.end >= end)
+                if first is not None or ahead.end >= end or ahead.undecided > start + room:
+                    break
+                self._read(partition, ahead, min(end, ahead.end + step))
+            if first is None:
+                first = end if ahead.end >= end else ahead.undecided
+            found[partition] = min(first, end)
             room -= found[partition] - start
         return found
 
     def _read(self, partition: int, ahead: _ReadAhead, end: int) -> None:
-        offsets, times = [ahead.offsets], [ahead.times]
-        for part in self._topic.parts((self._topic.range(partition, ahead.end, end),)):
-            for block in part.records():
-                offsets.append(block.offsets.to_numpy())
-                times.append(self._times(block))
-        ahead.end, ahead.offsets, ahead.times = end, np.concatenate(offsets), np.concatenate(times)
+        parts = self._topic.parts((self._topic.range(partition, ahead.end, end),))
+        blocks = [(ahead.offsets, ahead.times), *(self._timed(block) for part in parts for block in part.records())]
+        ahead.offsets, ahead.times = (np.concatenate(column) for column in zip(*blocks, strict=True))
+        ahead.end = end
 
-    def _times(self, block: Records) -> _Ints:
+    def _timed(self, block: Records) -> tuple[_Ints, _Ints]:
+        """The offsets and times of the block's records that have a time."""
         try:
             (rows,) = self._decode([block])
         except Exception as error:
             # The batch fails the same way, and its search for poison records must get the chance to find the cause.
             log.warning("cannot read event times ahead", partition=block.partition, error=type(error).__name__)
-            return np.full(len(block), _NO_TIME, np.int64)
-        times: _Ints = pc.if_else(rows.column("__error").is_null(), rows.column("ROWTIME"), _NO_TIME).to_numpy()
-        return times
+            return _nothing(), _nothing()
+        has_time = rows.column("__error").is_null()
+        return block.offsets.filter(has_time).to_numpy(), rows.column("ROWTIME").filter(has_time).to_numpy()

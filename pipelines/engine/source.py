@@ -104,7 +104,9 @@ class SourceTopic:
         """The first offset of every partition whose record is of that time or later; the log's end where there is none."""
         return self._admin.at_time(self.topic.name, time_ms, partitions=self.topic.partitions)
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int) -> dict[int, int]:
+    def first_at(
+        self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int] | None = None
+    ) -> dict[int, int]:
         """`at_time` of the records from `starts` on, also of those that only the archive has.
 
         Brokers tell of a whole partition, and of one record that was ahead of its time, long ago, if they are asked for any
@@ -114,7 +116,7 @@ class SourceTopic:
         found = self.at_time(time_ms)
         begins = {} if self._archive is None else self.begins()
         reached = [partition for partition, start in starts.items() if found[partition] < start]
-        ends = self.stable_ends() if reached else {}
+        ends = ends or (self.stable_ends() if reached else {})
         for partition, start in starts.items():
             begin, end = begins.get(partition, 0), start + most + 1
             if start < begin:

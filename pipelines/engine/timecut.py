@@ -32,7 +32,8 @@ _LEAST_STEP_MS = 1_000
 # Before the first record of any time, and behind the last.
 _BEFORE, _BEHIND = -1, 2**63 - 1
 # By partition: the first offset of a time or later, of the records from an offset on; any behind so many if it is not among them.
-FirstAt = Callable[[int, Mapping[int, int], int], Mapping[int, int]]
+# The last argument is where each backlog ends: nothing after that needs to be looked at.
+FirstAt = Callable[[int, Mapping[int, int], int, Mapping[int, int]], Mapping[int, int]]
 
 
 class TimeCut:
@@ -90,7 +91,9 @@ class TimeCut:
 
     def _before(self, time_ms: int, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
         """How many offsets of each backlog lie before a time, or that they are more than a batch takes."""
-        first = self._first_at(time_ms, {p: at[p] for p in backlog}, most)
+        first = self._first_at(
+            time_ms, {p: at[p] for p in backlog}, most, {p: at[p] + left for p, left in backlog.items()}
+        )
         return {p: min(max(first[p] - at[p], 0), left) for p, left in backlog.items()}
 
 

@@ -57,7 +57,7 @@ class Brokers(Log):
             for times in [self.partitions[number]]
         }
 
-    def first_at(self, time_ms: int, starts: Any, most: int) -> dict[int, int]:
+    def first_at(self, time_ms: int, starts: Any, most: int, _ends: Any = None) -> dict[int, int]:
         self.asked += 1
         return self.source.first_at(time_ms, starts, most)
 

@@ -4,15 +4,18 @@ import json
 from collections import Counter
 
 import confluent_kafka as ck
+import pyarrow as pa
 import pytest
 
 from pipelines.engine.columntimes import ColumnTimes
+from pipelines.engine.input import GivenPart
 from pipelines.engine.intake import Intake
 from pipelines.engine.pace import Bounds, Pace
+from pipelines.engine.records import GivenRecords
 from pipelines.engine.source import SourceTopic
 from pipelines.engine.timecut import TimeCut
 from pipelines.sql import parse_pipeline
-from statestore.batches import Planned, count_offsets
+from statestore.batches import Planned, Range, count_offsets
 from statestore.clock import now_ms
 from statestore.config import KafkaConfig
 from tests.support.feed import create_topic, read_topic
@@ -76,3 +79,40 @@ def test_no_record_of_a_skewed_backlog_is_late(settings, kafka, unique):
     for key, count in newest.items():
         counted[int.from_bytes(key[-8:], "big")] += count
     assert Counter(at // HOUR_MS * HOUR_MS for some in times.values() for at in some if at) == counted
+
+
+class GivenTopic:
+    """Partitions whose records hold the given times."""
+
+    def __init__(self, times):
+        self.times = times
+
+    def range(self, partition, start, end):
+        return Range("t", "id", partition, start, end)
+
+    def parts(self, ranges):
+        (r,) = ranges
+        values = pa.array([b'{"at":%d}' % at for at in self.times[r.partition][r.start : r.end]])
+        offsets = pa.array(range(r.start, r.end))
+        return [GivenPart((GivenRecords(r.partition, pa.nulls(r.offsets, pa.binary()), values, offsets, offsets),))]
+
+
+def shortened(times, end, most):
+    """Where a batch of every partition's first `end` records ends when it is cut to `most` records."""
+    topic = GivenTopic(times)
+    (query,) = parse_pipeline(SQL.format(topic="t"), pipeline="p", default_tasks=1).queries
+    cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
+    return [r.end for r in cut.shortened(tuple(topic.range(p, 0, end) for p in range(len(times))), most)]
+
+
+@pytest.mark.parametrize("outlier", [10, 4_999, 5_000])
+def test_one_time_far_ahead_does_not_hold_its_partition_back(outlier):
+    times = [[BEGIN_MS + n * 1_000 for n in range(20_000)] for _ in range(2)]
+    times[0][outlier] *= 3
+    first, second = shortened(times, 20_000, 16_000)
+    assert first == second >= 6_400
+
+
+def test_records_after_the_batch_do_not_change_where_it_is_cut():
+    first, second = shortened([[BEGIN_MS + n * 1_000 for n in range(40_000)]] * 2, 12_500, 13_000)
+    assert first == second >= 5_200

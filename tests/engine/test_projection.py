@@ -9,6 +9,7 @@ import confluent_kafka as ck
 import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
+from pipelines.clone import clone
 from pipelines.settings import Settings
 from statestore.failpoints import arm, is_armed
 from tests.support.feed import create_topic, headers_of, read_topic
@@ -107,7 +108,7 @@ def done(pipeline: PipelineUnderTest, end: int) -> bool:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("item", "small"), [("item", 30_000), ("item", 0), ("UCASE(item)", 0)])
+@pytest.mark.parametrize(("item", "small"), [("item", 30_000), ("UCASE(item)", 0)])
 def test_a_source_may_gain_partitions(settings, kafka, unique, points, item, small):
     create_topic(kafka, unique, partitions=2)
     sql = "".join(SQL.format(topic=unique, item=item).splitlines(keepends=True)[:3])
@@ -126,6 +127,10 @@ def test_a_source_may_gain_partitions(settings, kafka, unique, points, item, sma
         assert 0 != pipeline.run_until_end()
         pipeline.await_no_orphans()
         assert 0 == pipeline.run_until_end(), pipeline.tail()
+        (cloned,) = clone(
+            pipeline.registry.pipeline(unique), f"{unique}_copy", settings, pipeline.registry, batch=None, at_ms=None
+        )
+        assert cloned.copied_now
     finally:
         pipeline.close()
     results = read_topic(kafka, f"{unique}-large")

@@ -35,7 +35,7 @@ class Log:
         self.partitions = partitions
         self.asked = 0
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int) -> dict[int, int]:
+    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, _ends: object) -> dict[int, int]:
         assert time_ms >= 0
         self.asked += 1
         return {
