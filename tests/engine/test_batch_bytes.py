@@ -20,6 +20,7 @@ CREATE TABLE counts AS SELECT id, COUNT(*) AS n FROM papers GROUP BY id EMIT CHA
 BATCH_BYTES = 2_000_000
 # A batch is cut by the mean of the sizes before it: they differ by a tenth here, and so may batches, and a bit more.
 TOLERANCE = 1.25
+TOO_LARGE = "batch is too large for the driver; using Spark"
 
 
 def create_backlog(kafka: str, topic: str) -> None:
@@ -36,7 +37,7 @@ def create_backlog(kafka: str, topic: str) -> None:
 def ways_of(pipeline: PipelineUnderTest) -> set[str]:
     """How batches were staged."""
     told = [json.loads(line).get("event") for line in pipeline.log.read_text().splitlines() if line.startswith("{")]
-    return {"staging", "staged without spark", "too large for the driver"}.intersection(told)
+    return {"staging", "staged without spark", TOO_LARGE}.intersection(told)
 
 
 @pytest.mark.timeout(600)
@@ -62,7 +63,7 @@ def test_batches_of_large_records_stay_within_their_bytes(
         assert pipeline.run_until_end() == 0, pipeline.tail()
         found = ways_of(pipeline)
         assert way in found
-        assert "too large for the driver" not in found
+        assert TOO_LARGE not in found
         batches = [row.offsets for row in pipeline.registry.batches(pipeline=unique, limit=1_000)]
     finally:
         pipeline.close()
@@ -84,7 +85,7 @@ def test_a_batch_of_few_and_large_records_is_left_to_spark(settings: Settings, k
     )
     try:
         assert pipeline.run_until_end() == 0, pipeline.tail()
-        assert {"too large for the driver", "staging"} == ways_of(pipeline)
+        assert {TOO_LARGE, "staging"} == ways_of(pipeline)
         counts = {message.key(): message.value() for message in read_topic(kafka, f"{unique}-counts")}
     finally:
         pipeline.close()
