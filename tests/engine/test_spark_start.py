@@ -138,7 +138,7 @@ def test_nobody_waits_for_one_that_is_given_up() -> None:
         waiting = pool.submit(found.session)
         await_("the start", lambda: found.is_awaited, 10)
         found.give_up()
-        with pytest.raises(SparkNotStarted, match="the driver ends"):
+        with pytest.raises(SparkNotStarted, match="the driver is shutting down"):
             waiting.result(10)
     may_end.set()
 

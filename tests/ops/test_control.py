@@ -483,9 +483,9 @@ def test_what_is_found_of_a_pipeline_is_not_of_a_dropped_one_but_for_what_that_l
     deploy_again(world)
     monkeypatch.setattr(findings, "_remains", lambda _driver: [living_driver])
     found = findings.look(settings_now(), world.registry, "sales")
-    assert "no driver was ever started" in found.text()
+    assert "No driver has been started yet" in found.text()
     assert "batch failed" not in found.text()
-    assert f"still there of an earlier driver: pid {living_driver.pid}" in found.text()
+    assert f"left by a dead driver: pid {living_driver.pid}" in found.text()
 
 
 def test_nothing_is_changed_under_a_driver_that_is_being_started(world: World) -> None:

@@ -157,7 +157,7 @@ def test_a_folder_belongs_to_an_owner_that_is_paused_with_its_database_closed(wr
     with task.opened_elsewhere() as process:
         try:
             await_("a pause", lambda: psutil.Process(process.pid).status() == psutil.STATUS_STOPPED)
-            with pytest.raises(Unavailable, match="another process has the task's folder open"):
+            with pytest.raises(Unavailable, match="state folder is locked by another process"):
                 task.loading().task.open()
         finally:
             process.send_signal(signal.SIGCONT)
