@@ -212,7 +212,7 @@ class _Story:
     def lose_disk(self) -> list[str]:
         """Take a snapshot, go on, then lose the driver and all local state. Returns a problem if no snapshot is used."""
         with self._show.step("A Dagster run snapshots the stores to S3") as step:
-            self._await(lambda: self._replay.sent >= self._replay.total * 0.6, "more input", step)
+            self._await(lambda: self._watch.counted() >= self._replay.total * 0.6, "more input", step)
             run_id = runs.launch(self._dagster_url, "snapshot_pipelines")
             run = self._await(lambda: self._finished(run_id), "the snapshot run", step)
             step.result = f"run {run_id[:8]}: {run.status}"
