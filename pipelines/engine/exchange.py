@@ -29,7 +29,7 @@ ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 # Asked in the worker, by each Spark task.
 Exchanges = Callable[[], "Exchange"]
 Tasked = Callable[[], "Place"]
-RESULT_DDL = "task int, attempt bigint, rows bigint, dropped bigint"
+RESULT_DDL = "task int, attempt bigint, rows bigint, dropped bigint, dead bigint"
 
 
 @dataclass(frozen=True)
@@ -235,19 +235,15 @@ def writer(
             if writing is not None:
                 staged = writing.close()
                 reach("worker.staged")
-                yield result(task, attempt, max(0, staged - dead), 0 if order is None else order.dropped)
+                yield result(task, attempt, max(0, staged - dead), 0 if order is None else order.dropped, dead)
 
     return write
 
 
-def result(task: int, attempt: int, rows: int, dropped: int = 0) -> pa.RecordBatch:
-    """One row of `RESULT_DDL`; `rows` are those that are no dead letters.
-
-    They are counted apart, since a batch that runs again meets all its bad records, but no row of a task that has
-    committed it.
-    """
-    figures = [pa.array([figure], pa.int64()) for figure in (attempt, rows, dropped)]
-    names = ["task", "attempt", "rows", "dropped"]
+def result(task: int, attempt: int, rows: int, dropped: int = 0, dead: int = 0) -> pa.RecordBatch:
+    """One row of `RESULT_DDL`; `rows` does not include the `dead` letters."""
+    figures = [pa.array([figure], pa.int64()) for figure in (attempt, rows, dropped, dead)]
+    names = ["task", "attempt", "rows", "dropped", "dead"]
     return pa.RecordBatch.from_arrays([pa.array([task], pa.int32()), *figures], names=names)
 
 

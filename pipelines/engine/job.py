@@ -38,6 +38,7 @@ class TaskResult:
     attempt: int
     rows: int
     dropped: int
+    dead: int = 0
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,14 @@ class StagedBatch:
     values: int = 0
     read_bytes: int = 0
     by_spark: bool = True
+
+    def letters(self, *, is_retry: bool) -> int:
+        """How many dead letters the batch has.
+
+        On a retry, tasks that have committed stage nothing, so the records that did not decode are the better estimate.
+        """
+        staged = sum(result.dead for result in self.results)
+        return max(staged, self.dead_letters) if is_retry else staged
 
 
 @dataclass(frozen=True)
@@ -84,7 +93,7 @@ class Counts:
 
     def staged(self, rows: list[Row], before: tuple[int, int, int, int] = (0, 0, 0, 0)) -> StagedBatch:
         """The result of a job, from its rows of `RESULT_DDL`, and from what was counted `before` it."""
-        results = tuple(TaskResult(row.task, row.attempt, row.rows, row.dropped) for row in rows)
+        results = tuple(TaskResult(row.task, row.attempt, row.rows, row.dropped, row.dead) for row in rows)
         records, bad, values, read_bytes = map(sub, self.so_far, before)
         return StagedBatch(records, bad, results, values, read_bytes)
 

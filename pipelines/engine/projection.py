@@ -255,7 +255,7 @@ class _Stage:
         if self._writing is not None:
             rows = self._writing.close()
             reach("worker.staged")
-            yield result(self.task, self._attempt, max(0, rows - self._dead))
+            yield result(self.task, self._attempt, max(0, rows - self._dead), dead=self._dead)
         self._client.close()
 
 

@@ -286,7 +286,8 @@ class QueryDriver:
         small = small and self._stager.is_small(query, planned)
         # The one before the first is without Spark: what fails there is tried with it as often as ever. Until it is there for
         # it, a failure of a server's or the broker's is no reason to wait for it.
-        for attempt in range(0 if small else 1, attempts + 1):
+        first_attempt = 0 if small else 1
+        for attempt in range(first_attempt, attempts + 1):
             if self._aborted.is_set():
                 raise _BatchAborted
             try:
@@ -350,6 +351,8 @@ class QueryDriver:
             left=self._intake.left(ends),
             by_spark=staged.by_spark,
         )
+        is_retry = planned.restarts > 0 or attempt > first_attempt
+        staged = replace(staged, dead_letters=staged.letters(is_retry=is_retry))
         self._report(planned, staged, figures, seconds, commit_seconds)
 
     def _refuse(self, query: Query, planned: Planned) -> Planned:
