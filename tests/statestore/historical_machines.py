@@ -148,4 +148,5 @@ class VersionedMachine(StoreMachine):
         if not late:
             history[time_ms] = value
             model.stream_time_ms = max(model.stream_time_ms, time_ms)
-        self.wrote([model], taken=not late)
+        # A rejected put logs nothing. After an out-of-order one, the key's newest version is logged again.
+        self.wrote([model] * (0 if late else 1 if time_ms == max(history) else 2))

@@ -16,6 +16,8 @@ from tests.crash.matrix.run import run
 SHORT = {False: ("kill-server",), True: ("kill-driver",)}
 
 
+@pytest.mark.full
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("small", SHORT)
 def test_faults_change_nothing(tmp_path: Path, small: bool) -> None:
