@@ -44,7 +44,7 @@ test: setup ## run the quick tests, with a real broker, Spark, S3, Dagster and a
 	@$(PYTEST) $(TESTS)
 
 test-full: setup ## run the quick and the long tests; do this when you change the commit path
-	@$(PYTEST) -m "not slow" --ignore tests/installed --ignore tests/upgrade $(TESTS)
+	@$(PYTEST) -m "not slow" --ignore tests/installed $(TESTS)
 
 test-installed: setup ## install a wheel into a fresh environment and run the demo without a system Java (FROM=git: a git URL)
 	@$(BIN)/python -m pytest -m "" --capture no tests/installed -k $(FROM) $(TESTS)

@@ -55,6 +55,7 @@ def target(pipeline: PipelineUnderTest) -> Path:
     return targets_folder(pipeline.settings.home) / f"{pipeline.name}.json"
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_driver_is_scraped_as_long_as_it_is_to_run(
     deploy: Start, feed: Feed, record_property: Callable[[str, object], None]

@@ -35,6 +35,8 @@ from tests.support.present import present
 from tests.support.refusing import refusing_address
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 TOKEN = "a-token-for-tests-only"
 RULES = """
 groups:

@@ -87,17 +87,20 @@ def firing_after(
     return subprocess.run(command, input=json.dumps(content), capture_output=True, text=True, check=False)
 
 
+@pytest.mark.full
 def test_a_good_day_wakes_nobody(fetched: None) -> None:
     done = firing_after(30, CALM, set())
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("alert", sorted(TROUBLE))
 def test_the_rule_fires_on_its_trouble_alone(fetched: None, alert: str) -> None:
     done = firing_after(60, CALM | TROUBLE[alert], {alert})
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("alert", sorted(TROUBLE))
 def test_an_alert_names_the_service_in_trouble_and_not_its_namesake(fetched: None, alert: str) -> None:
     def of(service: str, series: dict[str, str]) -> dict[str, str]:
@@ -109,6 +112,7 @@ def test_an_alert_names_the_service_in_trouble_and_not_its_namesake(fetched: Non
         assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("recomputing", "expected"),
     [("1x60", set()), ("1x19 0x40", set()), ("1x10 0x49", {"RollforwardCommitStalled"})],
@@ -122,6 +126,7 @@ def test_a_stream_that_waits_for_a_period_computed_again_is_no_stall(
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("computing", ["0x9 1x50", "1x29 0 1x29", "_x29 1x30"], ids=["begun", "another", "restarted"])
 def test_a_period_that_is_computed_for_less_than_an_hour_is_not_slow(fetched: None, computing: str) -> None:
     done = firing_after(60, CALM | {f"rollforward_recompute_running{{{LABELS}}}": computing}, set())

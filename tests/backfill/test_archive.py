@@ -68,6 +68,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
     await_("what the driver does", condition, 400)
 
 
+@pytest.mark.full
 def test_every_record_is_archived_once_whatever_kills_the_archiver(
     archiving: Settings, visits: Visits, points: Path, kafka: str
 ) -> None:
@@ -175,6 +176,7 @@ def test_an_archive_does_not_go_on_behind_what_its_topic_has_lost(
         assert [(0, 16, 0), (0, 0, 0)] == archive(archiving, topic)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("changed", ["offset", "timestamp_ms", "key", "value"])
 def test_an_archive_does_not_go_on_behind_what_others_have_the_offsets_of_now(
     archiving: Settings, visits: Visits, kafka: str, changed: str
@@ -219,6 +221,7 @@ def test_a_file_of_large_values_has_fewer_records(monkeypatch: pytest.MonkeyPatc
     assert [(2, 2), (4, 2), (5, 1), (9, 1)] == counted
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_a_pipeline_begins_with_history_and_can_begin_again(
     pipeline: PipelineUnderTest, visits: Visits, points: Path, kafka: str, monkeypatch: pytest.MonkeyPatch

@@ -161,6 +161,7 @@ def watching(pipeline: PipelineUnderTest, table: str) -> Iterator[dict[str, list
     note()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("killed_at", [SHORT, pytest.param(POINTS, marks=pytest.mark.slow)])
 def test_a_period_is_computed_again_between_live_batches(

@@ -75,6 +75,7 @@ def test_a_result_that_is_too_large_is_not_staged(monkeypatch: pytest.MonkeyPatc
         list(recompute._writer(server, query_of(), period(DAY))([]))
 
 
+@pytest.mark.full
 def test_a_trial_fails_of_a_result_of_the_period_that_is_too_large(spark: SparkSession) -> None:
     values = pa.array([json.dumps({"city": city, "n": 1}).encode() for city in ("small", NOISE, "a")], pa.binary())
     times = pa.array([DAY * DAY_MS, (DAY + 1) * DAY_MS, (DAY + 1) * DAY_MS], pa.int64())

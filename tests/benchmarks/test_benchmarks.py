@@ -37,6 +37,7 @@ def docs(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.full
 def test_ours_and_kafka_streams_give_right_results_and_figures(docs: Path) -> None:
     main([*RUN.split(), "--docs", str(docs)])
     rows = report.read(docs / "benchmarks.json")

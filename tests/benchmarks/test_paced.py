@@ -17,6 +17,8 @@ from tests.benchmarks.paced import Paced, Supply
 from tests.support.present import present
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 RATE = 4_000.0
 KEYS = 100
 

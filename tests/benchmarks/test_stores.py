@@ -12,6 +12,8 @@ from tests.benchmarks.storekilled import ALL, in_copy, lived
 from tests.benchmarks.stores import report, small_commits, table
 from tests.benchmarks.storework import PLAIN, SYSTEMS, Keys, Meter, done_by, make
 
+pytestmark = pytest.mark.full
+
 COUNT = 20_000
 
 

@@ -102,6 +102,7 @@ CREATE TABLE @totals AS SELECT shop, COUNT(*) AS orders, SUM(n) AS pieces, SUM(n
 """
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_session_from_definitions_to_rows(sql: Shell, settings: Settings, kafka: str, unique: str) -> None:
     with pytest.raises(InvalidConfig, match="topic does not exist"):
@@ -145,6 +146,7 @@ def test_a_session_from_definitions_to_rows(sql: Shell, settings: Settings, kafk
     )
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique: str) -> None:
     sql.result(SETUP)

@@ -58,6 +58,7 @@ def fire(pipeline: PipelineUnderTest, feed: Feed, points: Path, *fired: str) -> 
 SPARKS_OWN = (("stage.in-stream",), ("commit.in-produce",), ("apply.before-write",), WORKER_POINTS)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("at", "small"),
@@ -84,6 +85,7 @@ def test_killed_server_or_worker_at_every_step_changes_nothing(
     assert store_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_killed_in_the_driver_s_part_of_a_batch_changes_nothing(deploy: Start, feed: Feed, points: Path) -> None:
     feed.bad_every = 10**9
@@ -119,6 +121,7 @@ def batches_of(pipeline: PipelineUnderTest, event: str) -> list[int]:
     return [entry["batch"] for entry in told if entry.get("event") == event]
 
 
+@pytest.mark.full
 def test_a_small_batch_that_has_ended_two_drivers_is_left_to_spark(deploy: Start, feed: Feed, points: Path) -> None:
     pipeline = started(deploy, feed, small_batch_records=1_000)
     # Behind a backlog Spark begins batches ahead as soon as it is up, which may be before all of that is processed.
@@ -153,6 +156,7 @@ def test_killed_driver_at_a_step_changes_nothing(
     assert all_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("canary", "point"),
     [

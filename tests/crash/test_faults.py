@@ -78,6 +78,7 @@ def test_a_row_that_fails_commits_nothing_of_its_batch(deploy: Start, feed: Feed
         assert committed == [0, 0]
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_records_that_fail_become_dead_letters(deploy: Start, feed: Feed, points: Path) -> None:
     # Undecodable ones beside those that an expression refuses.
@@ -101,6 +102,7 @@ def test_records_that_fail_become_dead_letters(deploy: Start, feed: Feed, points
     assert pipeline.batches() == 2
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_a_stop_gives_a_hanging_batch_up_and_leaves_nothing_to_recover(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(answer_timeout_s=300)
@@ -134,6 +136,7 @@ def test_a_stop_gives_a_hanging_batch_up_and_leaves_nothing_to_recover(deploy: S
     assert all_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 def test_a_stop_does_not_wait_for_a_store_that_is_being_recovered(deploy: Start, feed: Feed, points: Path) -> None:
     pipeline = deploy(**DRIVERS, answer_timeout_s=300)
     feed.send(500)
@@ -148,6 +151,7 @@ def test_a_stop_does_not_wait_for_a_store_that_is_being_recovered(deploy: Start,
     assert all_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 def test_what_the_last_batch_of_a_stop_fails_of_is_told(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(on_error="stop")
     with_poison(pipeline, 13)
@@ -160,6 +164,7 @@ def test_what_the_last_batch_of_a_stop_fails_of_is_told(deploy: Start, feed: Fee
     assert row is not None and (row.state, "poison" in row.error) == ("failed", True)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("small", "point"),
@@ -231,6 +236,7 @@ def two_queries(feed: Feed, other: Feed) -> str:
     )
 
 
+@pytest.mark.full
 def test_where_one_query_replaces_a_server_the_tasks_of_an_idle_one_are_opened_as_well(
     settings: Settings, kafka: str, feed: Feed
 ) -> None:
@@ -274,6 +280,7 @@ def elsewhere(settings: Settings, folder: Path) -> Settings:
     return settings.model_copy(update={"home": home, "metastore_url": settings.metastore})
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_the_older_of_two_drivers_is_fenced(deploy: Start, feed: Feed, settings: Settings, tmp_path: Path) -> None:
     older = deploy(**DRIVERS)
@@ -295,6 +302,7 @@ def test_the_older_of_two_drivers_is_fenced(deploy: Start, feed: Feed, settings:
         rival.close()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_a_driver_that_slept_between_two_queries_fences_nobody(
     settings: Settings, kafka: str, feed: Feed, points: Path, tmp_path: Path
@@ -324,6 +332,7 @@ def test_a_driver_that_slept_between_two_queries_fences_nobody(
         rival.close()
 
 
+@pytest.mark.full
 def test_an_unreachable_broker_at_start_is_named(deploy: Start) -> None:
     pipeline = deploy(**DRIVERS)
     pipeline.settings = pipeline.settings.model_copy(
@@ -335,6 +344,7 @@ def test_an_unreachable_broker_at_start_is_named(deploy: Start) -> None:
     assert "kafka does not answer" in row.error and "127.0.0.1:1" in row.error and "hint" in row.error
 
 
+@pytest.mark.full
 def test_a_missing_source_topic_is_named(settings: Settings, unique: str) -> None:
     registry = Registry(settings.metastore)
     with pytest.raises(InvalidConfig, match=f"source topic does not exist.*{unique}_missing"):
@@ -342,6 +352,7 @@ def test_a_missing_source_topic_is_named(settings: Settings, unique: str) -> Non
     assert registry.pipelines() == []
 
 
+@pytest.mark.full
 def test_another_definition_under_a_name_in_use_is_refused(settings: Settings, feed: Feed) -> None:
     registry = Registry(settings.metastore)
     sql = SQL.format(topic=feed.topic)
@@ -351,6 +362,7 @@ def test_another_definition_under_a_name_in_use_is_refused(settings: Settings, f
         deploy_sql(sql.replace("MAX", "MIN"), feed.topic, settings, registry)
 
 
+@pytest.mark.full
 def test_deleted_source_records_stop_the_pipeline_until_their_loss_is_accepted(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(**DRIVERS)
     feed.send(500)
@@ -382,6 +394,7 @@ def test_deleted_source_records_stop_the_pipeline_until_their_loss_is_accepted(d
     }
 
 
+@pytest.mark.full
 def test_a_committed_batch_needs_its_input_no_more(deploy: Start, feed: Feed, points: Path) -> None:
     pipeline = deploy(**DRIVERS)
     feed.send(500)
@@ -395,6 +408,7 @@ def test_a_committed_batch_needs_its_input_no_more(deploy: Start, feed: Feed, po
     assert all_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 def test_reading_a_store_that_is_behind_is_refused(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(**DRIVERS)
     feed.send(500)
@@ -404,6 +418,7 @@ def test_reading_a_store_that_is_behind_is_refused(deploy: Start, feed: Feed) ->
         store_differences(pipeline, feed)
 
 
+@pytest.mark.full
 def test_null_keys_and_every_kind_of_bad_record_reach_the_dead_letters(deploy: Start, feed: Feed) -> None:
     feed.bad_every = 5
     pipeline = deploy(**DRIVERS)

@@ -18,6 +18,8 @@ from tests.support.metastore import replace_plan
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
+pytestmark = pytest.mark.full
+
 SQL = """
 CREATE STREAM bids (auction BIGINT, price BIGINT) WITH (kafka_topic='{topic}', value_format='json');
 CREATE STREAM passing {passing} AS SELECT auction, price FROM bids WHERE price > 0 EMIT CHANGES;

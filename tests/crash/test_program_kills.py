@@ -31,6 +31,7 @@ def counted(kafka: str, unique: str) -> Input:
 SHORT = ("program.in-restore", "program.begun", "program.offsets-sent", "program.committed", "program.in-apply")
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("at", [SHORT, pytest.param(PROGRAM_POINTS, marks=pytest.mark.slow)], ids=["short", "all"])
 def test_a_program_killed_at_a_step_loses_and_repeats_nothing(

@@ -95,6 +95,7 @@ def again(pipeline: PipelineUnderTest, reset_at: int) -> bool:
     return newest.batch > reset_at and newest.lag == 0
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_killed_at_a_step_groups_hold_what_the_rows_of_now_count_for(
     pipeline: PipelineUnderTest, kafka: str, points: Path

@@ -27,6 +27,7 @@ CREATE TABLE seen AS SELECT id, COUNT(*) AS n, LEN(LATEST_BY_OFFSET(text)) AS si
 JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MaxDirectMemorySize=256m"
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("killed_at", "first_batch"),

@@ -15,6 +15,8 @@ from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.windows import SQL, WindowFeed
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def pipeline(

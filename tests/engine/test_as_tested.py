@@ -80,6 +80,7 @@ def with_window(record: Stored) -> bytes | None:
     return join_key(record.key, record.window.start, record.window.end, "hopping")
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_pipeline_gives_what_the_test_of_its_statements_gives(settings: Settings, kafka: str, unique: str) -> None:
     for name in ("s", "t", "h"):

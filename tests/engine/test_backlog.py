@@ -19,6 +19,7 @@ CREATE TABLE totals AS SELECT n % 10 AS k, COUNT(*) AS n, SUM(n) AS total FROM n
 COUNT, SMALL = 30_000, 2_000
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_backlog_does_not_wait_for_spark(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique, partitions=1)

@@ -13,6 +13,8 @@ from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
+pytestmark = pytest.mark.full
+
 SQL = """
 CREATE STREAM papers (id BIGINT, text VARCHAR) WITH (kafka_topic='{topic}', value_format='json');
 CREATE TABLE counts AS SELECT id, COUNT(*) AS n FROM papers GROUP BY id EMIT CHANGES;

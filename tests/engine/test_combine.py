@@ -188,6 +188,7 @@ def small_results(job: BatchJob, parts: list[list[list[bytes | None]]]) -> list[
     return sorted(given, key=repr)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", QUERIES)
 def test_results_are_those_of_the_rows_themselves(spark: SparkSession, name: str) -> None:

@@ -13,6 +13,7 @@ from tests.support.pipeline import PipelineUnderTest
 from tests.support.waiting import await_
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_driver_ends_with_its_pipeline(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)

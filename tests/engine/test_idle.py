@@ -16,6 +16,7 @@ from tests.support.present import present
 IDLE_S, WINDOWS = 10.0, 8
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_an_idle_pipeline_commits_nothing_and_wakes_for_new_input(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)

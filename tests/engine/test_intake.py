@@ -185,6 +185,7 @@ def own(tmp_path: Path) -> Iterator[Stack]:
         yield stack
 
 
+@pytest.mark.full
 def test_a_source_that_has_lost_its_end_stops_the_pipeline_until_that_is_accepted(
     own: Stack, machine: Settings, tmp_path: Path, unique: str
 ) -> None:

@@ -72,6 +72,7 @@ def is_one(value: bytes, first: bytes) -> bool:
     )
 
 
+@pytest.mark.full
 @settings(max_examples=2_000, deadline=None)
 @given(blocks(), st.data())
 def test_a_record_that_is_damaged_anywhere_is_never_read_as_something_else(

@@ -58,6 +58,7 @@ def test_what_is_imported_before_the_launch_is_quick() -> None:
     assert set() == SLOW & set(found.stdout.split()), found.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("java_options", ["", "-XX:TieredStopAtLevel=1"])
 def test_the_session_uses_the_jvm_that_was_launched(machine: Settings, tmp_path: Path, java_options: str) -> None:
     found = run("-c", LAUNCHED, str(tmp_path), java_options, ROLLFORWARD_JAVA_HOME=str(machine.java_home))
@@ -99,6 +100,7 @@ def test_what_nobody_expected_is_logged_with_its_place_also_where_it_cannot_say_
     assert "in broken" in line["exception"]
 
 
+@pytest.mark.full
 def test_a_driver_that_fails_early_leaves_no_files(machine: Settings, tmp_path: Path) -> None:
     home = tmp_path / "home"
     environment = {

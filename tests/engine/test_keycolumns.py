@@ -64,6 +64,7 @@ def test_kafkas_own_serializers(kind: str, data: st.DataObject, cut: int) -> Non
     require_same(mixed, "kafka", kind, cut)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", TYPES)
 @settings(deadline=None)
 @given(data=st.data(), cut=st.integers(0, 2))

@@ -16,6 +16,8 @@ from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
+pytestmark = pytest.mark.full
+
 SQL = """
 CREATE STREAM papers (id BIGINT, text VARCHAR) WITH (kafka_topic='{topic}', value_format='json');
 CREATE STREAM copies AS SELECT id, text FROM papers EMIT CHANGES;

@@ -16,6 +16,7 @@ from pipelines.settings import Settings
 from tests.engine.line_child import QUERIES
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_no_query_is_starved(machine: Settings) -> None:
     # In a process of its own: a Spark of one slot must not be the next test's.

@@ -24,6 +24,7 @@ COUNT, PARTITIONS, MOST = 480_000, 4, 75_000
 PACE = {"target_batch_s": 3600.0, "max_records_per_batch": MOST, "small_batch_records": 0}
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_quick_batches_grow_to_the_record_limit_and_stay_there(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique, partitions=PARTITIONS)

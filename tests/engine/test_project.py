@@ -152,6 +152,7 @@ def small_results(job: ProjectionJob, parts: list[list[Records]]) -> dict[int, l
     return by_partition(given)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", ALL)
 def test_results_are_those_of_the_jvm(spark: SparkSession, name: str) -> None:

@@ -57,6 +57,7 @@ def found(kafka: str, topic: str) -> list[tuple]:
 
 
 # An expression of Spark's costs a start of it with every driver.
+@pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("item", ["item", pytest.param("UCASE(item)", marks=pytest.mark.slow)])
 def test_every_row_is_a_result_once_and_in_order_although_servers_and_driver_are_killed(

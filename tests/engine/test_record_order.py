@@ -169,6 +169,7 @@ def test_where_a_batch_ends_changes_no_result(window: Window | None, batches: li
     assert (whole.store, whole.stream_time, whole.dropped) == (cut.store, cut.stream_time, cut.dropped)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("window", [*WINDOWS[1:], Window("hopping", 60, 1, 10, 120)])
 @pytest.mark.parametrize("emission", [ON_COMMIT, EVERY_RECORD])
 @pytest.mark.parametrize("pairs", [1, 7, 130])

@@ -72,6 +72,7 @@ def test_a_store_built_from_its_changelog_has_the_times_that_were_written(world:
     assert all(message.timestamp()[0] == ck.TIMESTAMP_CREATE_TIME for message in results)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_time_of_a_column_that_is_far_ahead_stops_nothing(settings: Settings, kafka: str, unique: str) -> None:
     """A broker refuses it as the time of a record, unless the topic is told otherwise."""
@@ -93,6 +94,7 @@ def test_a_time_of_a_column_that_is_far_ahead_stops_nothing(settings: Settings, 
         pipeline.close()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("small", [30_000, 0], ids=["small", "spark"])
 def test_a_record_without_a_time_is_a_dead_letter(settings: Settings, kafka: str, unique: str, small: int) -> None:

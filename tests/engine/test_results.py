@@ -28,6 +28,7 @@ CREATE TABLE kinds WITH (key_format='json') AS
 ITEMS = ("tea", "Tea", "pot", "junk", None)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_every_clause_gives_what_python_gives(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique, partitions=2)

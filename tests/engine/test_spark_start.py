@@ -29,6 +29,7 @@ def pipeline(deploy: Start) -> PipelineUnderTest:
     return deploy(**SMALL)
 
 
+@pytest.mark.full
 def test_small_batches_need_no_jvm_and_a_backlog_gets_one(
     pipeline: PipelineUnderTest, feed: Feed, points: Path
 ) -> None:
@@ -54,6 +55,7 @@ def test_small_batches_need_no_jvm_and_a_backlog_gets_one(
     assert all_differences(pipeline, feed) == []
 
 
+@pytest.mark.full
 def test_a_spark_that_does_not_start_ends_the_driver_and_is_named(pipeline: PipelineUnderTest, feed: Feed) -> None:
     pipeline.settings = pipeline.settings.model_copy(update={"java_home": Path("/nonexistent")})
     process = pipeline.start()
@@ -69,6 +71,7 @@ def test_a_spark_that_does_not_start_ends_the_driver_and_is_named(pipeline: Pipe
     pipeline.await_no_orphans()
 
 
+@pytest.mark.full
 def test_a_stop_does_not_wait_for_a_spark_that_hangs_as_it_starts(
     pipeline: PipelineUnderTest, feed: Feed, tmp_path: Path
 ) -> None:

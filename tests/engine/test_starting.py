@@ -16,6 +16,7 @@ from tests.support.pipeline import PipelineUnderTest
 from tests.support.waiting import await_
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_a_jvm_that_hangs_while_it_starts_ends_the_driver(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)

@@ -35,6 +35,7 @@ def as_they_are(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     yield from batches
 
 
+@pytest.mark.full
 def test_a_batch_uses_the_daemon_that_was_started_ahead(machine: Settings, tmp_path: Path) -> None:
     session = start_session(machine, "workers", tmp_path)
     try:

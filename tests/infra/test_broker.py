@@ -48,6 +48,7 @@ def read(broker: Broker, topic: str, count: int) -> list[bytes]:
         consumer.close()
 
 
+@pytest.mark.full
 def test_broker_starts_and_stops_in_seconds_and_keeps_what_is_committed_when_it_is_killed(
     broker: Broker,
     java: JavaHome,

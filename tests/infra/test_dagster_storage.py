@@ -50,6 +50,7 @@ def begun(dagster: Dagster) -> bool:
     return (dagster.home / DATABASES[0]).exists()
 
 
+@pytest.mark.full
 def test_the_storage_is_made_once_for_each_configuration_and_before_the_two_start(
     dagster: Dagster, tmp_path: Path
 ) -> None:
@@ -68,6 +69,7 @@ def test_the_storage_is_made_once_for_each_configuration_and_before_the_two_star
     assert len(written) < dagster.log(STORAGE).stat().st_size
 
 
+@pytest.mark.full
 def test_the_storage_is_whole_after_its_maker_and_the_command_were_killed(dagster: Dagster) -> None:
     command = multiprocessing.get_context("spawn").Process(target=start, args=(dagster,))
     command.start()

@@ -26,6 +26,7 @@ def answer(url: str) -> object:
         return json.load(response)
 
 
+@pytest.mark.full
 def test_both_start_with_our_rules_and_find_drivers_by_their_files(
     stack: Stack, leftovers: Callable[[], list[int]]
 ) -> None:
@@ -45,6 +46,7 @@ def test_both_start_with_our_rules_and_find_drivers_by_their_files(
     assert [] == leftovers()
 
 
+@pytest.mark.full
 def test_a_machine_without_them_is_told_how_to_get_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     stack = Stack(tmp_path / "home", cache=tmp_path / "cache")
@@ -56,6 +58,7 @@ def test_a_machine_without_them_is_told_how_to_get_them(tmp_path: Path, monkeypa
     assert [] == [path for path in (tmp_path / "cache").rglob("*") if path.is_dir() and path.name.startswith(".prom")]
 
 
+@pytest.mark.full
 def test_fetched_programs_are_used_where_none_is_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = jars.default_cache()
     tools.fetch(cache)

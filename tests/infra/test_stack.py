@@ -43,6 +43,7 @@ def kill(pid: int | None) -> None:
     psutil.wait_procs([psutil.Process(pid)], timeout=60)
 
 
+@pytest.mark.full
 def test_stack_comes_up_once_and_goes_down_whole(
     stack: Stack, leftovers: Leftovers, record_property: Callable[[str, object], None]
 ) -> None:
@@ -80,6 +81,7 @@ def test_stack_comes_up_once_and_goes_down_whole(
     assert (stack.home / "kafka" / "data").is_dir()
 
 
+@pytest.mark.full
 def test_failing_component_is_told_and_what_was_started_is_stopped(stack: Stack, leftovers: Leftovers) -> None:
     with pytest.raises(StartFailed, match="broken on purpose"):
         stack.up(components=["s3", "dagster"], **with_dagster("broken_definitions"))
@@ -87,6 +89,7 @@ def test_failing_component_is_told_and_what_was_started_is_stopped(stack: Stack,
     assert {"stopped"} == {component.state for component in stack.status().components}
 
 
+@pytest.mark.full
 def test_failing_component_leaves_alone_what_ran_before(stack: Stack, leftovers: Leftovers) -> None:
     before = stack.up(components=["kafka"])
     with pytest.raises(InfraError, match="configuration cannot be read"):
@@ -94,6 +97,7 @@ def test_failing_component_leaves_alone_what_ran_before(stack: Stack, leftovers:
     assert [before.component("kafka").pid] == leftovers()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("damage", ["cut short", "missing", "killed"])
 def test_down_leaves_no_process_whatever_the_files_say(stack: Stack, leftovers: Leftovers, damage: str) -> None:
     status = stack.up(components=["s3"])
@@ -117,6 +121,7 @@ def _up(home: Path, said: multiprocessing.SimpleQueue) -> None:
     said.put((len(status.started), status.bootstrap_servers))
 
 
+@pytest.mark.full
 def test_two_ups_at_once_start_one_broker(stack: Stack, leftovers: Leftovers) -> None:
     context = multiprocessing.get_context("spawn")
     said = context.SimpleQueue()
@@ -133,6 +138,7 @@ def test_two_ups_at_once_start_one_broker(stack: Stack, leftovers: Leftovers) ->
     assert answers(int(address.split(":")[1]))
 
 
+@pytest.mark.full
 def test_wipe_deletes_a_home_of_ours_and_not_the_cache(stack: Stack) -> None:
     stack.up(components=["kafka"])
     assert ENTRIES == {path.name for path in stack.home.iterdir()}
@@ -143,6 +149,7 @@ def test_wipe_deletes_a_home_of_ours_and_not_the_cache(stack: Stack) -> None:
     assert not stack.home.exists()
 
 
+@pytest.mark.full
 def test_wipe_of_a_home_that_was_not_ours_deletes_only_our_entries(stack: Stack) -> None:
     stack.home.mkdir()
     (stack.home / "letter.txt").touch()
@@ -151,6 +158,7 @@ def test_wipe_of_a_home_that_was_not_ours_deletes_only_our_entries(stack: Stack)
     assert ["letter.txt"] == [path.name for path in stack.home.iterdir()]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("theirs", "left"),
     [
@@ -170,6 +178,7 @@ def test_wipe_leaves_what_may_be_of_others_and_says_so(stack: Stack, theirs: lis
     assert ("data", f"left in {stack.home}: {', '.join(left)}") == steps[-1]
 
 
+@pytest.mark.full
 def test_of_many_that_a_wipe_leaves_some_are_named(tmp_path: Path) -> None:
     assert "" == what_is_left(tmp_path)
     for number in range(12):
@@ -178,6 +187,7 @@ def test_of_many_that_a_wipe_leaves_some_are_named(tmp_path: Path) -> None:
     assert "" == what_is_left(tmp_path / "none")
 
 
+@pytest.mark.full
 def test_a_wipe_deletes_the_database_first_and_its_own_mark_and_lock_last(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +210,7 @@ def test_a_wipe_deletes_the_database_first_and_its_own_mark_and_lock_last(
     assert [*database, "api-token", "zoo", ".made-by-up", "stack.lock"] == deleted[1:]
 
 
+@pytest.mark.full
 def test_status_of_nothing_is_stopped_and_makes_nothing(stack: Stack) -> None:
     status = stack.status()
     assert {"stopped"} == {component.state for component in status.components}
@@ -216,6 +227,7 @@ def start_sleeping(stack: Stack) -> ProcessRecord:
     return process.start(spec)
 
 
+@pytest.mark.full
 def test_copy_of_a_home_that_runs_is_refused_and_ends_nothing(stack: Stack, tmp_path: Path) -> None:
     started = start_sleeping(stack)
     shutil.copytree(stack.home, tmp_path / "copy")
@@ -230,6 +242,7 @@ def test_copy_of_a_home_that_runs_is_refused_and_ends_nothing(stack: Stack, tmp_
     assert "stopped" == copy.down().component("kafka").state
 
 
+@pytest.mark.full
 def test_moved_home_runs_on_and_goes_down_whole(stack: Stack, tmp_path: Path, leftovers: Leftovers) -> None:
     started = start_sleeping(stack)
     stack.home.rename(tmp_path / "moved")
@@ -245,6 +258,7 @@ def mode_of(path: Path) -> str:
     return oct(path.stat().st_mode & 0o777)
 
 
+@pytest.mark.full
 def test_home_and_what_is_in_it_are_for_their_user_alone(tmp_path: Path) -> None:
     stack = Stack(tmp_path / "new")
     with FileLock(stack.home / "stack.lock"):
@@ -253,6 +267,7 @@ def test_home_and_what_is_in_it_are_for_their_user_alone(tmp_path: Path) -> None
     stack.down(wipe=True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("made_by_up", "mode"), [(True, "0o700"), (False, "0o755")])
 def test_home_that_up_made_once_is_closed_and_another_folder_left(tmp_path: Path, made_by_up: bool, mode: str) -> None:
     stack = Stack(tmp_path / "old")
@@ -263,6 +278,7 @@ def test_home_that_up_made_once_is_closed_and_another_folder_left(tmp_path: Path
     assert mode == mode_of(stack.home)
 
 
+@pytest.mark.full
 def test_wrong_arguments_are_refused_before_anything_starts(stack: Stack) -> None:
     with pytest.raises(InfraError, match="unknown=`zookeeper` known=`kafka, s3, dagster, monitoring`"):
         stack.up(components=["zookeeper"])

@@ -23,6 +23,8 @@ from statestore.typed.serdes import STRING, ValueAndTimestamp
 from statestore.windows import Windowed
 from tests.java import programs
 
+pytestmark = pytest.mark.full
+
 WINDOW_MS, HOUR_MS = 1_000, 3_600_000
 Input = list[tuple[str, str, int]]
 

@@ -25,6 +25,8 @@ from statestore.version import ChangelogPosition
 from tests.java import programs
 from tests.support.task import PLAN, TaskWorld, stage_windows
 
+pytestmark = pytest.mark.full
+
 WINDOW_MS, HOUR_MS = 1_000, 3_600_000
 Input = list[tuple[bytes, bytes, int]]
 

@@ -11,6 +11,8 @@ from infra.errors import InfraError
 from ops.environment import cache_folder
 from tests.java import programs
 
+pytestmark = pytest.mark.full
+
 
 def test_a_program_that_is_not_there_is_named() -> None:
     with pytest.raises(InfraError, match=r"program=`Missing`.*src/main/java"):

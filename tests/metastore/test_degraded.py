@@ -77,6 +77,7 @@ def known(opened: Open, unique: str) -> Metastore:
     return metastore
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
@@ -235,6 +236,7 @@ def test_a_database_that_was_lost_is_made_again(opened: Open, tmp_path: Path, un
     assert before == again.projection.rows()
 
 
+@pytest.mark.full
 def test_a_broker_that_is_away_is_named_and_found_again(
     tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

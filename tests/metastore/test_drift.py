@@ -49,6 +49,7 @@ def drop_without_cleaning(metastore: Metastore, unique: str) -> None:
         metastore.execute(drop_pipeline(unique))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("change", "what", "text", "repairable"),
     [

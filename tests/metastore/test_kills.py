@@ -38,6 +38,7 @@ def equals_a_replay(opened: Open, metastore: Metastore, tmp_path: Path) -> bool:
     return metastore.projection.rows() == empty.projection.rows()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", METASTORE_POINTS)
 def test_a_statement_killed_at_a_step_is_in_or_absent(
     opened: Open, writer: Writer, points: Path, tmp_path: Path, unique: str, point: str
@@ -60,6 +61,7 @@ def test_a_statement_killed_at_a_step_is_in_or_absent(
     assert ["key"] == [c.key for c in metastore.projection.commands(newest=9) if c.key == "key"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", CHECKPOINT_POINTS)
 def test_a_checkpoint_killed_at_a_step_loses_nothing(
     opened: Open, service: Settings, points: Path, tmp_path: Path, unique: str, point: str
@@ -79,6 +81,7 @@ def test_a_checkpoint_killed_at_a_step_loses_nothing(
     assert ["checkpoint"] == [decode(record.value).kind for record in metastore.log.read(start, end)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", LOG_RESTORE_POINTS)
 def test_a_restore_killed_at_a_step_is_noticed_and_run_again(
     opened: Open, service: Settings, points: Path, tmp_path: Path, unique: str, point: str
@@ -132,6 +135,7 @@ def test_a_writer_stopped_past_its_transactions_time_out_writes_nothing(
     assert equals_a_replay(opened, metastore, tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kills", [8, pytest.param(200, marks=pytest.mark.slow)])
 def test_two_writers_killed_at_random_moments(

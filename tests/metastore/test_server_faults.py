@@ -224,6 +224,7 @@ def await_settled(metastore: Metastore) -> None:
     await_("settled", lambda: metastore.log.stable_end() == metastore.log.bounds()[1])
 
 
+@pytest.mark.full
 def test_a_killed_broker_is_missed_and_found_again(
     own: Stack, alone: Settings, server: Server, tmp_path: Path, unique: str
 ) -> None:
@@ -247,6 +248,7 @@ def test_a_killed_broker_is_missed_and_found_again(
     metastore.close()
 
 
+@pytest.mark.full
 def test_a_server_whose_statements_all_wait_is_alive_and_ends_in_order(
     own: Stack, server: Server, tmp_path: Path, unique: str
 ) -> None:
@@ -279,6 +281,7 @@ def connected(pid: int) -> bool:
     return any(one.laddr.port in ports for one in mine if one.status == psutil.CONN_ESTABLISHED)
 
 
+@pytest.mark.full
 def test_a_log_that_has_lost_its_end_is_not_written_to_however_long_it_is_again(
     own: Stack, alone: Settings, server: Server, tmp_path: Path, unique: str
 ) -> None:

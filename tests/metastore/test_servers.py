@@ -23,6 +23,8 @@ from tests.support.ledger import Told, commands, create, differences, drawn, equ
 from tests.support.served import ANSWER_S, Server
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 # From here on the statement is in the log, whatever becomes of its server.
 IN_FROM = METASTORE_POINTS.index("statement.committed")
 

@@ -64,6 +64,7 @@ def test_a_listing_has_keys_in_order_sizes_and_times(objects: ObjectStore) -> No
     assert head is not None and (head.key, head.bytes) == ("t-1/files/a", 11)
 
 
+@pytest.mark.full
 def test_a_listing_goes_over_pages(objects: ObjectStore) -> None:
     keys = [f"many/{number:04}" for number in range(1_005)]
     with ThreadPoolExecutor(8) as writers:
@@ -80,6 +81,7 @@ def test_deleting_twice_is_harmless(objects: ObjectStore) -> None:
     assert objects.head("a/b") is None
 
 
+@pytest.mark.full
 def test_a_refreshed_object_is_young_and_the_same(objects: ObjectStore) -> None:
     assert not objects.refresh("a")
     objects.put("a", b"body")

@@ -172,6 +172,7 @@ def test_our_own_repeated_request_that_meets_our_first_is_a_success(server: Runn
     assert store.put_if_absent("a", body)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("direction", ["upload", "download"])
 def test_transfers_survive_a_server_killed_in_the_middle(server: RunningServer, direction: str, tmp_path: Path) -> None:
     store = store_of(server, part_bytes=5 * 1024 * 1024, bandwidth_bytes_per_s=24 * 1024 * 1024)
@@ -271,6 +272,7 @@ def test_files_go_several_at_once(server: RunningServer, tmp_path: Path) -> None
     assert names == [(tmp_path / f"{name}.back").read_text()[-1] for name in names]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_the_bandwidth_limit_holds_for_all_transfers_together(
     s3proxy: S3ProxyServer, direction: str, tmp_path: Path
@@ -290,6 +292,7 @@ def test_the_bandwidth_limit_holds_for_all_transfers_together(
     assert time.monotonic() - started > 2.0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_the_bandwidth_limit_holds_for_many_small_files(s3proxy: S3ProxyServer, direction: str, tmp_path: Path) -> None:
     unlimited = store_of(s3proxy)
@@ -330,6 +333,7 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.full
 def test_calls_outlast_a_throttled_bucket_by_waiting(server: RunningServer, tmp_path: Path) -> None:
     """A client that asked again at once would have used up its attempts long before the bucket takes requests again."""
     store = store_of(server, part_bytes=PART)

@@ -111,6 +111,7 @@ def test_a_pipeline_from_file_to_query(cli: Cli, source: str, kafka: str, tmp_pa
     assert {"nothing"} == {task["way"] for task in planned["tasks"]}
 
 
+@pytest.mark.full
 def test_a_lost_store_is_planned_as_a_full_replay(cli: Cli, source: str, tmp_path: Path) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")
@@ -124,6 +125,7 @@ def test_a_lost_store_is_planned_as_a_full_replay(cli: Cli, source: str, tmp_pat
     assert "full replay" in cli("recover", source, "--dry-run").stdout
 
 
+@pytest.mark.full
 def test_a_restore_names_what_ends_by_it_before_it_asks(cli: Cli, source: str, kafka: str, tmp_path: Path) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")
@@ -138,6 +140,7 @@ def test_a_restore_names_what_ends_by_it_before_it_asks(cli: Cli, source: str, k
     assert {"sequence": 1} == cli.json("metastore", "rebuild", "--accept-loss", "--json")
 
 
+@pytest.mark.full
 def test_the_commands_seen_last_are_shown_without_kafka(cli: Cli, source: str, tmp_path: Path) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")

@@ -172,6 +172,7 @@ def test_down_leaves_a_driver_of_another_machine_alone(world: World) -> None:
     assert RUNNING == world.registry.pipeline("sales").desired
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("wipe", [False, True])
 def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
     world: World, tmp_path: Path, wipe: bool
@@ -406,6 +407,7 @@ def test_a_driver_that_began_behind_the_deployment_is_of_it(world: World, living
     assert living_driver.pid == launch(world)
 
 
+@pytest.mark.full
 def test_a_driver_that_is_being_started_is_waited_for_and_ended(world: World, living_driver: psutil.Process) -> None:
     world.deploy("sales", desired=STOPPED)
 

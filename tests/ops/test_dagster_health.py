@@ -40,6 +40,7 @@ def run(repository: dg.RepositoryDefinition, job: str, instance: dg.DagsterInsta
     return done.success, found
 
 
+@pytest.mark.full
 def test_a_check_that_cannot_be_made_fails_and_the_others_tell(
     world: World, instance: dg.DagsterInstance, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ def test_dead_letters_are_counted_once_by_reason(instance, unique, send):
     ]
 
 
+@pytest.mark.full
 def test_the_list_of_reasons_is_bounded_and_a_missing_topic_affects_no_other_pipeline(world, instance, unique, send):
     world.deploy("a_without_topic")
     world.add_batches("a_without_topic", 1)

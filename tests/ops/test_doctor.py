@@ -62,6 +62,7 @@ def test_a_deployed_pipeline_is_examined_and_what_is_wrong_is_found(deployed: Se
     assert names.dead_letter_topic(unique) in found[f"topics of {unique}.totals"][1]
 
 
+@pytest.mark.full
 def test_records_that_are_in_the_archive_are_not_lost(deployed: Settings, tmp_path: Path, unique: str) -> None:
     feed = Feed(deployed.bootstrap_servers, unique, seed=1)
     feed.send(100)
@@ -81,6 +82,7 @@ def test_records_that_are_in_the_archive_are_not_lost(deployed: Settings, tmp_pa
     assert Level.ERROR == levels(with_archive)[f"source of {unique}.totals"][0]
 
 
+@pytest.mark.full
 def test_without_kafka_the_rest_is_examined_all_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", "127.0.0.1:9")

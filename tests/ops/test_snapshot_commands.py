@@ -34,6 +34,8 @@ from statestore.version import TaskDatabase
 from tests.ops.test_cli_broker import SQL, Cli, send
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 FIRST = [(f"k{number:02}", number) for number in range(40)]
 MORE = [(f"k{number:02}", 100) for number in range(30, 50)]
 THEN = dict(FIRST)

@@ -68,6 +68,7 @@ def said(span: Span, name: str) -> str | int:
     return value.string_value or value.int_value
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_a_batch_is_one_trace_of_its_steps(settings: Settings, kafka: str, unique: str, receiver: Receiver) -> None:
     create_topic(kafka, unique)

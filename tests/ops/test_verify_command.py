@@ -19,6 +19,8 @@ from statestore.version import TaskDatabase
 from tests.ops.test_cli_broker import SQL, Cli, send
 from tests.ops.test_snapshot_commands import Ran
 
+pytestmark = pytest.mark.full
+
 COPY = "CREATE STREAM copied AS SELECT a, n FROM s EMIT CHANGES;"
 
 

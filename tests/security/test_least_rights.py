@@ -31,6 +31,8 @@ from ops.cli.main import app
 from pipelines.settings import Settings
 from tests.support.feed import SQL, Feed, differences
 
+pytestmark = pytest.mark.full
+
 CANARY = "c4n4ry-Zq7-do-not-print"
 ADMIN = {
     "security.protocol": "SASL_PLAINTEXT",

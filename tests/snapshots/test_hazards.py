@@ -71,6 +71,7 @@ ANOTHER: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("snapshot", "way"), [(True, Way.SNAPSHOT), (False, Way.FULL_REPLAY)], ids=["s", "r"])
 @pytest.mark.parametrize("reason", ANOTHER)
 def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot: bool, way: Way) -> None:

@@ -131,6 +131,7 @@ def _collect_after_leases(world: TaskWorld) -> None:
         collect(world.repository, world.config)
 
 
+@pytest.mark.full
 @at_each(
     [*RESTORE_POINTS, "recover.before-replay", "recover.in-replay", "recover.after-replay"],
     quick=("restore.pinned", "restore.in-download"),
@@ -144,6 +145,7 @@ def test_killed_while_restoring(world: TaskWorld, point: str, tmp_path: Path) ->
     assert not world.spec.folder.with_name("0.recovering").exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", LOAD_POINTS)
 def test_killed_while_rebuilding_from_the_whole_changelog(world: TaskWorld, point: str, tmp_path: Path) -> None:
     model = {f"{number:06}": f"value-{number}" for number in range(12_000)}
@@ -185,6 +187,7 @@ def test_killed_while_rolling_back(world: TaskWorld, point: str, tmp_path: Path)
     assert not world.spec.folder.with_name("0.recovering").exists()
 
 
+@pytest.mark.full
 @at_each(COLLECT_POINTS, quick=("collect.in-manifests", "collect.in-files"))
 def test_killed_while_collecting(kafka: str, unique: str, storage: Storage, point: str, tmp_path: Path) -> None:
     config = config_of(tmp_path, objects=storage.config, keep=1, retention_s=0.0, minimum_age_s=10.0, pin_life_s=5.0)

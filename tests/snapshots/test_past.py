@@ -121,6 +121,7 @@ def test_the_input_of_a_batch_is_known(world: TaskWorld) -> None:
     assert {"0": 2} == world.look_back(batch=1).ends()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_a_compacted_tail_is_refused_with_the_batches_that_can_be_had(kafka: str, unique: str, tmp_path: Path) -> None:
     config = config_of(tmp_path / "objects", pin_life_s=600, minimum_age_s=1200)
@@ -254,6 +255,7 @@ def aborted(world: TaskWorld) -> None:
     world.open()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", [1, 2])
 def test_any_order_of_what_a_task_lives_through(world: TaskWorld, seed: int, tmp_path: Path) -> None:
     """Every batch is exact, those behind aborted transactions too: nothing is compacted here."""

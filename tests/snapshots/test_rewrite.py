@@ -38,6 +38,7 @@ def group_offset(world: TaskWorld) -> int | None:
     return found[topic, 0][0] if found else None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", [*PAST_POINTS, *REWRITE_POINTS])
 def test_killed_while_going_back(world: TaskWorld, point: str, tmp_path: Path) -> None:
     answers, killed = run_child(world, [*BEFORE, REWRITE], tmp_path / "points", kill_at=point)

@@ -28,6 +28,8 @@ from statestore.snapshots.take import Taken, take_snapshot
 from statestore.version import ChangelogPosition
 from tests.support.s3 import RunningServer
 
+pytestmark = pytest.mark.full
+
 LIFE_S = 300.0
 CONFIG = SnapshotConfig(ObjectsConfig("file:///unused"), pin_life_s=LIFE_S, minimum_age_s=2 * LIFE_S)
 # More than one part each.

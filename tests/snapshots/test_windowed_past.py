@@ -129,6 +129,7 @@ def test_going_back_brings_windows_and_their_time_back(history: History, tmp_pat
     history.require(tmp_path / "past")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", [*PAST_POINTS, *REWRITE_POINTS])
 def test_killed_while_going_back_windows_and_time_are_of_one_version(
     history: History, point: str, tmp_path: Path
@@ -148,6 +149,7 @@ def test_killed_while_going_back_windows_and_time_are_of_one_version(
     assert (history.models[3], history.orders[3]) == (world.entries(), world.running.order)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", [1, 2])
 def test_any_order_of_batches_snapshots_and_ways_back(windowed: TaskWorld, seed: int, tmp_path: Path) -> None:
     dice, world, history = random.Random(seed), windowed, History(windowed)

@@ -70,6 +70,7 @@ def values(reader: Reader, topic: str, start: int = 0) -> list[bytes | None]:
     return [record.value for chunk in reader.read(topic, 0, start=start) for record in chunk]
 
 
+@pytest.mark.full
 def test_an_end_that_no_broker_said_does_not_empty_the_log(config: KafkaConfig, topic: str) -> None:
     reader = Reader(config)
     lying = Once(reader._admin, "list_offsets", lambda futures: dict.fromkeys(futures, NoOffset()))

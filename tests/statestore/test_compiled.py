@@ -58,6 +58,7 @@ def test_machine_code_is_kept_for_other_processes(tmp_path: Path) -> None:
     assert run(tmp_path) == "45 1"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ending", ["nbi", "nbc"])
 @pytest.mark.parametrize("damage", [b"", b"\0" * 3_000, b"rubbish"])
 def test_damaged_machine_code_is_made_again(tmp_path: Path, ending: str, damage: bytes) -> None:

@@ -142,6 +142,7 @@ def test_a_store_killed_at_a_failpoint_is_at_one_version_and_goes_on(
     child.goes_on()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", _RESTORE)
 @pytest.mark.parametrize("mechanism", ["", *(pytest.param(one, marks=pytest.mark.slow) for one in TRANSACTIONAL)])
 def test_a_store_killed_while_it_is_restored_from_nothing_is_at_one_version_and_goes_on(
@@ -159,6 +160,7 @@ def test_a_store_killed_while_it_is_restored_from_nothing_is_at_one_version_and_
     child.goes_on()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kills", [10, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
 def test_a_store_killed_at_random_moments_is_at_one_version_and_goes_on(tmp_path: Path, kills: int) -> None:
     choose = random.Random(chosen_seed())

@@ -21,6 +21,8 @@ from tests.support.own_broker import lose_end, own_broker
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch, config_of
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:

@@ -67,6 +67,7 @@ def test_an_indexed_batch_takes_what_is_written_and_says_so_that_its_task_commit
     assert figures["writing"] > WRITTEN > BOUND
 
 
+@pytest.mark.full
 def test_a_task_commits_by_the_memory_that_small_entries_take(tmp_path: Path, kafka: str, unique: str) -> None:
     Input(kafka, unique)
     figures = measured("task", tmp_path, kafka, unique, written=10 * TASK_BYTES_MAX)

@@ -306,6 +306,7 @@ def test_power_loss_while_a_secondary_store_is_copied_leaves_the_old_or_the_new_
         assert (SECONDARY_POINTS[point], 1) == task.found(damaged(copy, name, log[:cut])), cut
 
 
+@pytest.mark.full
 def test_a_committed_secondary_store_that_is_damaged_is_told(tmp_path: Path) -> None:
     task, copy = Task(tmp_path / "task", SECONDARY), tmp_path / "copy"
     task.write()

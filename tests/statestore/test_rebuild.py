@@ -80,6 +80,7 @@ def columns_of(records: list[Record], size: int) -> Iterator[Columns]:
         )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", STORES)
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())

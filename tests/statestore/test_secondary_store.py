@@ -196,6 +196,7 @@ def test_a_process_killed_in_a_commit_leaves_the_old_or_the_new_version(tmp_path
         assert (AFTER, b"2", ["s"], False) == state_of(tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", AGAIN)
 def test_a_process_killed_while_rolling_forward_changes_nothing(tmp_path: Path, point: str) -> None:
     transaction = opened(tmp_path)

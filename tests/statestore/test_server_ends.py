@@ -65,6 +65,7 @@ def told_by_its_driver_s_end(process: Process) -> None:
     process.stdin.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("tell", [told_by_signal, told_by_its_driver_s_end])
 def test_a_server_ends(world: TaskWorld, server: Process, address: Path, tell: Callable[[Process], None]) -> None:
     epoch = world.start_driver()

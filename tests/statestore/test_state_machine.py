@@ -152,6 +152,7 @@ def live(machine: type[StoreMachine], setup: Setup, *, lives: int, length: int) 
     return StoreMachine.steps - before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("setup", SETUPS, ids=str)
 @pytest.mark.parametrize("machine", MACHINES)
 def test_every_life_of_a_store_equals_its_model(machine: type[StoreMachine], setup: Setup) -> None:

@@ -55,6 +55,7 @@ class TestWindow:
         store.flush_cache()
         assert [b"b", b"c"] == [record.value for record in task.logged]
 
+    @pytest.mark.full
     @pytest.mark.timeout(120)
     def test_a_reader_and_what_lets_segments_expire_do_not_wait_for_each_other(self, tmp_path: Path) -> None:
         task = TaskUnderTest(Setup(TransactionalMechanism.INDEXED_BATCH, persistent=False), tmp_path)

@@ -52,6 +52,8 @@ from tests.support.pipeline import settings_for
 from tests.support.present import present
 from tests.support.task import ROCKS, commit_batch
 
+pytestmark = pytest.mark.full
+
 SQL = """CREATE STREAM s (a VARCHAR, n INT) WITH (kafka_topic = '{topic}', value_format = 'json');
 CREATE TABLE q AS SELECT a, COUNT(*) AS records FROM s GROUP BY a EMIT CHANGES;
 """

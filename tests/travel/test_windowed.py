@@ -26,6 +26,8 @@ from tests.ops.test_cli_broker import Cli
 from tests.support.windows import Cell, TableModel
 from tests.travel.test_pipelines import Model, Written
 
+pytestmark = pytest.mark.full
+
 SQL = """CREATE STREAM s (k VARCHAR KEY, x INT) WITH (kafka_topic = '{topic}', value_format = 'json');
 CREATE TABLE q AS SELECT k, COUNT(*) AS n, SUM(x) AS total FROM s
   WINDOW TUMBLING (SIZE 30 SECONDS, RETENTION 2 MINUTES, GRACE PERIOD 30 SECONDS) GROUP BY k EMIT CHANGES;

@@ -163,6 +163,7 @@ class TestOpenIterators:
         assert ["dawn", "noon"] == values(days)
         assert [] == list(store.fetch(key(6), 0, 300_000))
 
+    @pytest.mark.full
     @in_memory
     def test_readers_may_open_them_while_segments_are_dropped(self, store: Window, often_switching: None) -> None:
         ended = Event()

@@ -220,6 +220,7 @@ def session_of(
     return lambda value, at_ms: store.put(Windowed(b"k", at_ms, at_ms), value), read, store
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 @pytest.mark.parametrize("opened", [window_of, session_of])
 @pytest.mark.parametrize(
@@ -317,6 +318,7 @@ def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
     assert {b"%d" % (next(versions) - 1)} == {value for _, value in store.all(COMMITTED)}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("duplicates", [False, True], ids=["one value", "duplicates"])
 @pytest.mark.parametrize("setup", BOTH, ids=str)
 @settings(max_examples=60, deadline=None)

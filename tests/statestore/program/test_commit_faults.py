@@ -34,6 +34,7 @@ def failing(*faults: Fault | None) -> FaultyProducers:
     return FaultyProducers(chain(OPENED, faults))
 
 
+@pytest.mark.full
 @pytest.mark.case("TX-18")
 def test_a_retriable_commit_error_does_not_reach_the_caller(start: Start, feed: Input) -> None:
     program = start(make_producer=failing(RETRIABLE))
@@ -44,6 +45,7 @@ def test_a_retriable_commit_error_does_not_reach_the_caller(start: Start, feed: 
     exact(program, feed)
 
 
+@pytest.mark.full
 @pytest.mark.case("TX-19")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_randomly_failing_commits_count_each_record_once(start: Start, feed: Input, seed: int) -> None:

@@ -42,6 +42,7 @@ def program(feed: Input, kafka: str, unique: str, tmp_path: Path) -> Iterator[Op
         made.task.close()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_killed_at_a_step_they_lose_and_repeat_nothing(feed: Input, tmp_path: Path, points: Path) -> None:
     # Passes: into the middle of a commit, and past the first store of the second one.

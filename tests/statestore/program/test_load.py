@@ -24,6 +24,8 @@ from tests.statestore.test_state_machine import chosen_seed
 from tests.support.loading import BLOCK, LOADED, MANY, MECHANISMS, RECORDS, Loading, State, config_for, create_input
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.full
+
 DROPPING = (*LOAD_EXPIRE_POINTS, *DROP_POINTS)
 POINTS = (*LOAD_COPY_POINTS, *LOAD_POINTS, *DROPPING)
 EARLY = 300
