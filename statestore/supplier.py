@@ -45,7 +45,9 @@ def to_ms(duration: Duration) -> int:
     """A duration in whole milliseconds. Raises `TypeError` for another type, `ValueError` if it exceeds 63 bits."""
     if isinstance(duration, bool):
         raise TypeError(f"expected a duration, got {duration}; pass it by keyword, as in transactional={duration}")
-    if not isinstance(duration, timedelta | Real) or (isinstance(duration, float) and not duration.is_integer()):
+    # Callers without type checks pass anything.
+    given: object = duration
+    if (isinstance(given, float) and not given.is_integer()) or not isinstance(given, timedelta | Real):
         raise TypeError(f"a duration must be a timedelta or a whole number of milliseconds, not {duration!r}")
     ms = duration // timedelta(milliseconds=1) if isinstance(duration, timedelta) else duration
     if ms > MAX_TIME_MS:

@@ -71,7 +71,7 @@ def _thin_check_results(storage: SqlEventLogStorage, asset: str, now: datetime) 
     return len(surplus)
 
 
-def _superseded(rows: Sequence[Row[Any]]) -> Iterator[Row[Any]]:
+def _superseded(rows: Sequence[Row[*tuple[Any, ...]]]) -> Iterator[Row[*tuple[Any, ...]]]:
     """Events of partitions that have a later one of the same kind. The newest row comes first."""
     seen: set[tuple[str, str]] = set()
     for row in rows:
@@ -80,7 +80,7 @@ def _superseded(rows: Sequence[Row[Any]]) -> Iterator[Row[Any]]:
         seen.add((row.dagster_event_type, row.partition))
 
 
-def _surplus(rows: Sequence[Row[Any]], now: datetime) -> Iterator[Row[Any]]:
+def _surplus(rows: Sequence[Row[*tuple[Any, ...]]], now: datetime) -> Iterator[Row[*tuple[Any, ...]]]:
     """The rows to delete. Each starts with id, kind and time; the newest comes first."""
     hours: dict[str, datetime] = {}
     for row in rows:

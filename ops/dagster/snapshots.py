@@ -49,7 +49,7 @@ def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[d
                     take(context.op_execution_context, registry, row)
                     found = newest_snapshots(settings, row)
                     if found is not None:
-                        version = dg.DataVersion(found.tags["dagster/data_version"])
+                        version = dg.DataVersion((found.tags or {})["dagster/data_version"])
                         yield dg.MaterializeResult(asset_key=key, metadata=found.metadata, data_version=version)
             failures.raise_first()
 
