@@ -353,6 +353,8 @@ async def _malformed(_: Request, error: RequestValidationError) -> JSONResponse:
 
 
 def _error(kind: str, message: str, hint: str) -> dict[str, Any]:
+    # A message may quote the request, whose JSON can hold a lone surrogate. UTF-8 cannot encode one.
+    message, hint = (text.encode(errors="backslashreplace").decode() for text in (message, hint))
     return {"error": {"kind": kind, "message": message, "hint": hint}}
 
 
