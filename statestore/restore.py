@@ -102,7 +102,7 @@ def _end(store: str, committed: ChangelogPosition | None, changelog: Changelog) 
         )
     if changelog.end < committed.offset:
         raise Unrecoverable(
-            "changelog ends before the committed offset: kafka has lost its tail",
+            "changelog was truncated: it ends before the committed offset",
             store=store,
             topic=changelog.topic,
             committed=committed.offset,

@@ -128,7 +128,7 @@ def test_a_full_disk_takes_no_statement_back_and_is_told(
     assert 200 == server.post(create("s0", topic)).status_code
     arm(points, "statement.committed", with_signal="SIGSTOP")
     # What the database has ready is not enough for this one.
-    large = f"{create('s1', topic)} -- {'x' * 2_000_000}"
+    large = f"{create('s1', topic)} -- {'x' * 990_000}"
     sending = server.sending(large, key="k")
     await_stopped(server.process.pid)
     ballast = small_disk.path / "ballast"
