@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ops.environment import Progress
-from pipelines.archive import Archived, archive_each, archive_topic
 from pipelines.deploy import deployed_queries
 from pipelines.registry import Registry
 from pipelines.settings import Settings
+from pipelines.sources.archive import Archived, archive_each, archive_topic
 
 
 def source_topics(registry: Registry, pipeline: str | None) -> list[str]:

@@ -11,8 +11,8 @@ from typing import Any
 from ops import control
 from ops.environment import Progress
 from pipelines.deploy import deployed_queries
-from pipelines.periods import DAY_MS, backfill_queries, require_time_group
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, backfill_queries, require_time_group
 from pipelines.recomputes import DONE, FAILED, RecomputeRow, Recomputes
 from pipelines.registry import RUNNING, Registry
 from statestore.errors import InvalidInput, Unavailable

@@ -16,7 +16,7 @@ import structlog
 from pipelines.data_starts import record_start
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.metastore.embedded import for_a_look
-from pipelines.periods import DAY_MS, require_time_group, time_group
+from pipelines.plan.periods import DAY_MS, require_time_group, time_group
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.errors import RollforwardError
@@ -67,7 +67,7 @@ def _archived_times(topic: Topic, partitions: list[int], settings: Settings) -> 
     config = settings.archive_config()
     if config is None or not partitions:
         return
-    from pipelines.archive import open_archive, read_piece
+    from pipelines.sources.archive import open_archive, read_piece
     from statestore.objects.open import open_objects
 
     # An archive file is large, and the partitions of a topic begin at about the same time.
@@ -79,7 +79,7 @@ def _archived_times(topic: Topic, partitions: list[int], settings: Settings) -> 
 def _key_times(deployed: DeployedQuery, settings: Settings, registry: Registry) -> Iterator[int]:
     """Times of the first keys of each task. Keys sort by time, or by a group that has all of its times together."""
     # Imports RocksDB and Spark, which a deploy does not need.
-    from pipelines.query import StoreReader
+    from pipelines.reads.store_reader import StoreReader
 
     group, store = require_time_group(deployed.query), StoreReader(deployed, settings, registry)
     for task in range(deployed.query.tasks):

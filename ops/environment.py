@@ -64,7 +64,7 @@ def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail
     """
     # Most commands start no driver.
     from ops import warm_up
-    from pipelines.engine.class_archive import is_made
+    from pipelines.spark.class_archive import is_made
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(cache_folder()).home})

@@ -15,9 +15,9 @@ from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.plan import Query
 from pipelines.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
 from statestore.snapshots.manifest import Manifest
 
 DAY_S = 86_400.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from ops import control
 from ops.environment import Progress
+from pipelines.admin.rewind import Rewound, chosen, one_by_one, rewind
 from pipelines.deploy import DeployedQuery
 from pipelines.metastore.embedded import require_current
 from pipelines.registry import STOPPED, Registry
-from pipelines.rewind import Rewound, chosen, one_by_one, rewind
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 

@@ -14,18 +14,18 @@ from ops.environment import Progress
 from pipelines.deploy import deployed_queries
 from pipelines.registry import PipelineDefinition
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog, Position
-from statestore.clock import Moment
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.planning.facts import UNUSABLE, Found, gather, unusable, why_not_opened, with_done, with_snapshots
-from statestore.planning.hazards import has_later, require_positions
-from statestore.planning.plan import Option, every_way, none_because, plan_recovery
-from statestore.recovery import require_no_records
+from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.log.batch_log import BatchesLog, Position
+from statestore.recovery.checks import has_later, require_positions
+from statestore.recovery.facts import UNUSABLE, Found, gather, unusable, why_not_opened, with_done, with_snapshots
+from statestore.recovery.planner import Option, every_way, none_because, plan_recovery
+from statestore.recovery.replay import require_no_records
+from statestore.runtime.clock import Moment
 from statestore.snapshots.service import Snapshots
-from statestore.version import Checkpoint, TaskDatabase
 
 # In the place of a way, where there is none.
 UNRECOVERABLE = "unrecoverable"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from ops.environment import Progress
 from ops.past import require_stopped
+from pipelines.admin.reset import HISTORY, Target, WasReset, reset
+from pipelines.admin.rewind import chosen, one_by_one
 from pipelines.deploy import DeployedQuery
 from pipelines.registry import Registry
-from pipelines.reset import HISTORY, Target, WasReset, reset
-from pipelines.rewind import chosen, one_by_one
 from pipelines.settings import Settings
 
 

@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pipelines.metastore.embedded import for_a_look
-from pipelines.periods import DAY_MS, HOUR_MS, require_time_group
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, HOUR_MS, require_time_group
 from pipelines.schedules import BackfillSchedule
 from pipelines.settings import Settings
 from statestore.errors import RollforwardError

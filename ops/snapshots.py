@@ -10,11 +10,11 @@ from pipelines import names
 from pipelines.deploy import deployed_queries
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
-from statestore.channel import may_listen
-from statestore.client import StoreClient
 from statestore.config import SnapshotConfig
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.kafka.admin import Admin
+from statestore.server.client import StoreClient
+from statestore.server.transport import may_listen
 from statestore.snapshots.collect import Collected, collect
 from statestore.snapshots.layout import TaskLayout, pipeline_prefix, stored_tasks, topic_folder
 from statestore.snapshots.manifest import Manifest

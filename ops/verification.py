@@ -15,15 +15,15 @@ from pipelines.deploy import deployed_queries
 from pipelines.processes import remove_left
 from pipelines.registry import PipelineDefinition
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import Unrecoverable
+from statestore.integrity.verification import Verified, verify, verify_against, verify_digest, verify_empty
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import BatchesLog
 from statestore.snapshots.service import Snapshots
-from statestore.travel.cut import look_back
-from statestore.verification import Verified, verify, verify_against, verify_digest, verify_empty
-from statestore.version import TaskDatabase
+from statestore.timetravel.query_history import look_back
 
 Against = Literal["digest", "changelog", "snapshot"]
 _INCOMPLETE = "the local store is incomplete"

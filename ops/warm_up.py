@@ -16,8 +16,8 @@ from infra.files import FileLock
 from infra.jars import default_cache
 from infra.java import find_java
 from pipelines.child_environment import child_environment
-from pipelines.engine.class_archive import archive_path, is_made, is_supported, make_archive
 from pipelines.settings import Settings, load_settings
+from pipelines.spark.class_archive import archive_path, is_made, is_supported, make_archive
 
 _LOCK_TIMEOUT_S = 900.0
 _LOWEST_PRIORITY = 19
@@ -35,16 +35,17 @@ def lacks_archive(settings: Settings) -> bool:
 
 def warm_up(settings: Settings) -> None:
     """Do the missing work in this process; waits for another process that is doing it."""
-    from pipelines.engine import loops
-    from statestore import entryhashes, sortedcolumns
+    from pipelines.engine import jit_warmup
+    from statestore.columnar import search
+    from statestore.integrity import column_hashes
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})
     archive = cached_archive(settings)
     with FileLock(archive.with_suffix(".lock"), timeout_s=_LOCK_TIMEOUT_S):
-        loops.ready()
-        entryhashes.ready()
-        sortedcolumns.ready()
+        jit_warmup.ready()
+        column_hashes.ready()
+        search.ready()
         if lacks_archive(settings):
             make_archive(settings, archive)
 
@@ -80,7 +81,7 @@ def _spawn(settings: Settings, *, detached: bool) -> subprocess.Popen[bytes]:
 if __name__ == "__main__":
     import structlog
 
-    from statestore import logs
+    from statestore.runtime import logs
 
     logs.to_stderr(structlog.dev.ConsoleRenderer(colors=False))
     warm_up(load_settings())

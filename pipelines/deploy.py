@@ -13,10 +13,10 @@ from pipelines.plan import Query, query_from_json, query_to_json
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
 from pipelines.settings import Settings
-from statestore.changelog_topic import EVENT_TIMES, compacted
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
 from statestore.kafka.admin import Admin
+from statestore.log.changelog_topic import EVENT_TIMES, compacted
 
 # A query's plans and positions are read from the beginning at every start: small segments keep that short.
 BATCHES_SETTINGS = {

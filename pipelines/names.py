@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from statestore.errors import InvalidInput
-from statestore.folders import OWNER
+from statestore.local.directories import OWNER
 
 _NAME = re.compile(r"[a-z0-9_]+")
 _OWNER = re.compile(rf"[a-z0-9_]+[/-]\d+{re.escape(OWNER)}")

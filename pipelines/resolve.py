@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pipelines.plan import Query
-from statestore.changelog_topic import EVENT_TIMES
 from statestore.errors import InvalidConfig
+from statestore.log.changelog_topic import EVENT_TIMES
 
 if TYPE_CHECKING:
     from statestore.kafka.admin import Admin

@@ -17,8 +17,8 @@ from typing import Any
 from zoneinfo import available_timezones
 
 from pipelines.cron import normalized_cron
-from pipelines.periods import HOUR_MS, backfill_queries, require_time_group
 from pipelines.plan import Query
+from pipelines.plan.periods import HOUR_MS, backfill_queries, require_time_group
 from statestore.errors import InvalidInput
 
 FIELD = "backfill"

@@ -12,10 +12,10 @@ import sys
 from pathlib import Path
 
 from pipelines.settings import load_settings
-from statestore import logs
 from statestore.config import RocksConfig, ServerConfig
 from statestore.errors import RollforwardError
-from statestore.server import serve
+from statestore.runtime import logs
+from statestore.server.service import serve
 
 
 def main() -> None:

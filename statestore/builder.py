@@ -8,7 +8,6 @@ from typing import Any, Generic, Self, TypeVar
 
 import structlog
 
-from statestore import changelog_topic
 from statestore.cache.record_cache import RecordCache
 from statestore.config import StoreDefaults
 from statestore.errors import InvalidStateStore
@@ -18,6 +17,7 @@ from statestore.kinds.timestamped import TimestampedKeyValue
 from statestore.kinds.timestamped_window import TimestampedWindow
 from statestore.kinds.versioned import Versioned
 from statestore.kinds.window import Window
+from statestore.log import changelog_topic
 from statestore.supplier import StoreSupplier
 from statestore.typed.base import TypedStore
 

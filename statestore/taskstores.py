@@ -19,11 +19,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 
-from statestore.commitfile import CommitFile
 from statestore.config import RocksConfig
 from statestore.context import ChangelogRecord, RestoreCallback, StoreContext, StoreVersion
 from statestore.errors import FormatUnsupported, TaskCorrupted, Unavailable
-from statestore.folders import settle, unfinished
+from statestore.local.directories import settle, unfinished
 from statestore.metrics import Metrics
 from statestore.position import Position
 from statestore.rocks.database import Database
@@ -32,6 +31,7 @@ from statestore.spaces.memory import MemoryBase
 from statestore.store import Isolation, StateStore, TransactionalMechanism
 from statestore.transactions.auto import AutoTransaction
 from statestore.transactions.base import Transaction, owns
+from statestore.transactions.commit_marker import CommitFile
 from statestore.transactions.direct import DirectTransaction
 from statestore.transactions.indexed_batch import IndexedBatchTransaction
 from statestore.transactions.secondary_store import COPY_BYTES_MAX, SecondaryStoreTransaction

@@ -16,9 +16,9 @@ from pyspark.sql import SparkSession
 from infra.stack import Stack
 from ops.environment import with_spark
 from ops.warm_up import warm_up
-from pipelines.engine.jvm import JAVA_OPTIONS
-from pipelines.engine.spark import start_session
 from pipelines.settings import Settings
+from pipelines.spark.jvm import JAVA_OPTIONS
+from pipelines.spark.session import start_session
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer

@@ -37,7 +37,7 @@ def clone(
     require_one(at_batch, at)
     from ops import control
     from ops.past import require_stopped
-    from pipelines.clone import clone as make
+    from pipelines.admin.clone import clone as make
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Cloning {pipeline}") as tell:

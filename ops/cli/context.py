@@ -71,7 +71,7 @@ def stack_environment(settings: Settings) -> dict[str, str]:
     """The settings for Dagster's processes, spelled out: they run in another folder and read no file."""
     from infra.process import MARK
     from ops.environment import driver_environment
-    from statestore.channel import CA
+    from statestore.server.transport import CA
 
     placeholder = settings.bootstrap_servers or "none:0"
     environment = driver_environment(settings.model_copy(update={"bootstrap_servers": placeholder}))

@@ -109,7 +109,7 @@ def run(
     settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
     _log_to_stderr()
     with _stdout_alone() as stdout:
-        from pipelines.pipeline_driver import run_pipeline
+        from pipelines.driver.pipeline import run_pipeline
 
         with _desired(pipeline, settings):
             figures = run_pipeline(pipeline, settings, until_end=until_end)
@@ -173,7 +173,7 @@ def _stdout_alone() -> Iterator[IO[str]]:
 
 
 def _log_to_stderr() -> None:
-    from statestore import logs
+    from statestore.runtime import logs
 
     if sys.stderr.isatty():
         log_to_stderr()

@@ -25,8 +25,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from pipelines.jsonvalue import dump
-from statestore import logs
+from pipelines.formats.json.row_writer import dump
+from statestore.runtime import logs
 
 if TYPE_CHECKING:
     from ops.environment import Progress

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from pipelines.deploy import DeployedQuery
-    from pipelines.query import Row, StoreReader
+    from pipelines.reads.store_reader import Row, StoreReader
     from pipelines.registry import Registry
     from pipelines.settings import Settings
 
@@ -66,8 +66,8 @@ def query(
     if (lower is None) != (upper is None):
         raise typer.BadParameter("use --from and --to together")
     require_one(at_batch, at)
-    from pipelines.lookup import range_bound, typed_key
-    from pipelines.query import find_store
+    from pipelines.reads.keys import range_bound, typed_key
+    from pipelines.reads.store_reader import find_store
 
     settings = settings_of_here()
     with registry_of(settings) as registry, ExitStack() as stack:
@@ -90,8 +90,8 @@ def _reader(
     deployed: DeployedQuery, settings: Settings, registry: Registry, batch: int | None, at_ms: int | None
 ) -> Iterator[StoreReader]:
     """Of the present, or of the past where a batch or a time is given."""
-    from pipelines.past import PastReader, past_version
-    from pipelines.query import StoreReader
+    from pipelines.reads.as_of import PastReader, past_version
+    from pipelines.reads.store_reader import StoreReader
 
     if batch is None and at_ms is None:
         yield StoreReader(deployed, settings, registry)

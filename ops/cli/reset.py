@@ -12,7 +12,7 @@ from ops.cli.output import answer, confirm, progress, say, table
 from ops.cli.past import time_ms
 
 if TYPE_CHECKING:
-    from pipelines.reset import Target, WasReset
+    from pipelines.admin.reset import Target, WasReset
 
 
 def register(app: typer.Typer) -> None:
@@ -74,7 +74,7 @@ def reset(
 
 
 def _target(to: str | None, at: str | None, offsets: list[str]) -> Target:
-    from pipelines.reset import EARLIEST, HISTORY, LATEST, Target
+    from pipelines.admin.reset import EARLIEST, HISTORY, LATEST, Target
 
     if sum((to is not None, at is not None, bool(offsets))) != 1:
         raise typer.BadParameter("use exactly one of --to, --at and --offset")

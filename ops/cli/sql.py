@@ -103,7 +103,7 @@ def _session(settings: Settings) -> Iterator[Session]:
 
 def _start_spark(settings: Settings) -> SparkSession:
     from ops.environment import with_spark
-    from pipelines.engine.spark import SparkNotStarted, start_session
+    from pipelines.spark.session import SparkNotStarted, start_session
 
     with progress("Starting Spark") as tell:
         ready = with_spark(settings, tell)

@@ -21,10 +21,10 @@ from ops.cli.guard import describe, error_text
 from ops.cli.output import say
 from ops.cli.sql_output import show
 from pipelines.console.session import PROPERTIES, Session
-from pipelines.sql.functions import AGGREGATES, SCALARS
+from pipelines.sql.functions.registry import AGGREGATES, SCALARS
 from pipelines.sql.names import RESERVED
-from pipelines.sql.read_statement import READERS, SHOWN
-from pipelines.sql.statements import is_complete
+from pipelines.sql.parser.statement import READERS, SHOWN
+from pipelines.sql.parser.statements import is_complete
 
 MORE_WORDS = ("CHANGES", "EXTENDED", "IF EXISTS", "IF NOT EXISTS", "DELETE TOPIC", "KEY", "PRIMARY KEY", "REPLACE")
 _WORD = re.compile(r"[A-Za-z0-9_.]+$")

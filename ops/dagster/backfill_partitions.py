@@ -24,7 +24,7 @@ from ops.dagster.partitions import first_day_ms, results_of
 from ops.dagster.reload import reload_definitions
 from ops.environment import settings_now
 from pipelines.data_starts import DataStartRow, DataStarts
-from pipelines.periods import DAY_MS, time_group
+from pipelines.plan.periods import DAY_MS, time_group
 from pipelines.recomputes import RecomputeRow, Recomputes
 from pipelines.registry import Registry
 from pipelines.settings import Settings

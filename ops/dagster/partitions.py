@@ -19,8 +19,8 @@ import dagster as dg
 from ops.dagster.deployed import Deployed
 from ops.dagster.keys import pipeline_keys
 from pipelines.data_starts import DataStarts
-from pipelines.periods import DAY_MS, HOUR_MS, time_group
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
 
 BY_DAY, BY_HOUR = "by_day", "by_hour"
 _UNIT_MS = {BY_DAY: DAY_MS, BY_HOUR: HOUR_MS}

@@ -20,7 +20,7 @@ from pipelines.registry import RUNNING
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from pipelines.reset import Target
+    from pipelines.admin.reset import Target
 
 RESET_OP, BOOTSTRAP_OP = "reset", "bootstrap"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "7200"}
@@ -52,7 +52,7 @@ class ResetConfig(dg.Config):
 
 @dg.op(name=RESET_OP, description="Empties a stopped pipeline's stores and moves its input offsets.")
 def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[str, Any]]:
-    """See `pipelines/reset.py`."""
+    """See `pipelines/admin/reset.py`."""
     # Kafka's and RocksDB's libraries are needed by this run alone.
     from ops.reset import reset_all
 
@@ -67,7 +67,7 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
 
 def _target(config: ResetConfig) -> "Target":
     """Raises `InvalidInput` where the field that `to` names was forgotten: nothing of it would mean all that there is."""
-    from pipelines.reset import Target
+    from pipelines.admin.reset import Target
 
     if config.to == "time":
         if config.at_ms <= 0:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ops.demo.expected import ONLY_IN_TOPIC, TABLES, Rows
 from ops.demo.watch import Watch
 from pipelines.deploy import DeployedQuery
-from pipelines.query import StoreReader, decode_key
+from pipelines.reads.store_reader import StoreReader, decode_key
 from statestore.kafka.reader import Reader
 from statestore.store import Isolation
 

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from statestore.columns import records_of
+from statestore.columnar.columns import records_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
@@ -20,7 +20,7 @@ from statestore.kafka.producer import ABORT_S, TransactionalProducer
 if TYPE_CHECKING:
     import pandas as pd
 
-    from statestore.columns import Timed
+    from statestore.columnar.columns import Timed
 
 TOPIC = "flights"
 PARTITIONS = 4

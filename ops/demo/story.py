@@ -35,7 +35,7 @@ from pipelines.registry import RUNNING, RecoveryRow, Registry
 from pipelines.settings import OFF, Settings, load_settings
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 
 if TYPE_CHECKING:
     from pipelines.deploy import DeployedQuery

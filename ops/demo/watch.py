@@ -14,10 +14,10 @@ from ops import control
 from pipelines.deploy import DeployedQuery
 from pipelines.registry import DriverRow, Registry
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
 
 T = TypeVar("T")
 _POLL_S = 0.02

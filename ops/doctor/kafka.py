@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 from ops.doctor.finding import Finding, error, ok, told, warning
 from ops.runbooks import pointer
 from pipelines import names
-from pipelines.archive import archived_spans, holds
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.registry import Registry
 from pipelines.settings import Settings
+from pipelines.sources.archive import archived_spans, holds
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 

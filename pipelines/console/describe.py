@@ -5,13 +5,13 @@ from __future__ import annotations
 from pipelines.console.result import Result
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.settings import Settings
-from pipelines.sql.catalogue import Relation
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
-from pipelines.sql.functions import AGGREGATES, SCALARS
-from pipelines.sql.functions_table import TABLE_FUNCTIONS
+from pipelines.sql.functions.registry import AGGREGATES, SCALARS
+from pipelines.sql.functions.table import TABLE_FUNCTIONS
 from pipelines.sql.names import Name
-from pipelines.sql.tree import Show
+from pipelines.sql.parser.tree import Show
+from pipelines.sql.planner.catalog import Relation
 from statestore.kafka.admin import Admin
 
 

@@ -22,18 +22,18 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import RUNNING, STOPPED, Registry
 from pipelines.settings import Settings
 from pipelines.sql import Parsed
-from pipelines.sql import tree as t
-from pipelines.sql.catalogue import Relation, require
 from pipelines.sql.codes import Code
-from pipelines.sql.defaults import with_defaults
 from pipelines.sql.error import Refusal, invalid_input, locate, reject
-from pipelines.sql.named_types import with_types
 from pipelines.sql.names import Name
-from pipelines.sql.planner import plan_create, plan_insert
+from pipelines.sql.parser import tree as t
+from pipelines.sql.planner.catalog import Relation, require
+from pipelines.sql.planner.defaults import with_defaults
+from pipelines.sql.planner.named_types import with_types
+from pipelines.sql.planner.query import plan_create, plan_insert
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
 from statestore.store import Isolation
 

@@ -20,19 +20,19 @@ from math import prod
 from typing import Any, Protocol
 
 from pipelines.console.values import Plain, literal
-from pipelines.engine.values import fitted
-from pipelines.kafka_format import encode
-from pipelines.lookup import stored_keys
+from pipelines.formats.kafka import encode
+from pipelines.formats.row_decoder import fitted
 from pipelines.plan import Column as PlanColumn
 from pipelines.plan import GroupKey, Query
-from pipelines.query import Row, column_of
-from pipelines.sql.catalogue import Relation
+from pipelines.reads.keys import stored_keys
+from pipelines.reads.store_reader import Row, column_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
-from pipelines.sql.expression import unknown_qualifier
+from pipelines.sql.expressions.compiler import unknown_qualifier
 from pipelines.sql.names import WINDOW_BOUNDS
-from pipelines.sql.nodes import Between, Binary, Column, Connective, In, IsNull, Node, unwrapped
-from pipelines.sql.tree import AllColumns, Item, Select
+from pipelines.sql.parser.nodes import Between, Binary, Column, Connective, In, IsNull, Node, unwrapped
+from pipelines.sql.parser.tree import AllColumns, Item, Select
+from pipelines.sql.planner.catalog import Relation
 from pipelines.sql.types import parse_type
 from statestore.store import Isolation
 
@@ -55,7 +55,7 @@ Bounds = tuple[bytes | None, bytes | None]
 
 
 class Store(Protocol):
-    """What a pull query reads: `pipelines.query.StoreReader`."""
+    """What a pull query reads: `pipelines.reads.store_reader.StoreReader`."""
 
     def get(self, key: bytes, isolation: Isolation) -> Iterator[Row]:
         """The entry of one key, if there is one."""

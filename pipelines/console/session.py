@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from pipelines.console.result import Executor, Result
 from pipelines.sql import Code, Parsed, parse_script
-from pipelines.sql.defaults import FORMATS, LIMITS, PREFIX, WRAPPING
 from pipelines.sql.error import invalid_input, nearest
-from pipelines.sql.formats import KEY_FORMATS, VALUE_FORMATS
-from pipelines.sql.tree import Define, SetProperty, Show
+from pipelines.sql.parser.tree import Define, SetProperty, Show
+from pipelines.sql.planner.defaults import FORMATS, LIMITS, PREFIX, WRAPPING
+from pipelines.sql.planner.formats import KEY_FORMATS, VALUE_FORMATS
 
 _SIDES = {"KEY_FORMAT": KEY_FORMATS, "VALUE_FORMAT": VALUE_FORMATS}
 

@@ -9,8 +9,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pipelines import kafka_format
-from pipelines.jsonvalue import dump
+from pipelines.formats import kafka as kafka_format
+from pipelines.formats.json.row_writer import dump
 from pipelines.plan import Column, Source
 
 _QUOTED = re.compile(r"^[\x00-#]|[\x00-\x20]$|[\"\n\r]")

@@ -8,17 +8,17 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql.functions import expr
 
-from pipelines.engine.arrowtypes import arrow_type
-from pipelines.engine.combine import Combine, combine_of
-from pipelines.engine.decode import Count, Decoder, Reasons, decoded_ddl, decoder
 from pipelines.engine.exchange import RESULT_DDL, ArrowFunction, Exchanges, Tasked, reader, without_states, writer
 from pipelines.engine.input import Input, Part
 from pipelines.engine.job import Job
-from pipelines.engine.keybytes import key_bytes_of
-from pipelines.engine.merge import GROUPED, STORED, MergeSql
 from pipelines.engine.shuffle import PACKED_DDL, TASK, Shuffle, unpacked
 from pipelines.engine.small import SmallBatches
-from pipelines.engine.update import Update, update_of
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.decode import Count, Decoder, Reasons, decoded_ddl, decoder
+from pipelines.formats.key_encoder import key_bytes_of
+from pipelines.operators.aggregate.final import Update, update_of
+from pipelines.operators.aggregate.partial import Combine, combine_of
+from pipelines.operators.aggregate.spark_sql import GROUPED, STORED, MergeSql
 from pipelines.plan import Query
 
 

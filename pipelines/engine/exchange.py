@@ -14,15 +14,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark import TaskContext
 
-from pipelines.engine.merge import DROPPED, LAST, MERGED, ROW_STATE, STORED, STREAM_TIME
-from pipelines.engine.record_order import NO_TIME, Ordered, RecordOrder
-from pipelines.engine.resultlimit import ANY, ResultLimit
-from pipelines.engine.statecodec import StateCodec, record_times
-from statestore.batches import Order
-from statestore.client import Reading, StoreClient, Writing
+from pipelines.engine.record_size import ANY, ResultLimit
+from pipelines.operators.aggregate.ordered import NO_TIME, Ordered, RecordOrder
+from pipelines.operators.aggregate.spark_sql import DROPPED, LAST, MERGED, ROW_STATE, STORED, STREAM_TIME
+from pipelines.operators.aggregate.state_codec import StateCodec, record_times
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
-from statestore.staging import SCHEMA
+from statestore.log.batch_log import Order
+from statestore.server.client import Reading, StoreClient, Writing
+from statestore.server.staging import SCHEMA
 
 _ROWS_OUT = 20_000
 ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]

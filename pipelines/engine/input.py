@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Protocol
 
 import pyarrow as pa
 
-from pipelines.engine.decode import Decoder
-from pipelines.engine.records import GivenRecords, Records
 from pipelines.engine.turn import Turn
-from statestore.batches import Range
+from pipelines.formats.decode import Decoder
+from pipelines.formats.records import GivenRecords, Records
 from statestore.config import KafkaConfig
 from statestore.kafka.blocks import BlockReader
+from statestore.log.batch_log import Range
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

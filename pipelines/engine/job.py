@@ -12,11 +12,11 @@ import pyarrow as pa
 from pyspark import Accumulator
 from pyspark.sql import DataFrame, Row
 
-from pipelines.engine.decode import Count, Reasons
 from pipelines.engine.exchange import RESULT_DDL, ArrowFunction, Exchange, Exchanges
 from pipelines.engine.input import Input, InputOfTurn
-from pipelines.engine.resultlimit import ResultLimit
+from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.turn import Turn, exchange_of_turn
+from pipelines.formats.decode import Count, Reasons
 from pipelines.plan import Query
 
 if TYPE_CHECKING:

@@ -12,14 +12,14 @@ from __future__ import annotations
 from pyspark.sql import DataFrame
 
 from pipelines.engine.batch import plain_columns
-from pipelines.engine.changes import routed
-from pipelines.engine.decode import Count, Decoder, Reasons, decoded_ddl, decoder, with_columns
 from pipelines.engine.exchange import RESULT_DDL, ArrowFunction, Exchanges, ordered, ordered_without_states, writer
 from pipelines.engine.input import Input
 from pipelines.engine.job import Job
-from pipelines.engine.merge import DROPPED, ROW, STREAM_TIME, MergeSql
-from pipelines.engine.record_order import RecordOrder
-from pipelines.engine.records import keys, offsets, partitions
+from pipelines.formats.decode import Count, Decoder, Reasons, decoded_ddl, decoder, with_columns
+from pipelines.formats.records import keys, offsets, partitions
+from pipelines.operators.aggregate.ordered import RecordOrder
+from pipelines.operators.aggregate.retractions import routed
+from pipelines.operators.aggregate.spark_sql import DROPPED, ROW, STREAM_TIME, MergeSql
 from pipelines.plan import Query
 
 

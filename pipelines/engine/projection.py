@@ -16,8 +16,6 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql.functions import expr
 
-from pipelines.engine.decode import Count, Decoder, Reasons, decoded_ddl, decoder, with_columns
-from pipelines.engine.encode import value_bytes
 from pipelines.engine.exchange import (
     RESULT_DDL,
     ArrowFunction,
@@ -29,17 +27,19 @@ from pipelines.engine.exchange import (
 )
 from pipelines.engine.input import Input, Part
 from pipelines.engine.job import Job, drained
-from pipelines.engine.merge import DEAD, FAILED, key_bytes
-from pipelines.engine.project import Project, project_of
-from pipelines.engine.records import Records
 from pipelines.engine.small import SmallBatches
-from pipelines.engine.statecodec import record_times
-from pipelines.engine.windowed_keys import joined_key
+from pipelines.formats.decode import Count, Decoder, Reasons, decoded_ddl, decoder, with_columns
+from pipelines.formats.records import Records
+from pipelines.formats.spark_encoder import value_bytes
+from pipelines.formats.windowed_keys import joined_key
+from pipelines.operators.aggregate.spark_sql import DEAD, FAILED, key_bytes
+from pipelines.operators.aggregate.state_codec import record_times
+from pipelines.operators.project import Project, project_of
 from pipelines.plan import Query
-from statestore.client import Writing
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
-from statestore.staging import SCHEMA
+from statestore.server.client import Writing
+from statestore.server.staging import SCHEMA
 
 _NO_TIME = "result has no time"
 EXPLODED_BYTES_MAX = 64 * 1024 * 1024

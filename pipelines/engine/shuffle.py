@@ -15,11 +15,11 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from pipelines.engine.deadletters import dead_letters
-from pipelines.engine.decode import Decoder
-from pipelines.engine.keybytes import KeyBytes
-from pipelines.engine.records import Records
-from statestore.partitioner import tasks_of
+from pipelines.formats.decode import Decoder
+from pipelines.formats.key_encoder import KeyBytes
+from pipelines.formats.records import Records
+from pipelines.operators.dead_letters import dead_letters
+from statestore.columnar.murmur3 import tasks_of
 
 # What is shuffled, by its first column.
 TASK = "__task"

@@ -4,7 +4,7 @@
     parts ─► decode, project ──────────────► of each task: WRITE
 
 The functions are those that Spark's workers run, over the same records, and so the result is the same. It is only for
-plans whose keys workers update (`update.py`), or whose rows they project (`project.py`). Nothing here needs the JVM: a
+plans whose keys workers update (`aggregate/final.py`), or whose rows they project (`project.py`). Nothing here needs the JVM: a
 restarted driver computes small batches while that one starts.
 """
 
@@ -17,10 +17,10 @@ from functools import partial
 
 import pyarrow as pa
 
-from pipelines.engine.decode import Count
 from pipelines.engine.exchange import ArrowFunction, Exchange, Exchanges, Place, Tasked
 from pipelines.engine.input import Part
 from pipelines.engine.job import StagedBatch, TaskResult
+from pipelines.formats.decode import Count
 from statestore.errors import Unavailable
 
 # Of the first try here; the next ones count down. Spark's own attempts count from 0.

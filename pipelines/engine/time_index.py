@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from pyspark.sql.functions import expr
 
-from pipelines.engine.decode import decoded_ddl, decoder
 from pipelines.engine.input import Input
 from pipelines.engine.job import uncounted
 from pipelines.engine.ordered import with_places
-from pipelines.periods import require_time_group
+from pipelines.formats.decode import decoded_ddl, decoder
 from pipelines.plan import Query
-from statestore.batches import Range
+from pipelines.plan.periods import require_time_group
+from statestore.log.batch_log import Range
 
 # A slice that exceeds the limit anyway, because its records are scattered, grows until it uses one in this many of
 # the offsets it reads. This bounds how often a backfill reads the same record.

@@ -16,9 +16,9 @@ from dataclasses import asdict, dataclass
 from pyspark import SparkContext, TaskContext
 
 from pipelines.engine.exchange import Exchange
-from pipelines.engine.resultlimit import ResultLimit
-from statestore.batches import Range
+from pipelines.engine.record_size import ResultLimit
 from statestore.errors import InvariantBroken
+from statestore.log.batch_log import Range
 
 PROPERTY = "rollforward.turn"
 

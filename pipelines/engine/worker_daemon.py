@@ -22,12 +22,12 @@ import pyspark.worker
 
 import pipelines.engine.exchange
 import pipelines.engine.input  # noqa: F401
-from pipelines.engine import loops
-from statestore.no_pandas import keep_pandas_out
+from pipelines.engine import jit_warmup
+from statestore.runtime.no_pandas import keep_pandas_out
 
 if __name__ == "__main__":
     keep_pandas_out()
-    loops.ready()
+    jit_warmup.ready()
     gc.disable()
     gc.collect()
     gc.freeze()

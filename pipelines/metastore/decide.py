@@ -31,16 +31,16 @@ from pipelines.metastore.validate import (
 )
 from pipelines.plan import Source
 from pipelines.sql import parse_statement
-from pipelines.sql import tree as t
-from pipelines.sql.catalogue import Relation, require
 from pipelines.sql.codes import Code
-from pipelines.sql.define import define
 from pipelines.sql.error import Refusal, invalid_input, locate, nearest, reject
-from pipelines.sql.named_types import OWN, with_types
 from pipelines.sql.names import column_name, plan_word
-from pipelines.sql.planner import plan_create, plan_insert
-from pipelines.sql.printer import print_tree
-from pipelines.sql.properties import SOURCE_PROPERTIES, check_properties, read_partitions
+from pipelines.sql.parser import tree as t
+from pipelines.sql.parser.printer import print_tree
+from pipelines.sql.planner.catalog import Relation, require
+from pipelines.sql.planner.create_source import define
+from pipelines.sql.planner.named_types import OWN, with_types
+from pipelines.sql.planner.properties import SOURCE_PROPERTIES, check_properties, read_partitions
+from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.types import named_type
 
 

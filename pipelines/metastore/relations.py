@@ -12,7 +12,7 @@ from typing import Any
 from pipelines.metastore.command import Change, put
 from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_queries, topic_owner
 from pipelines.plan import Query, source_from_fields
-from pipelines.sql.catalogue import Relation
+from pipelines.sql.planner.catalog import Relation
 
 RELATION, TYPE = "relation", "type"
 

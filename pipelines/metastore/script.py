@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pipelines.sql.catalogue import Relation
 from pipelines.sql.names import Name
-from pipelines.sql.nodes import Text, TypeName
-from pipelines.sql.printer import print_tree
-from pipelines.sql.tree import STREAM, ColumnDef, CreateAs, CreateSource, InsertSelect, Properties, Property
+from pipelines.sql.parser.nodes import Text, TypeName
+from pipelines.sql.parser.printer import print_tree
+from pipelines.sql.parser.tree import STREAM, ColumnDef, CreateAs, CreateSource, InsertSelect, Properties, Property
+from pipelines.sql.planner.catalog import Relation
 from pipelines.sql.types import SqlType, parse_type
 
 _DELIMITERS = {" ": "SPACE", "\t": "TAB"}

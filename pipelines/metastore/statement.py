@@ -14,8 +14,17 @@ from pipelines.metastore.command import NAME_LENGTH_MAX
 from pipelines.schedules import BackfillSchedule
 from pipelines.sql import Code, SqlError, parse_statement
 from pipelines.sql.error import invalid_input
-from pipelines.sql.statements import count_statements
-from pipelines.sql.tree import AlterSource, Control, CreateAs, CreateSource, CreateType, Drop, DropType, InsertSelect
+from pipelines.sql.parser.statements import count_statements
+from pipelines.sql.parser.tree import (
+    AlterSource,
+    Control,
+    CreateAs,
+    CreateSource,
+    CreateType,
+    Drop,
+    DropType,
+    InsertSelect,
+)
 from statestore.errors import InvalidInput
 
 DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"

@@ -18,8 +18,8 @@ import psutil
 import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
-from pipelines.engine.query_driver import BatchDone, QueryDriver
-from pipelines.engine.servers import StoreServers
+from pipelines.driver.query import BatchDone, QueryDriver
+from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.metrics import catalogue as names
 from pipelines.metrics.catalogue import METRICS, Metric
 from pipelines.metrics.endpoint import Endpoint

@@ -16,7 +16,7 @@ from functools import cached_property
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.limits import STEP, TYPE_DEPTH_MAX, TYPE_PARTS_MAX, metered, spend
-from pipelines.sql.nodes import TypeName
+from pipelines.sql.parser.nodes import TypeName
 
 PRECISION_MAX = 38
 SCALE_MIN_KEPT = 6

@@ -16,10 +16,10 @@ from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, query_to_json
 from pipelines.sql import Code, Parsed, SqlError
-from pipelines.sql import tree as t
-from pipelines.sql.catalogue import Relation
-from pipelines.sql.defaults import with_defaults
 from pipelines.sql.error import Refusal, locate, reject
+from pipelines.sql.parser import tree as t
+from pipelines.sql.planner.catalog import Relation
+from pipelines.sql.planner.defaults import with_defaults
 from pipelines.testing.topics import Stored
 
 TASKS = 1

@@ -14,15 +14,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.engine.decode import decoder
 from pipelines.engine.job import uncounted
-from pipelines.engine.merge import LAST, MERGED, ROW_STATE, MergeSql
 from pipelines.engine.ordered import with_places
 from pipelines.engine.projection import ProjectionJob
-from pipelines.engine.record_order import NO_TIME, RecordOrder
-from pipelines.engine.records import GivenRecords
-from pipelines.engine.statecodec import StateCodec
-from pipelines.engine.windowed_keys import join_key, split_key
+from pipelines.formats.decode import decoder
+from pipelines.formats.records import GivenRecords
+from pipelines.formats.windowed_keys import join_key, split_key
+from pipelines.operators.aggregate.ordered import NO_TIME, RecordOrder
+from pipelines.operators.aggregate.spark_sql import LAST, MERGED, ROW_STATE, MergeSql
+from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.plan import Query
 from pipelines.testing.records import Window
 from pipelines.testing.topics import Stored, Topic

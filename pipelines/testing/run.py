@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from pipelines.plan import Source
 from pipelines.sql import Code, SqlError, parse_script
-from pipelines.sql.statements import count_statements
+from pipelines.sql.parser.statements import count_statements
 from pipelines.testing.case import ERROR, Case
 from pipelines.testing.compare import difference
 from pipelines.testing.definitions import Definitions

@@ -34,7 +34,7 @@ def small_session(java_home: Path | None) -> SparkSession:
 
 @cache
 def _started(java_home: Path | None) -> SparkSession:
-    from pipelines.engine.spark import start_session
+    from pipelines.spark.session import start_session
 
     settings = Settings(java_home=java_home, spark_master="local[1]", spark_conf=SMALL, spark_driver_memory="512m")
     work = Path(tempfile.mkdtemp(prefix="rollforward-test-"))

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from pipelines import kafka_format
+from pipelines.formats import kafka as kafka_format
 from pipelines.plan import Column, Source
 from pipelines.testing.records import Delimited, Number, Record, Window
 from statestore.errors import InvalidInput

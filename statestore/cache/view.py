@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from statestore.cache.record_cache import Namespace
-from statestore.overlay import merge
 from statestore.spaces.base import Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction
+from statestore.transactions.write_buffer import merge
 
 
 class CachedTransaction(Transaction):

@@ -24,7 +24,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from statestore.columns import Headers
+from statestore.columnar.columns import Headers
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.kafka.connection import (

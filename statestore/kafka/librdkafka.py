@@ -21,10 +21,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.columns import Headers, Timed
-from statestore.compiled import fixed
+from statestore.columnar.buffers import Field, column_of, held
+from statestore.columnar.columns import Headers, Timed
+from statestore.columnar.jit import fixed
 from statestore.errors import InvariantBroken
-from statestore.fields import Field, column_of, held
 from statestore.kafka import messages
 from statestore.kafka.refusals import rejected_setting
 from statestore.layouts.timestamped import header_time

@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from statestore.compiled import compiled, external, fixed, memcpy
-from statestore.fields import Field
+from statestore.columnar.buffers import Field
+from statestore.columnar.jit import compiled, external, fixed, memcpy
 
 Integers = npt.NDArray[np.int64]
 

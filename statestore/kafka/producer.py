@@ -15,7 +15,7 @@ from statestore.errors import Fenced, RollforwardError
 from statestore.kafka.connection import client_settings, connected, new_client, unavailable
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.refusals import rejected_setting
-from statestore.patience import within
+from statestore.runtime.timeouts import within
 
 if TYPE_CHECKING:
     import pyarrow as pa

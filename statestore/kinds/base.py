@@ -9,13 +9,13 @@ from dataclasses import replace
 from itertools import count
 from typing import ClassVar, TypeVar
 
-from statestore import changelog_topic
-from statestore.columns import Columns, Entries
+from statestore.columnar.columns import Columns, Entries
 from statestore.context import ChangelogRecord, Headers, StoreContext, StoreVersion
 from statestore.errors import FormatUnsupported, InvalidStateStore, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.iterator import OpenIterators, StoreIterator
 from statestore.layouts.timestamped import SIZE, UNKNOWN, header_time, time_header, unpack
+from statestore.log import changelog_topic
 from statestore.position import Position, changelog_headers, position_of
 from statestore.spaces.base import Changes
 from statestore.store import Isolation, StateStore, TransactionalMechanism

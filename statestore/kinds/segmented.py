@@ -28,7 +28,7 @@ from weakref import WeakSet
 import numpy as np
 import pyarrow as pa
 
-from statestore.columns import Columns, Entries, integers
+from statestore.columnar.columns import Columns, Entries, integers
 from statestore.context import ChangelogRecord
 from statestore.iterator import in_pieces
 from statestore.kinds.base import Kind

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from statestore import changelog_topic
 from statestore.iterator import StoreIterator
 from statestore.kinds.base import require_key, require_time
 from statestore.kinds.segmented import Placed, Segmented
 from statestore.layouts import session as layout
 from statestore.layouts.bounds import within
+from statestore.log import changelog_topic
 from statestore.store import Isolation
 from statestore.windows import MAX_TIME_MS, Windowed
 

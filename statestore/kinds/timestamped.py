@@ -13,14 +13,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from threading import RLock
 
-from statestore.columns import Columns, Entries, column
+from statestore.columnar.columns import Columns, Entries, column
 from statestore.context import ChangelogRecord
 from statestore.kinds.base import logged_time
 from statestore.kinds.key_value import KeyValue
 from statestore.layouts.timestamped import UNKNOWN, pack
-from statestore.overlay import merge
 from statestore.spaces.base import ChangeColumns, Changes
 from statestore.store import Isolation, KeyValueStore
+from statestore.transactions.write_buffer import merge
 
 
 class TimestampedKeyValue(KeyValue):

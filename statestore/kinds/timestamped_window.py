@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import pyarrow as pa
 
-from statestore.columns import Columns
+from statestore.columnar.columns import Columns
 from statestore.context import ChangelogRecord
 from statestore.kinds.base import logged_time
 from statestore.kinds.window import Window

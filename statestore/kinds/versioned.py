@@ -18,7 +18,6 @@ from typing import ClassVar, Final
 
 import structlog
 
-from statestore import changelog_topic
 from statestore.context import ChangelogRecord
 from statestore.kinds.base import Kind, logged_time, require_key, require_time
 from statestore.kinds.version_expiry import VersionExpiry
@@ -26,6 +25,7 @@ from statestore.kinds.version_log import LoggedVersion, VersionLog
 from statestore.layouts.segments import Segments
 from statestore.layouts.timelines import Cells, Timelines, VersionedRecord
 from statestore.layouts.timestamped import header_time, time_header
+from statestore.log import changelog_topic
 from statestore.spaces.base import Base, Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.base import Transaction

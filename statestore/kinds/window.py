@@ -11,14 +11,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import ClassVar
 
-from statestore import changelog_topic
-from statestore.columns import Columns, Entries
+from statestore.columnar.columns import Columns, Entries
 from statestore.context import ChangelogRecord
 from statestore.iterator import StoreIterator
 from statestore.kinds.base import require_key, require_keys, require_time
 from statestore.kinds.segmented import Segmented
 from statestore.layouts import window as layout
 from statestore.layouts.bounds import within
+from statestore.log import changelog_topic
 from statestore.spaces.base import Change, ChangeColumns, Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.windows import MAX_TIME_MS, Windowed, window_end

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from statestore.columns import Entries
+from statestore.columnar.columns import Entries
 
 MIN_INTERVAL_MS = 60_000
 

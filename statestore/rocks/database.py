@@ -24,20 +24,20 @@ from weakref import WeakSet
 
 import rocksdict as rd
 
-from statestore.columns import Entries
+from statestore.columnar.columns import Entries
+from statestore.columnar.sort import last_in_order
 from statestore.config import RocksConfig
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
 from statestore.iterator import Flat
-from statestore.ranges import Range
 from statestore.rocks import files
 from statestore.rocks.errors import LockHeld, translated
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, cut
 from statestore.rocks.view import Pinned, Present, View
-from statestore.sortedrows import last_in_order
 from statestore.spaces.base import DEFAULT, Base, ChangeColumns, Changes
 from statestore.store import Entry
+from statestore.transactions.range_tombstones import Range
 
 _SPACES = b"spaces"
 # RocksDB leaves files alone whose names are none of its own.

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from statestore.batches import Position
-from statestore.clock import now_ms
 from statestore.config import TaskSpec
+from statestore.local.checkpoint import Checkpoint
+from statestore.log.batch_log import Position
+from statestore.runtime.clock import now_ms
 from statestore.snapshots.manifest import Manifest, Step
-from statestore.version import Checkpoint
 
 # Of offsets that are remembered: at a batch a second of a source with ten partitions, five hours. Older steps are
 # forgotten, and only batches with a step can be travelled to.

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 
 import structlog
 
-from statestore.clock import Moment
 from statestore.errors import RollforwardError, Unavailable
 from statestore.objects.base import ObjectMissing, ObjectStore
+from statestore.runtime.clock import Moment
 
 log = structlog.get_logger()
 _HOLDERS_PART = 0.9

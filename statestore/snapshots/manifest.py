@@ -9,7 +9,7 @@
 `version_at_ms` is when the version became this store's: deletions in the changelog are safe for their retention from
 then. `steps` are the task's batches since the snapshot before, one after another and none left out, so that a batch
 between two snapshots can be found in the changelog. `digest` is the one that was committed with the batch
-(`statestore.digest`), null where there is none; format 1 had no such field.
+(`statestore.integrity.checksum`), null where there is none; format 1 had no such field.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from statestore.batches import Order
 from statestore.errors import DataCorrupted, FormatUnsupported
-from statestore.version import ChangelogPosition
+from statestore.local.checkpoint import ChangelogPosition
+from statestore.log.batch_log import Order
 
 FORMAT = 2
 _READABLE = (1, FORMAT)

@@ -18,7 +18,7 @@ from threading import Lock
 
 from statestore.errors import DataCorrupted
 from statestore.failpoints import reach
-from statestore.folders import begun, sync, take_place
+from statestore.local.directories import begun, sync, take_place
 from statestore.objects.base import ObjectMissing
 from statestore.snapshots.hashes import sha256_of
 from statestore.snapshots.leases import Lease, drop_lease, put_lease

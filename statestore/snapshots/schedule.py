@@ -18,14 +18,14 @@ from typing import Any
 
 import structlog
 
-from statestore.clock import now_ms
 from statestore.config import SnapshotConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach
+from statestore.runtime.clock import now_ms
+from statestore.server.task import Task, TaskState
 from statestore.snapshots.hashes import Hashes
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.take import Taken, take_snapshot
-from statestore.task import Task, TaskState
 
 log = structlog.get_logger()
 _LOOK_EVERY_S = 0.5

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-from statestore.ranges import Range
 from statestore.store import Entry
+from statestore.transactions.range_tombstones import Range
 
 # What stores stand at, and of RocksDB's folders which spaces there are. No store is called so: its data would lie there.
 CHECKPOINT, DEFAULT = "checkpoint", "default"

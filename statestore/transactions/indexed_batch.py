@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from statestore.failpoints import reach
-from statestore.overlay import Overlay, merge
-from statestore.ranges import EVERYTHING
 from statestore.spaces.base import Base, ChangeColumns, Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction
+from statestore.transactions.range_tombstones import EVERYTHING
+from statestore.transactions.write_buffer import Overlay, merge
 
 Copied = TypeVar("Copied")
 Read = TypeVar("Read")

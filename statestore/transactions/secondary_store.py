@@ -30,17 +30,17 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from statestore.commitfile import CommitFile, Metadata
 from statestore.config import RocksConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
-from statestore.overlay import merge
-from statestore.ranges import EVERYTHING, Range, Ranges
 from statestore.rocks.database import Database
 from statestore.rocks.view import View
 from statestore.spaces.base import ChangeColumns, Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction, noting_failure, owns
+from statestore.transactions.commit_marker import CommitFile, Metadata
+from statestore.transactions.range_tombstones import EVERYTHING, Range, Ranges
+from statestore.transactions.write_buffer import merge
 
 T = TypeVar("T")
 COPY_BYTES_MAX = 4 * 1024 * 1024

@@ -20,13 +20,13 @@ from ops.dagster.archive import archive_assets
 from ops.dagster.deployed import read_deployed
 from ops.dagster.resetting import reset_pipeline
 from ops.environment import driver_environment
-from pipelines import archive as archive_module
-from pipelines.archive import open_archive
 from pipelines.engine.input import PartsInTurn
-from pipelines.engine.source import SourceTopic
 from pipelines.metastore.embedded import want
 from pipelines.registry import RUNNING, STOPPED
 from pipelines.settings import Settings
+from pipelines.sources import archive as archive_module
+from pipelines.sources.archive import open_archive
+from pipelines.sources.topic import SourceTopic
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import arm, is_armed
 from statestore.kafka.admin import Admin

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pipelines.archive import open_archive
 from pipelines.settings import Settings
+from pipelines.sources.archive import open_archive
 from statestore.errors import DataCorrupted
 from statestore.failpoints import arm, is_armed
 from statestore.kafka.admin import Admin

@@ -17,16 +17,16 @@ from ops.dagster.backfill import CHECK, backfill_assets
 from ops.dagster.deployed import read_deployed
 from ops.environment import driver_environment
 from pipelines import names
+from pipelines.admin.rewind import rewrite_of
 from pipelines.deploy import deployed_queries
-from pipelines.past import past_version
 from pipelines.plan import plan_hash
-from pipelines.rewind import rewrite_of
+from pipelines.reads.as_of import past_version
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog, Planned
-from statestore.client import StoreClient
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import arm, is_armed
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog, Planned
+from statestore.server.client import StoreClient
 from statestore.store import Entry, Isolation
 from tests.backfill.visits import DAY_MS, DAYS, FIRST_MS, HOUR_MS, SQL, Visits, await_shown, stored
 from tests.support.pipeline import PipelineUnderTest

@@ -8,16 +8,16 @@ from datetime import datetime
 import confluent_kafka as ck
 import pytest
 
-from pipelines.engine.recomputing import planned_recompute
-from pipelines.engine.source import SourceTopic
-from pipelines.periods import DAY_MS, HOUR_MS
+from pipelines.driver.backfills import planned_recompute
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.recomputes import RecomputeRow
 from pipelines.settings import Settings
+from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline
-from statestore.clock import now_ms
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
+from statestore.runtime.clock import now_ms
 from tests.backfill.archiving import archive
 from tests.backfill.visits import Visits
 

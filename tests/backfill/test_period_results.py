@@ -13,16 +13,16 @@ import pytest
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from pipelines.engine import recompute
+from pipelines.driver.poison_records import data_error
+from pipelines.engine import backfill_job as recompute
+from pipelines.engine.backfill_job import Period, RecomputeJob
 from pipelines.engine.input import GivenPart, Input
-from pipelines.engine.isolate import data_error
-from pipelines.engine.recompute import Period, RecomputeJob
-from pipelines.engine.records import GivenRecords
-from pipelines.engine.resultlimit import ANY, ResultLimit, ResultTooLarge
-from pipelines.periods import DAY_MS
+from pipelines.engine.record_size import ANY, ResultLimit, ResultTooLarge
+from pipelines.formats.records import GivenRecords
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS
 from pipelines.sql import parse_pipeline
-from statestore.batches import Order
+from statestore.log.batch_log import Order
 from tests.support.present import present
 
 KIB = 1024

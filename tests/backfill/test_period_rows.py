@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from pyspark.sql import SparkSession
 
-from pipelines.periods import DAY_MS, HOUR_MS, TimeGroup, time_group
+from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, time_group
 from pipelines.sql import parse_pipeline
 from pipelines.sql.error import SqlError
 

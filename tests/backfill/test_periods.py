@@ -10,15 +10,15 @@ import pytest
 from ops.backfill import require_whole
 from ops.dagster.backfill import backfill_assets
 from ops.dagster.deployed import Deployed
-from pipelines.engine.recompute import Compared, compare
-from pipelines.engine.recomputing import planned_recompute
-from pipelines.periods import DAY_MS, HOUR_MS, time_group
+from pipelines.driver.backfills import planned_recompute
+from pipelines.engine.backfill_job import Compared, compare
 from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
 from pipelines.recomputes import RecomputeRow
 from pipelines.sql import parse_pipeline
-from statestore.batches import Range
 from statestore.errors import InvalidInput
-from statestore.staging import DELETED, EMIT_TOMBSTONE, EMIT_VALUE
+from statestore.log.batch_log import Range
+from statestore.server.staging import DELETED, EMIT_TOMBSTONE, EMIT_VALUE
 
 STREAM = (
     "CREATE STREAM s (a VARCHAR KEY, n INT, d DATE, t TIMESTAMP, year INT, month INT, day INT)"

@@ -11,10 +11,9 @@ import pytest
 from ops import backfill
 from pipelines.database import open_database
 from pipelines.deploy import DeployedQuery, deployed_queries
-from pipelines.engine.query_driver import QueryDriver, _BatchAborted
-from pipelines.engine.recomputing import Requests
-from pipelines.engine.servers import StoreServers
-from pipelines.engine.spark import SparkNotStarted, SparkStart
+from pipelines.driver.backfills import Requests
+from pipelines.driver.query import QueryDriver, _BatchAborted
+from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.metastore.command import put
 from pipelines.metastore.validate import PIPELINE
 from pipelines.metrics.catalogue import RECOMPUTE_RUNNING
@@ -22,6 +21,7 @@ from pipelines.metrics.driver import DriverMetrics
 from pipelines.recomputes import ASKED, FAILED, RUNNING, WITHDRAWN, RecomputeRow, Recomputes
 from pipelines.registry import Registry
 from pipelines.settings import Settings
+from pipelines.spark.session import SparkNotStarted, SparkStart
 from pipelines.sql import parse_pipeline
 from tests.ops.dagster_world import SQL, World, world
 from tests.support.present import present

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from pipelines.database import open_database
-from pipelines.engine.slices import Slices
+from pipelines.driver.backfill_slices import Slices
 from pipelines.engine.time_index import Extent
 from pipelines.recomputes import DONE, RUNNING, RecomputeRow, Recomputes
 from pipelines.settings import Settings
 from pipelines.sql import parse_pipeline
-from statestore.batches import Range, Recompute, count_offsets
 from statestore.failpoints import arm, is_armed
+from statestore.log.batch_log import Range, Recompute, count_offsets
 from tests.backfill.test_backfill import caught_up, compute
 from tests.backfill.visits import DAY_MS, FIRST_MS, HOUR_MS, SQL, Visits, await_shown, stored
 from tests.support.pipeline import PipelineUnderTest

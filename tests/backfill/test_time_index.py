@@ -10,8 +10,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from pipelines.engine.input import GivenPart, Input
-from pipelines.engine.records import GivenRecords
 from pipelines.engine.time_index import Extent, find_extents
+from pipelines.formats.records import GivenRecords
 from pipelines.sql import parse_pipeline
 from tests.backfill.visits import DAY_MS, FIRST_MS, HOUR_MS
 

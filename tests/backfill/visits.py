@@ -14,7 +14,7 @@ from typing import Any
 import confluent_kafka as ck
 
 from pipelines.deploy import deployed_queries
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from statestore.store import Isolation
 from tests.support.feed import read_topic
 from tests.support.pipeline import PipelineUnderTest

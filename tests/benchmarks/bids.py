@@ -14,7 +14,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from statestore.columns import RECORDS
+from statestore.columnar.columns import RECORDS
 from tests.benchmarks.outputs import Rows
 from tests.benchmarks.topics import CHUNK, produce
 

@@ -30,7 +30,7 @@ from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 from aiokafka.record.util import calc_crc32c
 
-from statestore.murmur2 import partitions_of
+from statestore.columnar.murmur2 import partitions_of
 from tests.benchmarks import bids
 from tests.benchmarks.topics import PARTITIONS
 

@@ -32,9 +32,9 @@ from typing import Any
 
 from infra.stack import Stack
 from ops.environment import cache_folder
-from pipelines.engine.servers import StoreServers
+from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from tests.benchmarks import document, report
 from tests.benchmarks.__main__ import DOCS, shared_versions, tell
 from tests.benchmarks.systems import SYSTEMS

@@ -12,8 +12,8 @@ from statestore.config import KafkaConfig, RocksConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener, Restoring
-from statestore.load import beside, load
-from statestore.rebuild import stored_entries
+from statestore.recovery.bulk_load import beside, load
+from statestore.recovery.full_replay import stored_entries
 from tests.benchmarks.storework import Keys
 from tests.benchmarks.topics import in_batches, produce
 

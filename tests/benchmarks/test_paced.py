@@ -11,7 +11,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from statestore.murmur2 import partitions_of
+from statestore.columnar.murmur2 import partitions_of
 from tests.benchmarks import outputs, topics
 from tests.benchmarks.paced import Paced, Supply
 from tests.support.present import present

@@ -9,7 +9,7 @@ import confluent_kafka as ck
 import pyarrow as pa
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from statestore.columns import Timed, records_of
+from statestore.columnar.columns import Timed, records_of
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.librdkafka import queue_but

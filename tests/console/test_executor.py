@@ -18,13 +18,13 @@ from ops.environment import driver_environment
 from pipelines.console.executor import MetastoreExecutor
 from pipelines.console.result import Result
 from pipelines.console.session import Session
-from pipelines.engine.spark import start_session
 from pipelines.metastore.drift import find_drift, repair
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import deploy_script, start_pipeline
 from pipelines.registry import Registry
 from pipelines.settings import Settings
+from pipelines.spark.session import start_session
 from pipelines.sql import SqlError
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.producer import TransactionalProducer

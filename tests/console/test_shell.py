@@ -19,7 +19,7 @@ from ops.cli.sql_shell import SqlCompleter, run_shell
 from pipelines.console.result import Result
 from pipelines.console.session import Session
 from pipelines.sql import Parsed, SqlError, parse_statement, print_tree
-from pipelines.sql.statements import is_complete
+from pipelines.sql.parser.statements import is_complete
 from statestore.errors import InvalidInput
 
 

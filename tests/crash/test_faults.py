@@ -24,14 +24,14 @@ from ops.environment import driver_environment
 from pipelines.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy as deploy_sql
 from pipelines.plan import query_from_json, query_to_json
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import Registry
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
 from statestore.errors import EXIT_FENCED, InvalidConfig, InvalidInput, Unavailable
 from statestore.failpoints import REFUSE_POINTS, arm, is_armed
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
 from statestore.store import Isolation
 from tests.crash.conftest import DRIVERS, Start
 from tests.support.feed import SQL, Feed, create_topic, headers_of, read_topic

@@ -12,9 +12,9 @@ from pathlib import Path
 import confluent_kafka as ck
 import pytest
 
+from pipelines.admin.reset import EARLIEST, Target, reset
 from pipelines.deploy import deployed_queries
-from pipelines.query import StoreReader
-from pipelines.reset import EARLIEST, Target, reset
+from pipelines.reads.store_reader import StoreReader
 from pipelines.settings import Settings
 from statestore.failpoints import arm, is_armed
 from statestore.store import Isolation

@@ -12,7 +12,7 @@ from collections import Counter
 
 from pyspark.sql import SparkSession
 
-from pipelines.engine.line import Line
+from pipelines.spark.job_queue import Line
 
 QUERIES = ("balances", "cheap", "hot", "uniq")
 WORK_S = 8.0

@@ -7,10 +7,10 @@ from threading import Event
 
 import pytest
 
-from pipelines.engine.ahead import Ahead
+from pipelines.driver.prefetch import Ahead
 from pipelines.engine.job import StagedBatch
-from statestore.batches import Planned, Range
 from statestore.errors import Unavailable
+from statestore.log.batch_log import Planned, Range
 
 ONE = Planned(1, "plan", (Range("s", "id", 0, 0, 10),))
 STAGED = StagedBatch(10, 0, ())

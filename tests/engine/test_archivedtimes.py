@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from pipelines.archive import Archive, open_archive
-from pipelines.engine.recordtimes import RecordTimes
-from pipelines.engine.source import SourceTopic
+from pipelines.sources.archive import Archive, open_archive
+from pipelines.sources.timestamp_search import RecordTimes
+from pipelines.sources.topic import SourceTopic
 from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.kafka.admin import Topic
 from statestore.kafka.reader import Record

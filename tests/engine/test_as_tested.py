@@ -11,7 +11,7 @@ import confluent_kafka as ck
 import pytest
 
 from ops.testing import session
-from pipelines.engine.windowed_keys import join_key
+from pipelines.formats.windowed_keys import join_key
 from pipelines.settings import Settings
 from pipelines.testing.case import Case
 from pipelines.testing.records import Record, Window

@@ -13,16 +13,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.arrowtypes import arrow_type
-from pipelines.engine.keybytes import key_bytes_of
-from pipelines.engine.merge import ROW_STATE
-from pipelines.engine.record_order import NO_TIME, RecordOrder
-from pipelines.engine.statecodec import StateCodec
-from pipelines.engine.windowing import store_keys
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.key_encoder import key_bytes_of
+from pipelines.operators.aggregate.ordered import NO_TIME, RecordOrder
+from pipelines.operators.aggregate.spark_sql import ROW_STATE
+from pipelines.operators.aggregate.state_codec import StateCodec
+from pipelines.operators.windows import store_keys
 from pipelines.plan import EVERY_RECORD, Aggregate, GroupKey, Query, Source
 from pipelines.sql import SqlError, parse_pipeline
+from statestore.columnar.murmur3 import tasks_of
 from statestore.layouts.local import PREFIX, are_local
-from statestore.partitioner import tasks_of
 
 AGGREGATES = {
     "rows": Aggregate("A0", "count_all", None, "bigint"),

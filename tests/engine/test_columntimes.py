@@ -7,17 +7,17 @@ import confluent_kafka as ck
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.columntimes import ColumnTimes
 from pipelines.engine.input import GivenPart
-from pipelines.engine.intake import Intake
-from pipelines.engine.pace import Bounds, Pace
-from pipelines.engine.records import GivenRecords
-from pipelines.engine.source import SourceTopic
-from pipelines.engine.timecut import TimeCut
+from pipelines.formats.records import GivenRecords
+from pipelines.sources.batch_sizer import Bounds, Pace
+from pipelines.sources.column_timestamps import ColumnTimes
+from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.time_alignment import TimeCut
+from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline
-from statestore.batches import Planned, Range, count_offsets
-from statestore.clock import now_ms
 from statestore.config import KafkaConfig
+from statestore.log.batch_log import Planned, Range, count_offsets
+from statestore.runtime.clock import now_ms
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 

@@ -15,17 +15,17 @@ from hypothesis import strategies as st
 from pyspark.sql import SparkSession
 
 from pipelines.engine.batch import BatchJob, updated
-from pipelines.engine.columnar import columnar
-from pipelines.engine.combine import Combine, combine_of
-from pipelines.engine.decode import decoder
 from pipelines.engine.exchange import ArrowFunction, Exchange, Exchanges, Tasked, result
 from pipelines.engine.input import GivenPart, Input
 from pipelines.engine.job import uncounted
-from pipelines.engine.records import GivenRecords
 from pipelines.engine.small import ATTEMPT
+from pipelines.formats.decode import decoder
+from pipelines.formats.records import GivenRecords
+from pipelines.operators.aggregate.partial import Combine, combine_of
+from pipelines.operators.arrow_expressions import columnar
 from pipelines.plan import Query
 from pipelines.sql import parse_pipeline
-from statestore.partitioner import task_of
+from statestore.columnar.murmur3 import task_of
 
 SOURCE = """
 CREATE STREAM s (k STRING, i INT, b BIGINT, t STRING, d DOUBLE, c DECIMAL(9, 2), f BOOLEAN, at TIMESTAMP)

@@ -3,11 +3,11 @@
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.deadletters import dead_letters
-from pipelines.engine.decode import decoder
-from pipelines.engine.records import GivenRecords
+from pipelines.formats.decode import decoder
+from pipelines.formats.records import GivenRecords
+from pipelines.operators.dead_letters import dead_letters
 from pipelines.plan import Column, Source
-from statestore.deadletter import dead_letter
+from statestore.server.dead_letter import dead_letter
 
 DOES_NOT_FIT = "the number does not fit: it is too large or has too many digits"
 

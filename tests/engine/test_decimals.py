@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipelines.engine.decimals import from_unscaled, is_halved, total, unscaled
+from pipelines.operators.aggregate.decimals import from_unscaled, is_halved, total, unscaled
 
 KINDS = [pa.decimal128(12, 2), pa.decimal128(37, 9), *(pa.decimal128(38, scale) for scale in (0, 2, 18, 20, 21, 38))]
 UNIT = 10**20

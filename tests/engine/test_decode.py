@@ -17,12 +17,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.blockvalues import NULL_VALUE, BlockValues
-from pipelines.engine.decode import decoder
-from pipelines.engine.jsonnames import Names
-from pipelines.engine.records import GivenRecords
-from pipelines.engine.values import DEPTH_MAX, value_reader
-from pipelines.engine.windowed_keys import join_key
+from pipelines.formats.decode import decoder
+from pipelines.formats.json.field_names import Names
+from pipelines.formats.records import GivenRecords
+from pipelines.formats.row_decoder import DEPTH_MAX, value_reader
+from pipelines.formats.value_decoder import NULL_VALUE, BlockValues
+from pipelines.formats.windowed_keys import join_key
 from pipelines.plan import Column, Source
 
 SOURCE = Source(
@@ -185,7 +185,7 @@ def test_a_constant_is_found_wherever_it_may_stand(constant: str, white: str) ->
 
 
 def test_texts_that_begin_as_a_constant_does_are_not_looked_at_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pipelines.engine.jsonfields._WITH_CONSTANT", "takes every one|")
+    monkeypatch.setattr("pipelines.formats.json.arrow_reader._WITH_CONSTANT", "takes every one|")
     rows = decode([b'{"a":1,"theName":"Info","x":1.5}', b'{"a":2,"theName":"NaNo, myInfo", "x": 2.5}'])
     assert [(1, "Info", 1.5), (2, "NaNo, myInfo", 2.5)] == [(row["A"], row["NAME"], row["X"]) for row in rows]
 
@@ -440,7 +440,7 @@ def test_fields_that_are_no_columns_may_have_any_letters_and_no_record_is_read_a
 
 @pytest.mark.parametrize("room", [1, 1_000, 65_536])
 def test_a_block_may_have_more_names_of_any_letters_than_are_kept(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pipelines.engine.jsonscan._UNTOLD_MAX", room)
+    monkeypatch.setattr("pipelines.formats.json.field_scanner._UNTOLD_MAX", room)
     asked: list[int] = []
     columns_of = Names._columns_of
 

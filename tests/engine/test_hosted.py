@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from pipelines.engine import servers
-from pipelines.engine.hosted import RemoteServer
-from pipelines.engine.servers import StoreServers
+from pipelines.driver.servers import supervisor as servers
+from pipelines.driver.servers.handle import RemoteServer
+from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import KafkaConfig, StoreSpec, TaskSpec
 from statestore.errors import Fenced, Unavailable
 from tests.support.waiting import await_

@@ -14,9 +14,9 @@ from pipelines.engine.exchange import ArrowFunction, task_context
 from pipelines.engine.input import GivenPart, Input, Part, PartsInTurn, dealt
 from pipelines.engine.job import collected, uncounted
 from pipelines.engine.jobs import job_of
-from pipelines.engine.records import GivenRecords, Records
+from pipelines.formats.records import GivenRecords, Records
 from pipelines.sql import parse_pipeline
-from statestore.partitioner import murmur3
+from statestore.columnar.murmur3 import murmur3
 
 TASKS = 3
 SQL = """
@@ -117,7 +117,7 @@ def test_an_input_without_parts_is_empty(spark: SparkSession) -> None:
 
 def test_arrow_works_without_pandas_and_pandas_can_be_imported_all_the_same() -> None:
     program = (
-        "import sys; from statestore.no_pandas import keep_pandas_out; keep_pandas_out()\n"
+        "import sys; from statestore.runtime.no_pandas import keep_pandas_out; keep_pandas_out()\n"
         "import pyarrow as pa; assert [1] == pa.array([1]).to_pylist(); assert 'pandas' not in sys.modules\n"
         "import pandas; print(pandas.DataFrame({'a': [1]}).shape)"
     )

@@ -13,19 +13,19 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from infra.stack import Stack
-from pipelines.engine import source as source_module
-from pipelines.engine.intake import Intake
-from pipelines.engine.pace import Bounds, Pace
-from pipelines.engine.query_driver import QueryDriver
-from pipelines.engine.source import SourceTopic, without_lost
-from pipelines.engine.timecut import TimeCut
+from pipelines.driver.query import QueryDriver
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog, Planned, Range
-from statestore.clock import now_ms
+from pipelines.sources import topic as source_module
+from pipelines.sources.batch_sizer import Bounds, Pace
+from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.time_alignment import TimeCut
+from pipelines.sources.topic import SourceTopic, without_lost
 from statestore.config import KafkaConfig
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog, Planned, Range
+from statestore.runtime.clock import now_ms
 from tests.support.feed import SQL, create_topic
 from tests.support.own_broker import lose_end, own_broker
 from tests.support.pipeline import PipelineUnderTest, settings_for

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from pipelines.engine.isolate import Trial, cause_of, find_refused, without_refused
-from statestore.batches import Planned, Range, Recompute, Refused
+from pipelines.driver.poison_records import Trial, cause_of, find_refused, without_refused
 from statestore.errors import InvalidInput, Unavailable
+from statestore.log.batch_log import Planned, Range, Recompute, Refused
 
 Place = tuple[int, int]
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from pipelines.deploy import deployed_queries
-from pipelines.engine.journal import Journal
+from pipelines.driver.batch_log import Journal
 from pipelines.metastore.embedded import deploy
 from pipelines.registry import Registry
 from pipelines.settings import Settings
-from statestore.batches import Planned, Range
 from statestore.errors import Unavailable
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
+from statestore.log.batch_log import Planned, Range
 from tests.support.feed import SQL, create_topic
 
 
@@ -68,7 +68,7 @@ def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
 
     with monkeypatch.context() as away:
         away.setattr(TransactionalProducer, "flush", lost)
-        away.setattr(f"pipelines.engine.journal.{failing}", unavailable)
+        away.setattr(f"pipelines.driver.batch_log.{failing}", unavailable)
         with pytest.raises(Unavailable, match="no answer"):
             journal.plan(planned)
     journal.plan(planned)

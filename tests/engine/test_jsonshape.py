@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine import jsonfields, jsonshape
-from pipelines.engine.decode import decoder
-from pipelines.engine.jsonfields import ROWS_MIN
-from pipelines.engine.jsonshape import columns_of, shape_of
-from pipelines.engine.records import GivenRecords
+from pipelines.formats.decode import decoder
+from pipelines.formats.json import arrow_reader as jsonfields
+from pipelines.formats.json import template_reader as jsonshape
+from pipelines.formats.json.arrow_reader import ROWS_MIN
+from pipelines.formats.json.template_reader import columns_of, shape_of
+from pipelines.formats.records import GivenRecords
 from pipelines.sql import parse_pipeline
 from tests.support.present import present
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.jsontext import json_objects, json_texts
+from pipelines.formats.json.writer import json_objects, json_texts
 
 ROWS = st.lists(
     st.tuples(

@@ -6,7 +6,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.blockvalues import BlockValues
+from pipelines.formats.value_decoder import BlockValues
 from pipelines.sql import parse_pipeline
 
 SQL = """

@@ -14,8 +14,8 @@ import pytest
 from pipelines import driver
 from pipelines.driver import EXIT_FAILED
 from pipelines.settings import Settings
-from statestore import allocator
 from statestore.errors import InvalidInput
+from statestore.runtime import allocator
 
 SLOW = {"pyarrow", "sqlalchemy", "sqlglot", "confluent_kafka"}
 LAUNCHED = """
@@ -29,7 +29,7 @@ settings = load_settings(bootstrap_servers="unused:1", spark_conf=options)
 jvm.launch(settings, work).result(60)
 from pyspark import SparkContext
 launched = SparkContext._gateway.proc.pid
-from pipelines.engine.spark import start_session
+from pipelines.spark.session import start_session
 session = start_session(settings, "launched", work)
 print(launched == session.sparkContext._gateway.proc.pid, session.conf.get("spark.driver.memory"))
 print(session._jvm.System.getProperty("java.io.tmpdir"), session._jvm.org.apache.spark.util.Utils.createTempDir().getPath())

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipelines import kafka_format
-from pipelines.kafka_format import Plain
+from pipelines.formats import kafka as kafka_format
+from pipelines.formats.kafka import Plain
 
 GOLDEN: list[tuple[Plain, str, str]] = [
     (1, "int", "00000001"),

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.arrowtypes import arrow_type
-from pipelines.engine.keycolumns import key_column
-from pipelines.engine.values import key_reader
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.key_decoder import key_column
+from pipelines.formats.row_decoder import key_reader
 from pipelines.plan import Column, Source
 
 TYPES = ("string", "int", "bigint", "double", "bytes", "boolean")

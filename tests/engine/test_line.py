@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from pipelines.engine.line import Line
 from pipelines.settings import Settings
+from pipelines.spark.job_queue import Line
 from tests.engine.line_child import QUERIES
 
 

@@ -8,9 +8,9 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.arrowtypes import arrow_type
 from pipelines.engine.exchange import ArrowFunction
-from pipelines.engine.merge import MergeSql, state_parts
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.operators.aggregate.spark_sql import MergeSql, state_parts
 from pipelines.plan import Aggregate
 from statestore.errors import InvalidConfig
 from tests.engine.test_record_order import QUERY

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipelines.engine.pace import Bounds, Pace, shares
 from pipelines.plan import Window
+from pipelines.sources.batch_sizer import Bounds, Pace, shares
 
 
 def settled(

@@ -18,13 +18,13 @@ from pyspark.sql import SparkSession
 from pipelines.engine.exchange import ArrowFunction, Exchange, Exchanges, Tasked, result
 from pipelines.engine.input import GivenPart, Input
 from pipelines.engine.job import drained, uncounted
-from pipelines.engine.project import project_of
 from pipelines.engine.projection import ProjectionJob
-from pipelines.engine.records import GivenRecords
 from pipelines.engine.small import ATTEMPT
+from pipelines.formats.records import GivenRecords
+from pipelines.operators.project import project_of
 from pipelines.plan import Query
 from pipelines.sql import parse_pipeline
-from statestore.deadletter import dead_letter
+from statestore.server.dead_letter import dead_letter
 
 SOURCE = """
 CREATE STREAM s (id BIGINT KEY, k STRING, i INT, b BIGINT, t STRING, d DOUBLE, f BOOLEAN, at TIMESTAMP)

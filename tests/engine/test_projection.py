@@ -9,7 +9,7 @@ import confluent_kafka as ck
 import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
-from pipelines.clone import clone
+from pipelines.admin.clone import clone
 from pipelines.settings import Settings
 from statestore.failpoints import arm, is_armed
 from tests.support.feed import create_topic, headers_of, read_topic

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import structlog
 
-from pipelines.engine import query_driver
+from pipelines.driver import query as query_driver
+from pipelines.driver.query import QueryDriver
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.query_driver import QueryDriver
-from pipelines.engine.spark import SparkNotStarted
+from pipelines.spark.session import SparkNotStarted
 from pipelines.traces import NO_TRACES
-from statestore.batches import Planned, Range, Recompute
 from statestore.errors import DataCorrupted, Unavailable, Unrecoverable
+from statestore.log.batch_log import Planned, Range, Recompute
 
 PLANNED = Planned(7, "plan", (Range("s", "id", 0, 0, 10),))
 QUERY: Any = SimpleNamespace(name="q", tasks=2, on_error="stop", stateless=False)

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from pipelines.engine import jvm
-from pipelines.engine.spark import start_session
+from pipelines.spark.session import start_session
 from pipelines.settings import load_settings
 
 context = start_session(load_settings(), "quiet", Path(sys.argv[1])).sparkContext

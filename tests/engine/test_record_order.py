@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.record_order import NO_TIME, Ordered, RecordOrder
-from pipelines.engine.statecodec import StateCodec
+from pipelines.operators.aggregate.ordered import NO_TIME, Ordered, RecordOrder
+from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.plan import EVERY_RECORD, ON_COMMIT, Aggregate, GroupKey, Query, Source, Window
 from statestore.layouts.window import unpack
 from tests.engine.ordered_model import Input, Model

@@ -14,8 +14,8 @@ import pytest
 from pipelines import names
 from pipelines.engine import projection
 from pipelines.engine.exchange import staged_rows
-from pipelines.engine.merge import MERGED
-from pipelines.engine.statecodec import StateCodec, record_times
+from pipelines.operators.aggregate.spark_sql import MERGED
+from pipelines.operators.aggregate.state_codec import StateCodec, record_times
 from pipelines.settings import Settings
 from statestore.store import Isolation
 from tests.support.feed import create_topic, headers_of, read_topic

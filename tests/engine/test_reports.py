@@ -14,11 +14,11 @@ from sqlalchemy.exc import OperationalError
 from structlog.testing import capture_logs
 
 from ops.control import is_of
-from pipelines import heart
-from pipelines.heart import Heart
+from pipelines.driver import heartbeat as heart
+from pipelines.driver.heartbeat import Heart
+from pipelines.driver.reporter import Reports
 from pipelines.recomputes import Recomputes
 from pipelines.registry import DriverRow, Registry
-from pipelines.reports import Reports
 from tests.support.waiting import await_
 
 

@@ -7,11 +7,11 @@ import random
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.resultlimit import ANY, ResultLimit, ResultTooLarge, lz4_bytes
+from pipelines.engine.record_size import ANY, ResultLimit, ResultTooLarge, lz4_bytes
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
-from statestore.staging import EMIT_NOTHING, EMIT_VALUE
+from statestore.server.staging import EMIT_NOTHING, EMIT_VALUE
 
 KIB = 1024
 NOISE = random.Random(1).randbytes(8 * KIB)

@@ -9,8 +9,8 @@ import confluent_kafka as ck
 import pytest
 
 from pipelines.deploy import deployed_queries
-from pipelines.lookup import typed_key
-from pipelines.query import StoreReader
+from pipelines.reads.keys import typed_key
+from pipelines.reads.store_reader import StoreReader
 from pipelines.settings import Settings
 from statestore.store import Isolation
 from tests.support.feed import create_topic, read_topic

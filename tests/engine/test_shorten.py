@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pipelines.engine.shorten import is_suspect, shortened
-from statestore.batches import Planned, Range, Refused, count_offsets
+from pipelines.driver.shrink_batch import is_suspect, shortened
+from statestore.log.batch_log import Planned, Range, Refused, count_offsets
 
 
 def ranges(*ends: int) -> tuple[Range, ...]:

@@ -10,8 +10,8 @@ from unittest.mock import MagicMock
 import psutil
 import pytest
 
-from pipelines.engine import spark
-from pipelines.engine.spark import SparkNotStarted, SparkStart
+from pipelines.spark import session as spark
+from pipelines.spark.session import SparkNotStarted, SparkStart
 from statestore.errors import Unavailable
 from statestore.failpoints import arm, is_armed
 from tests.crash.conftest import Start, deploy, feed

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import confluent_kafka as ck
 
-from pipelines.engine.intake import Intake
-from pipelines.engine.pace import Bounds, Pace
-from pipelines.engine.source import SourceTopic
+from pipelines.sources.batch_sizer import Bounds, Pace
+from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline
-from statestore.batches import Planned, count_offsets
 from statestore.config import KafkaConfig
+from statestore.log.batch_log import Planned, count_offsets
 from tests.support.feed import create_topic
 
 SQL = """

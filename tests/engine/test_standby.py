@@ -11,15 +11,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pipelines.engine import servers as module
-from pipelines.engine.servers import StoreServers
+from pipelines.driver.servers import supervisor as module
+from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import KafkaConfig
 from tests.support.waiting import await_
 
 LAUNCHER = """
 import sys, time
 from pathlib import Path
-from pipelines.engine.standby import Standby
+from pipelines.driver.servers.warm_pool import Standby
 standby = Standby(Path(sys.argv[1]))
 standby.keep(1)
 print("launched", flush=True)

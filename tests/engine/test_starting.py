@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.pipeline_driver import PipelineDriver
+from pipelines.driver.pipeline import PipelineDriver
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
 from tests.support.feed import SQL, create_topic

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.statecodec import StateCodec
+from pipelines.operators.aggregate.state_codec import StateCodec
 from statestore.errors import DataCorrupted, FormatUnsupported
 
 VALUES = {
@@ -100,7 +100,7 @@ def test_every_state_is_what_the_layout_says(rows: list[tuple], skipped: int) ->
 MEMORY = """
 import resource
 import numpy as np, pyarrow as pa
-from pipelines.engine.statecodec import StateCodec
+from pipelines.operators.aggregate.state_codec import StateCodec
 
 def peak():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024

@@ -12,13 +12,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from pipelines.engine.intake import Intake
-from pipelines.engine.isolate import without_refused
-from pipelines.engine.pace import FULL, Bounds, Pace
-from pipelines.engine.record_order import record_order
-from pipelines.engine.timecut import TimeCut
+from pipelines.driver.poison_records import without_refused
+from pipelines.operators.aggregate.ordered import record_order
 from pipelines.plan import Window
-from statestore.batches import Planned, Range, count_offsets
+from pipelines.sources.batch_sizer import FULL, Bounds, Pace
+from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.time_alignment import TimeCut
+from statestore.log.batch_log import Planned, Range, count_offsets
 from tests.engine.ordered_model import Input
 from tests.engine.test_record_order import QUERY, Task
 

@@ -16,8 +16,8 @@ from pipelines.engine.job import Counts, Prepared
 from pipelines.engine.jobs import job_of
 from pipelines.engine.turn import Turn, exchange_of_turn
 from pipelines.sql import parse_pipeline
-from statestore.batches import Range
 from statestore.config import KafkaConfig
+from statestore.log.batch_log import Range
 from tests.support.feed import Feed, create_topic
 
 TASKS = 3

@@ -7,7 +7,7 @@ import sys
 import threading
 from typing import Any
 
-from pipelines.engine.watch import Watch
+from pipelines.driver.watchdog import Watch
 from tests.support.waiting import await_
 
 SILENCE_S = 0.4

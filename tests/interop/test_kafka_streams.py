@@ -17,7 +17,7 @@ from statestore.context import RecordContext
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from statestore.streamtask import StreamTask
 from statestore.typed.serdes import STRING, ValueAndTimestamp
 from statestore.windows import Windowed

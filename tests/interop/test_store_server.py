@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 
 from ops.environment import cache_folder
-from statestore.batches import POSITION, Order, Position, encode
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.window import unpack
-from statestore.planning.plan import Way
+from statestore.local.checkpoint import ChangelogPosition
+from statestore.log.batch_log import POSITION, Order, Position, encode
+from statestore.recovery.planner import Way
 from statestore.store import Isolation
-from statestore.version import ChangelogPosition
 from tests.java import programs
 from tests.support.task import PLAN, TaskWorld, stage_windows
 

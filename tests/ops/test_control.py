@@ -35,13 +35,13 @@ from ops.dagster import findings
 from ops.doctor.examine import examine
 from ops.environment import settings_now
 from ops.past import require_stopped
-from pipelines import past
-from pipelines.heart import Heart
+from pipelines.driver.heartbeat import Heart
+from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore import embedded
 from pipelines.metastore.command import put
 from pipelines.metastore.lent import lent
 from pipelines.metastore.validate import PIPELINE
-from pipelines.pipeline_driver import PipelineDriver
+from pipelines.reads import as_of as past
 from pipelines.registry import RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable

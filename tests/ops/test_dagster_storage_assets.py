@@ -11,8 +11,8 @@ from ops.environment import settings_now
 from ops.snapshots import repositories
 from pipelines import names
 from statestore.kafka.admin import Admin
+from statestore.local.checkpoint import ChangelogPosition
 from statestore.snapshots.manifest import Manifest, SnapshotFile, Step
-from statestore.version import ChangelogPosition
 from tests.ops.dagster_world import instance, report, world
 
 __all__ = ["instance", "world"]

@@ -14,13 +14,13 @@ from typer.testing import CliRunner
 from ops import control, environment, recovery_plans
 from ops.cli.main import app
 from ops.recovery_plans import UNRECOVERABLE
-from pipelines import pipeline_driver
-from pipelines.engine import jvm
+from pipelines.driver import pipeline as pipeline_driver
+from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore.embedded import want
 from pipelines.metastore.lent import lent
-from pipelines.pipeline_driver import PipelineDriver
 from pipelines.registry import RUNNING, STOPPED, PipelineDefinition, Registry
 from pipelines.settings import Settings
+from pipelines.spark import jvm
 from statestore.errors import Fenced, Unavailable
 from tests.ops.dagster_world import World, world
 

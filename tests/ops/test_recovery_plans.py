@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from ops.recovery_plans import UNRECOVERABLE, _plan
-from statestore.batches import DONE, POSITION, BatchesLog, Position, encode, encode_fields
 from statestore.config import StoreSpec, TaskSpec
-from statestore.version import ChangelogPosition
+from statestore.local.checkpoint import ChangelogPosition
+from statestore.log.batch_log import DONE, POSITION, BatchesLog, Position, encode, encode_fields
 from tests.support.memory_log import MemoryLogs
 
 

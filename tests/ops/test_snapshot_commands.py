@@ -30,7 +30,7 @@ from pipelines.registry import Registry
 from pipelines.settings import Settings
 from statestore.config import KafkaConfig, RocksConfig, TaskSpec
 from statestore.kafka.admin import Admin
-from statestore.version import TaskDatabase
+from statestore.local.checkpoint import TaskDatabase
 from tests.ops.test_cli_broker import SQL, Cli, send
 from tests.support.waiting import await_
 

@@ -12,8 +12,8 @@ from threading import Barrier
 
 from ops.verification import _with_changelog
 from pipelines.settings import Settings
-from statestore.verification import Verified
-from statestore.version import TaskDatabase
+from statestore.integrity.verification import Verified
+from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS, TaskWorld
 
 

@@ -15,7 +15,7 @@ from pipelines.settings import Settings
 from statestore.config import KafkaConfig, RocksConfig
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
-from statestore.version import TaskDatabase
+from statestore.local.checkpoint import TaskDatabase
 from tests.ops.test_cli_broker import SQL, Cli, send
 from tests.ops.test_snapshot_commands import Ran
 

@@ -8,8 +8,8 @@ import pytest
 from infra.java import find_java
 from ops import warm_up
 from ops.environment import driver_environment, with_spark
-from pipelines.engine import class_archive, jvm
 from pipelines.settings import Settings
+from pipelines.spark import class_archive, jvm
 
 
 @pytest.fixture

@@ -13,12 +13,13 @@ from unittest.mock import patch
 
 import pytest
 
-import statestore.clock
-from statestore.clock import Moment
+import statestore.runtime.clock
 from statestore.config import ObjectsConfig, SnapshotConfig
 from statestore.errors import DataCorrupted, InvalidConfig, Unavailable
+from statestore.local.checkpoint import ChangelogPosition
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.objects.local import LocalObjects
+from statestore.runtime.clock import Moment
 from statestore.snapshots.collect import collect
 from statestore.snapshots.hashes import Hashes
 from statestore.snapshots.layout import TaskLayout
@@ -27,7 +28,6 @@ from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.take import take_snapshot
-from statestore.version import ChangelogPosition
 from tests.objects.test_local import unreadable
 from tests.support.faulty import DELAY_MAX_S, FaultyObjects
 
@@ -276,10 +276,10 @@ def test_a_collection_that_wakes_up_behind_its_marks_life_deletes_no_file(
     world: World, clock: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The monotonic clock stands still while a machine sleeps, and its own clocks while a virtual one is paused."""
-    was: Callable[[], int] = getattr(statestore.clock, clock)
+    was: Callable[[], int] = getattr(statestore.runtime.clock, clock)
 
     def sleep() -> None:
-        monkeypatch.setattr(statestore.clock, clock, lambda: was() + int(LIFE_S * 1000))
+        monkeypatch.setattr(statestore.runtime.clock, clock, lambda: was() + int(LIFE_S * 1000))
 
     files = set(world.repository.files())
     with pytest.raises(Unavailable, match="outlasted its lease"):
@@ -288,8 +288,8 @@ def test_a_collection_that_wakes_up_behind_its_marks_life_deletes_no_file(
 
 
 def test_a_clock_that_is_put_back_makes_nothing_younger(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    moment, now_ms = Moment(), statestore.clock.now_ms
-    monkeypatch.setattr(statestore.clock, "now_ms", lambda: now_ms() - 3_600_000)
+    moment, now_ms = Moment(), statestore.runtime.clock.now_ms
+    monkeypatch.setattr(statestore.runtime.clock, "now_ms", lambda: now_ms() - 3_600_000)
     assert 0 <= moment.age_s() < 60
 
 

@@ -9,10 +9,10 @@ import pyarrow as pa
 import pytest
 
 from statestore.errors import TaskCorrupted, Unavailable, Unrecoverable
-from statestore.folders import doubted
-from statestore.placement import Placement
-from statestore.planning.plan import Way
-from statestore.task import TaskState
+from statestore.local.directories import doubted
+from statestore.local.placement import Placement
+from statestore.recovery.planner import Way
+from statestore.server.task import TaskState
 from tests.support.task import TaskWorld
 
 MANY = {b"key-%05d" % number: b"%d" % number for number in range(5_000)}
@@ -54,7 +54,7 @@ def test_a_damaged_store_stays_where_nothing_can_take_its_place(
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     with monkeypatch.context() as patch:
-        patch.setattr("statestore.planning.hazards.why_beheaded", lambda *_: "changelog's records were deleted")
+        patch.setattr("statestore.recovery.checks.why_beheaded", lambda *_: "changelog's records were deleted")
         with pytest.raises(Unrecoverable, match="local store is marked as corrupt"):
             world.open()
     assert any(world.spec.folder.iterdir())

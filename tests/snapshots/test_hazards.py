@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from statestore.batches import Position
-from statestore.clock import now_ms
 from statestore.errors import Unavailable, Unrecoverable
-from statestore.folders import unfinished
 from statestore.kafka.producer import TransactionalProducer
-from statestore.ownership import own
-from statestore.planning import facts
-from statestore.planning.facts import Found
-from statestore.planning.plan import Way
-from statestore.task import Task
-from statestore.version import Checkpoint, TaskDatabase
+from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.local.directories import unfinished
+from statestore.log.batch_log import Position
+from statestore.recovery import facts
+from statestore.recovery.facts import Found
+from statestore.recovery.planner import Way
+from statestore.runtime.clock import now_ms
+from statestore.server.fencing import own
+from statestore.server.task import Task
 from tests.support.task import COMPACT, ROCKS, TaskWorld, commit_batch
 
 KEPT = {b"a": b"1", b"b": b"2"}
@@ -97,7 +97,7 @@ def test_a_store_says_of_what_it_is_however_it_was_made(
     if way == "tail":
         world.commit_elsewhere({b"b": b"2"})
     elif way != "commit":
-        monkeypatch.setattr("statestore.rebuild.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
+        monkeypatch.setattr("statestore.recovery.full_replay.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
         rewrite(world, lambda said: said.update(format=2))
     world.open()
     world.close()
@@ -170,8 +170,8 @@ def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_pol
 def test_a_replay_longer_than_deletions_are_kept_is_given_up(
     world: TaskWorld, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("statestore.rebuild.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
-    monkeypatch.setattr("statestore.clock.Moment.age_s", lambda _: 86_400.0)
+    monkeypatch.setattr("statestore.recovery.full_replay.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
+    monkeypatch.setattr("statestore.runtime.clock.Moment.age_s", lambda _: 86_400.0)
     written(world)
     if way == "tail":
         world.commit_elsewhere({b"b": b"2"})
@@ -199,7 +199,7 @@ def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
         assert found.checkpoint is not None
         return replace(found, now_ms=found.checkpoint.written_at_ms + found.delete_retention_ms - 1)
 
-    monkeypatch.setattr("statestore.task.gather", nearly_too_old)
+    monkeypatch.setattr("statestore.server.task.gather", nearly_too_old)
     with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     assert not world.spec.folder.exists()
@@ -310,7 +310,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
             asleep(monkeypatch, 2 * 86_400)
 
     with monkeypatch.context() as patch:
-        patch.setattr("statestore.task.reach", reached)
+        patch.setattr("statestore.server.task.reach", reached)
         world.commit({b"a": b"1"})
     monkeypatch.undo()
     world.close()
@@ -327,7 +327,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
 def test_a_version_that_was_caught_up_with_is_as_old_as_the_look_at_its_position(
     world: TaskWorld, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("statestore.rebuild.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
+    monkeypatch.setattr("statestore.recovery.full_replay.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
     written(world)
     if way == "tail":
         world.commit_elsewhere({b"b": b"2"})
@@ -339,7 +339,7 @@ def test_a_version_that_was_caught_up_with_is_as_old_as_the_look_at_its_position
         asleep(monkeypatch, 3_600)
         return found
 
-    monkeypatch.setattr("statestore.task.own", owned)
+    monkeypatch.setattr("statestore.server.task.own", owned)
     world.open()
     monkeypatch.undo()
     world.close()

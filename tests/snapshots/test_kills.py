@@ -15,7 +15,7 @@ import pytest
 
 from statestore.config import ObjectsConfig
 from statestore.failpoints import COLLECT_POINTS, LOAD_POINTS, RESTORE_POINTS, ROLLBACK_POINTS, SNAPSHOT_POINTS
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from statestore.snapshots.collect import collect
 from tests.support.killed import prepare, run_child
 from tests.support.task import TaskWorld, config_of

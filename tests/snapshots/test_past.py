@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from statestore.batches import POSITION, Planned
-from statestore.digest import digest_of
 from statestore.errors import InvalidInput
+from statestore.integrity.checksum import digest_of
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.timestamped import pack
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import POSITION, Planned
 from statestore.snapshots.manifest import Step
 from statestore.store import Isolation
-from statestore.travel.known import BEGIN, Known
-from statestore.travel.past import OutOfReach
-from statestore.travel.rewrite import Rewrite
-from statestore.version import TaskDatabase
+from statestore.timetravel.commit_history import BEGIN, Known
+from statestore.timetravel.rewrite import Rewrite
+from statestore.timetravel.task_version import OutOfReach
 from tests.snapshots.test_tombstones import EAGER, records
 from tests.support.task import COMPACT, PLAN, TaskWorld, config_of
 from tests.support.waiting import await_

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from statestore.folders import take_place
+from statestore.local.directories import take_place
 from tests.snapshots.test_collect import World
 
 

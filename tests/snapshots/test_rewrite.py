@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from statestore.batches import DriverLog
 from statestore.errors import Fenced
 from statestore.failpoints import PAST_POINTS, REWRITE_POINTS
 from statestore.kafka.groups import GroupOffsets
-from statestore.planning.plan import Way
+from statestore.log.batch_log import DriverLog
+from statestore.recovery.planner import Way
 from tests.snapshots.test_kills import OPEN, SNAPSHOT, commit, model_at
 from tests.support.killed import run_child
 from tests.support.task import TaskWorld

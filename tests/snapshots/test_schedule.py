@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 
 from statestore.config import SnapshotConfig
 from statestore.errors import Unavailable
+from statestore.server.task import Task
 from statestore.snapshots.schedule import Snapshotter, why_due
-from statestore.task import Task
 from tests.support.task import TaskWorld, config_of
 from tests.support.waiting import await_
 

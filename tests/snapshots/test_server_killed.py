@@ -18,6 +18,7 @@ import pytest
 from infra.s3 import BUCKET
 from statestore.config import ObjectsConfig, SnapshotConfig
 from statestore.errors import Unavailable
+from statestore.local.checkpoint import ChangelogPosition
 from statestore.objects.s3 import S3Objects
 from statestore.snapshots.hashes import Hashes
 from statestore.snapshots.layout import TaskLayout
@@ -25,7 +26,6 @@ from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.take import Taken, take_snapshot
-from statestore.version import ChangelogPosition
 from tests.support.s3 import RunningServer
 
 pytestmark = pytest.mark.full

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from statestore.errors import DataCorrupted, Unavailable
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from statestore.snapshots.leases import put_lease
 from tests.support.task import TaskWorld, config_of
 

@@ -26,19 +26,20 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from infra.s3 import BUCKET
-from statestore.batches import DONE, POSITION, BatchesLog, Position, encode, encode_fields
-from statestore.bring_up import BringUp
-from statestore.clock import Moment
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig, StoreSpec, TaskSpec
 from statestore.errors import RollforwardError, Unrecoverable
 from statestore.layouts.timestamped import pack
 from statestore.listener import RestoreListener
+from statestore.local.checkpoint import ChangelogPosition, Checkpoint, TaskDatabase
+from statestore.log.batch_log import DONE, POSITION, BatchesLog, Position, encode, encode_fields
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.objects.local import LocalObjects
 from statestore.objects.s3 import S3Objects
-from statestore.planning.facts import gather, with_done, with_snapshots
-from statestore.planning.plan import patience_with_snapshots_s
-from statestore.planning.rates import Rates
+from statestore.recovery.executor import BringUp
+from statestore.recovery.facts import gather, with_done, with_snapshots
+from statestore.recovery.planner import patience_with_snapshots_s
+from statestore.recovery.rates import Rates
+from statestore.runtime.clock import Moment
 from statestore.snapshots.collect import collect
 from statestore.snapshots.copy import Steps, describe
 from statestore.snapshots.hashes import Hashes
@@ -47,9 +48,8 @@ from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.service import Snapshots
 from statestore.snapshots.take import take_snapshot
-from statestore.travel.cut import Cut, look_back
-from statestore.travel.past import OutOfReach
-from statestore.version import ChangelogPosition, Checkpoint, TaskDatabase
+from statestore.timetravel.query_history import Cut, look_back
+from statestore.timetravel.task_version import OutOfReach
 from tests.support.faulty import KINDS, FaultyObjects
 from tests.support.memory_log import MemoryLogs
 from tests.support.s3 import RunningServer, SlowDowns
@@ -419,7 +419,7 @@ def test_the_machine_sees_a_version_that_never_was(
 ) -> None:
     """Were a tail that compaction has cut taken for a whole one; as it is, the version is refused."""
     if is_planted:
-        monkeypatch.setattr("statestore.travel.past._first_lost", lambda *_: None)
+        monkeypatch.setattr("statestore.timetravel.task_version._first_lost", lambda *_: None)
     machine.write({b"a": b"1"})
     machine.snapshot(set(), 0)
     machine.write({b"a": b"2"})

@@ -7,11 +7,11 @@ import tracemalloc
 
 import pytest
 
-from statestore.batches import Order, Position
+from statestore.local.checkpoint import ChangelogPosition, Checkpoint
+from statestore.log.batch_log import Order, Position
 from statestore.snapshots import copy
 from statestore.snapshots.copy import Steps
 from statestore.snapshots.manifest import Step
-from statestore.version import ChangelogPosition, Checkpoint
 
 
 def position(batch: int, *, order: Order | None = None) -> Position:

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from statestore.batches import BatchesLog
-from statestore.bring_up import BringUp
 from statestore.errors import Fenced
-from statestore.planning.facts import SNAPSHOTS_MAX, Found, with_snapshots
-from statestore.planning.plan import Way
+from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
+from statestore.log.batch_log import BatchesLog
+from statestore.recovery.executor import BringUp
+from statestore.recovery.facts import SNAPSHOTS_MAX, Found, with_snapshots
+from statestore.recovery.planner import Way
+from statestore.server.task import Task
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.schedule import Snapshotter
-from statestore.task import Task
-from statestore.version import ChangelogPosition, TaskDatabase
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch
 from tests.support.waiting import require_within
 
@@ -69,7 +69,7 @@ def before_listing(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object
             still.pop()()
         return with_snapshots(*about, patience_s=patience_s)
 
-    monkeypatch.setattr("statestore.task.with_snapshots", listed)
+    monkeypatch.setattr("statestore.server.task.with_snapshots", listed)
 
 
 def test_an_owner_that_was_paused_deletes_no_snapshot_of_the_newer_one(
@@ -102,7 +102,7 @@ def test_an_owner_deletes_nothing_once_a_newer_driver_has_started(
     lose_disk(world)
     epoch = world.start_driver()
     before_listing(monkeypatch, world.start_driver)
-    monkeypatch.setattr("statestore.task.BringUp", partial(BringUp, epoch=epoch))
+    monkeypatch.setattr("statestore.server.task.BringUp", partial(BringUp, epoch=epoch))
     world.task = Task(world.spec, epoch, world.kafka, ROCKS, transactions=True, snapshots=world.snapshots)
     with pytest.raises(Fenced, match="a newer driver owns the task"):
         world.task.open()
@@ -117,7 +117,7 @@ def test_a_silent_storage_holds_up_nobody_who_only_asks_it_for_what_kafka_may_ha
     # A batch without a row for the task, as far as anybody can tell.
     world.finish(5)
     asked, silent = threading.Event(), threading.Event()
-    monkeypatch.setattr("statestore.planning.plan._LOOK_S", 0.5)
+    monkeypatch.setattr("statestore.recovery.planner._LOOK_S", 0.5)
     monkeypatch.setattr(Repository, "batches", lambda _: asked.set() or silent.wait(60))
     started = time.monotonic()
     opened = world.open()
@@ -219,7 +219,7 @@ def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         # Behind the tail: the store stands at the committed batch, and nobody has looked at it.
-        patch.setattr("statestore.bring_up.digest_of", killed)
+        patch.setattr("statestore.recovery.executor.digest_of", killed)
         world.open()
     assert world.spec.folder.exists()
     world.task = None
@@ -239,8 +239,8 @@ def test_a_store_is_not_read_for_its_digest_where(
     lose_disk(world)
     if position != "there":
         without_older_positions(monkeypatch)
-        monkeypatch.setattr("statestore.bring_up.READ_BYTES_MAX", 1)
-    monkeypatch.setattr("statestore.bring_up.digest_of", None)
+        monkeypatch.setattr("statestore.recovery.executor.READ_BYTES_MAX", 1)
+    monkeypatch.setattr("statestore.recovery.executor.digest_of", None)
     assert Way.SNAPSHOT is world.open().plan.way
     assert {b"a": b"1", b"b": b"2"} == world.entries()
 

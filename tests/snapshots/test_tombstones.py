@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from tests.support.task import COMPACT, TaskWorld, config_of
 
 # Longer than an opening takes, which counts from before it asks who owns the task.

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.digest import EMPTY, changed, digest_of, entry_hashes
-from statestore.verification import Verified, is_sampled, verify, verify_against, verify_digest
-from statestore.version import TaskDatabase
+from statestore.integrity.checksum import EMPTY, changed, digest_of, entry_hashes
+from statestore.integrity.verification import Verified, is_sampled, verify, verify_against, verify_digest
+from statestore.local.checkpoint import TaskDatabase
 from tests.support.present import present
 from tests.support.task import ROCKS, TaskWorld
 

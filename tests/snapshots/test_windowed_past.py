@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from statestore.batches import Order
 from statestore.errors import Fenced
 from statestore.failpoints import PAST_POINTS, REWRITE_POINTS
+from statestore.integrity.verification import verify_digest
 from statestore.layouts.window import pack
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import Order
 from statestore.snapshots.manifest import Step, parse
-from statestore.travel.known import Known
-from statestore.travel.past import OutOfReach
-from statestore.verification import verify_digest
-from statestore.version import TaskDatabase
+from statestore.timetravel.commit_history import Known
+from statestore.timetravel.task_version import OutOfReach
 from tests.snapshots.test_windowed_task import MINUTE, RETENTION, Window, commit
 from tests.support.killed import run_child
 from tests.support.task import ROCKS, TaskWorld

@@ -10,12 +10,12 @@ import confluent_kafka as ck
 import pyarrow as pa
 import pytest
 
-from statestore.batches import Order
+from statestore.integrity.verification import verify, verify_digest
 from statestore.layouts.window import unpack
-from statestore.planning.rates import Rates, save_rates
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import Order
+from statestore.recovery.rates import Rates, save_rates
 from statestore.store import Isolation
-from statestore.verification import verify, verify_digest
-from statestore.version import TaskDatabase
 from tests.support.feed import read_topic
 from tests.support.present import present
 from tests.support.task import PLAN, ROCKS, TaskWorld, stage_windows
@@ -99,7 +99,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
 def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
     windowed: TaskWorld, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: str
 ) -> None:
-    monkeypatch.setattr("statestore.task.EXPIRED_AT_ONCE", 4)
+    monkeypatch.setattr("statestore.server.task.EXPIRED_AT_ONCE", 4)
     world, late = windowed, BEGIN + 9 * MINUTE
     world.open()
     # Six windows in each of two segments.

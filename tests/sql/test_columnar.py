@@ -3,7 +3,7 @@
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.columnar import columnar
+from pipelines.operators.arrow_expressions import columnar
 from pipelines.sql import parse_pipeline
 from tests.sql.test_limits import listed, selecting
 

@@ -13,13 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipelines.console.pull import Pull, plan_pull
-from pipelines.query import Row, decode_key
+from pipelines.reads.store_reader import Row, decode_key
 from pipelines.sql import SqlError, parse_statement
-from pipelines.sql.catalogue import Relation, Relations
-from pipelines.sql.define import define
 from pipelines.sql.error import Refusal, locate
-from pipelines.sql.planner import plan_create
-from pipelines.sql.tree import CreateAs, CreateSource, Query
+from pipelines.sql.parser.tree import CreateAs, CreateSource, Query
+from pipelines.sql.planner.catalog import Relation, Relations
+from pipelines.sql.planner.create_source import define
+from pipelines.sql.planner.query import plan_create
 from statestore.layouts.window import pack
 from statestore.store import Isolation
 

@@ -20,27 +20,27 @@ from pyspark.errors import SparkRuntimeException
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.functions import expr
 
-from pipelines.engine.arrowtypes import arrow_type
-from pipelines.engine.decode import decoder
-from pipelines.engine.encode import value_bytes
 from pipelines.engine.job import uncounted
-from pipelines.engine.keybytes import key_bytes_of
-from pipelines.engine.merge import DROPPED, MERGED, STREAM_TIME, MergeSql, key_bytes, state_parts
 from pipelines.engine.ordered import with_places
-from pipelines.engine.record_order import NO_TIME, RecordOrder
-from pipelines.engine.records import GivenRecords
-from pipelines.engine.statecodec import StateCodec
-from pipelines.jsonvalue import dump
-from pipelines.lookup import stored_keys
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.decode import decoder
+from pipelines.formats.json.row_writer import dump
+from pipelines.formats.key_encoder import key_bytes_of
+from pipelines.formats.records import GivenRecords
+from pipelines.formats.spark_encoder import value_bytes
+from pipelines.operators.aggregate.ordered import NO_TIME, RecordOrder
+from pipelines.operators.aggregate.spark_sql import DROPPED, MERGED, STREAM_TIME, MergeSql, key_bytes, state_parts
+from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.plan import Aggregate, GroupKey, Query, query_to_json
-from pipelines.query import decode_key
+from pipelines.reads.keys import stored_keys
+from pipelines.reads.store_reader import decode_key
 from pipelines.sql import parse_pipeline
-from pipelines.sql.aggregation import listed_sum
-from pipelines.sql.expression import RowExpressions
-from pipelines.sql.formats import KAFKA_KEYS
-from pipelines.sql.functions import AGGREGATES, Value
-from pipelines.sql.read_expression import read_expression
-from pipelines.sql.script import read_statements
+from pipelines.sql.expressions.compiler import RowExpressions
+from pipelines.sql.functions.registry import AGGREGATES, Value
+from pipelines.sql.parser.expression import read_expression
+from pipelines.sql.parser.tokens import read_statements
+from pipelines.sql.planner.aggregation import listed_sum
+from pipelines.sql.planner.formats import KAFKA_KEYS
 from pipelines.sql.types import array_of, parse_type
 from pipelines.testing.session import SMALL
 from statestore.store import Isolation
@@ -396,7 +396,7 @@ class TestPlans:
         assert [Row(ALL_ROWS=1, N=4, B=22)] == run(batch, query)[1].collect()
 
     def test_aggregates_have_the_types_that_expressions_over_them_assume(self, batch: DataFrame) -> None:
-        from pipelines.sql.aggregation import ResultExpressions
+        from pipelines.sql.planner.aggregation import ResultExpressions
 
         calls = [f"{f}({c})" for f in ("SUM", "AVG", "MIN", "MAX", "COUNT") for c in ("a + 0", "b", "d", "m")]
         calls += ["COUNT(*)", "MIN(t)", "MAX(t)", "COUNT(f)"]

@@ -9,9 +9,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from pipelines.sql import SqlError, parse_script, parse_statement, print_tree
-from pipelines.sql import tree as t
 from pipelines.sql.names import Name
-from pipelines.sql.nodes import Number, Text, TypeName
+from pipelines.sql.parser import tree as t
+from pipelines.sql.parser.nodes import Number, Text, TypeName
 from tests.sql.test_any_text import PIECES
 
 # As written, and as printed: words in upper case, one space, names as they are meant.

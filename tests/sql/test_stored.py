@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from pipelines.jsonvalue import dump
+from pipelines.formats.json.row_writer import dump
+from pipelines.operators.aggregate.results import value_of
 from pipelines.plan import Aggregate
-from pipelines.stored import value_of
 from statestore.errors import InvalidConfig
 
 

@@ -18,12 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from statestore import allocator
 from statestore.budget import UncommittedBudget
 from statestore.config import RocksConfig
 from statestore.context import RecordContext
 from statestore.kinds.key_value import KeyValue
 from statestore.rocks.database import Database
+from statestore.runtime import allocator
 from statestore.store import TransactionalMechanism
 from statestore.streamtask import StreamTask
 from statestore.taskstores import TaskStores

@@ -9,10 +9,10 @@ from concurrent.futures import TimeoutError as NotYet
 
 import pytest
 
-from statestore import task as module
 from statestore.errors import Unavailable
 from statestore.kafka.producer import TransactionAborted
-from statestore.task import Task
+from statestore.server import task as module
+from statestore.server.task import Task
 from tests.support.task import TaskWorld
 
 

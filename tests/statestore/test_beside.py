@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from statestore.errors import TaskCorrupted
-from statestore.version import TaskDatabase
+from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS
 
 # Each flush makes a file, and each compaction deletes those of before.
 OWNER = """
 import sys
 from pathlib import Path
-from statestore.version import TaskDatabase
+from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS
 database = TaskDatabase(Path(sys.argv[1]), ["s"], ROCKS).database
 print("open", flush=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from statestore import changelog_topic as topics
+from statestore.log import changelog_topic as topics
 from statestore.windows import MAX_TIME_MS
 
 CREATE_TIME = {"message.timestamp.type": "CreateTime", "message.timestamp.after.max.ms": str(MAX_TIME_MS)}

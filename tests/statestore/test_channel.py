@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from infra.ports import free_port
-from statestore import channel
-from statestore.client import StoreClient
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig
 from statestore.errors import InvalidConfig, Unavailable
-from statestore.server import StoreServer
+from statestore.server import transport as channel
+from statestore.server.client import StoreClient
+from statestore.server.service import StoreServer
 from tests.support.certificates import secrets
 
 

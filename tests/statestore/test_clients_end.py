@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from statestore.allocator import give_back
-from statestore.columns import records_of
+from statestore.columnar.columns import records_of
 from statestore.config import KafkaConfig
 from statestore.errors import Fenced, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionalProducer
 from statestore.kafka.reader import Reader
-from statestore.ownership import own
+from statestore.runtime.allocator import give_back
+from statestore.server.fencing import own
 from tests.statestore.conftest import ONE
 from tests.support.task import TaskWorld
 from tests.support.waiting import await_

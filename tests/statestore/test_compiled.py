@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from statestore.compiled import compiled, fixed
+from statestore.columnar.jit import compiled, fixed
 
 PROGRAM = """
 import sys
@@ -20,7 +20,7 @@ from loop import total
 print(total(10), sum(total.stats.cache_hits.values()))
 """
 LOOP = """
-from statestore.compiled import compiled
+from statestore.columnar.jit import compiled
 
 @compiled
 def total(count):

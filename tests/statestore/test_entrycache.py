@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from statestore.entrycache import EntryCache
-from statestore.sortedcolumns import ascending, find
+from statestore.columnar.search import ascending, find
+from statestore.server.read_cache import EntryCache
 
 KEYS = st.binary(max_size=3)
 BATCHES = st.lists(st.dictionaries(KEYS, st.none() | st.binary(max_size=40), max_size=30), max_size=12)

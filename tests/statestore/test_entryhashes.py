@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from statestore.committedhashes import CommittedHashes
-from statestore.digest import entry_hashes
-from statestore.entryhashes import column_hashes, rows_of
 from statestore.errors import InvariantBroken
+from statestore.integrity.checksum import entry_hashes
+from statestore.integrity.column_hashes import column_hashes, rows_of
+from statestore.server.read_hashes import CommittedHashes
 
 # The hash has a way of its own for each range of lengths: up to 16, 128, 240, 1024 bytes and above.
 LENGTHS = (0, 1, 3, 4, 8, 9, 16, 17, 64, 128, 129, 240, 241, 1_024, 1_025, 5_000)

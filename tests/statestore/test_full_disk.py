@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from statestore.errors import Unavailable
-from statestore.task import Task, TaskState
+from statestore.server.task import Task, TaskState
 from tests.support.small_disk import SmallDisk
 from tests.support.task import TaskWorld
 

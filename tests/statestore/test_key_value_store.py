@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from statestore.errors import InvalidStateStore
 from statestore.kinds.key_value import KeyValue
-from statestore.overlay import Overlay, merge
 from statestore.spaces.base import ChangeColumns
 from statestore.store import Isolation, after_prefix
+from statestore.transactions.write_buffer import Overlay, merge
 from tests.statestore.conftest import TRANSACTIONAL, Setup, TaskUnderTest
 
 COMMITTED = Isolation.READ_COMMITTED

@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from statestore.columns import Columns
+from statestore.columnar.columns import Columns
 from statestore.config import RocksConfig
 from statestore.failpoints import LOAD_COPY_POINTS, LOAD_POINTS
-from statestore.folders import take_place
 from statestore.kinds.base import Kind
 from statestore.kinds.key_value import KeyValue
 from statestore.kinds.window import Window
 from statestore.layouts import window as layout
-from statestore.load import beside
+from statestore.local.directories import take_place
+from statestore.recovery.bulk_load import beside
 from statestore.rocks.database import Database
 from statestore.store import TransactionalMechanism
 from statestore.taskstores import TaskStores

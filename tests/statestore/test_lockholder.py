@@ -13,13 +13,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from statestore.lockholder import FolderLock, end_zombie
+from statestore.local.directory_lock import FolderLock, end_zombie
 from statestore.rocks.errors import LockHeld
 
 HOLDER = """
 import sys
 from pathlib import Path
-from statestore.lockholder import FolderLock
+from statestore.local.directory_lock import FolderLock
 lock = FolderLock(Path(sys.argv[1]))
 print("held", flush=True)
 sys.stdin.read()
@@ -47,7 +47,7 @@ def zombie(folder: Path) -> Iterator[psutil.Process]:
 FORKING = """
 import os, sys
 from pathlib import Path
-from statestore.lockholder import FolderLock
+from statestore.local.directory_lock import FolderLock
 lock = FolderLock(Path(sys.argv[1]))
 if os.fork() == 0:
     lock.close()

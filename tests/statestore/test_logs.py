@@ -8,7 +8,7 @@ from contextlib import redirect_stderr
 import pytest
 import structlog
 
-from statestore import logs
+from statestore.runtime import logs
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ import pytest
 from infra.stack import Stack
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.kafka.reader import Reader
-from statestore.task import TaskState
-from statestore.travel.rewrite import Rewrite
-from statestore.version import TaskDatabase
+from statestore.local.checkpoint import TaskDatabase
+from statestore.server.task import TaskState
+from statestore.timetravel.rewrite import Rewrite
 from tests.statestore.conftest import ONE, TWO
 from tests.support.counting import Counting, Input, config_for
 from tests.support.own_broker import lose_end, own_broker

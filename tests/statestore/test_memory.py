@@ -14,8 +14,9 @@ from queue import Queue
 
 import pytest
 
-from statestore import allocator, server
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig
+from statestore.runtime import allocator
+from statestore.server import service as server
 from tests.statestore.conftest import ONE
 from tests.support.counting import Input
 from tests.support.task import TaskWorld

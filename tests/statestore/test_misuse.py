@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from statestore import stores
-from statestore.commitnote import CommitNote
 from statestore.committed import CommittedStores
 from statestore.config import KafkaConfig
 from statestore.context import ChangelogRecord
+from statestore.embedded.offset_metadata import CommitNote
 from statestore.errors import InvalidConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
@@ -23,10 +23,10 @@ from statestore.kafka.producer import TransactionalProducer, message_bytes
 from statestore.kafka.reader import Reader
 from statestore.kinds.key_value import KeyValue
 from statestore.kinds.versioned import Versioned
+from statestore.local.checkpoint import ChangelogPosition
 from statestore.store import TransactionalMechanism
 from statestore.taskstores import TaskStores
 from statestore.transactions import secondary_store
-from statestore.version import ChangelogPosition
 from tests.statestore.conftest import TaskUnderTest
 
 FACTORIES = [made for name, made in vars(stores).items() if name.startswith(("persistent_", "in_memory_", "lru_"))]

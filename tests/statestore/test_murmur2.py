@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from statestore.murmur2 import murmur2, partitions_of
+from statestore.columnar.murmur2 import murmur2, partitions_of
 
 # Computed with org.apache.kafka.common.utils.Utils.murmur2 of kafka-clients 4.3.1. They cover every tail length.
 VECTORS = {

@@ -6,7 +6,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.partitioner import murmur3, task_of, tasks_of
+from statestore.columnar.murmur3 import murmur3, task_of, tasks_of
 
 # From Spark: SELECT hash(CAST(x AS BINARY)).
 SPARK = {

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.columns import Timed, records_of
+from statestore.columnar.columns import Timed, records_of
+from statestore.columnar.murmur2 import partitions_of
 from statestore.config import StoreSpec
 from statestore.layouts.window import pack
-from statestore.murmur2 import partitions_of
-from statestore.placement import Placement
+from statestore.local.placement import Placement
 from statestore.spaces.base import ChangeColumns
 from statestore.spaces.memory import MemoryBase
 

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from statestore.batches import Position
-from statestore.clock import Moment
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import Unrecoverable
-from statestore.planning.facts import Found, SnapshotFound, gather
-from statestore.planning.hazards import CLOCKS_DIFFER_MS
-from statestore.planning.plan import Option, RecoveryPlan, Way, every_way, plan_recovery
-from statestore.planning.rates import Rates, load_rates, save_rates
+from statestore.local.checkpoint import ChangelogPosition, Checkpoint
+from statestore.log.batch_log import Position
+from statestore.recovery.checks import CLOCKS_DIFFER_MS
+from statestore.recovery.facts import Found, SnapshotFound, gather
+from statestore.recovery.planner import Option, RecoveryPlan, Way, every_way, plan_recovery
+from statestore.recovery.rates import Rates, load_rates, save_rates
+from statestore.runtime.clock import Moment
 from statestore.snapshots.manifest import Manifest, SnapshotFile
-from statestore.version import ChangelogPosition, Checkpoint
 from tests.support.memory_log import MemoryLogs
 
 SPEC = TaskSpec("p", "q", 1, 4, "b", "o", "d", StoreSpec("s", "c", "id"), Path("folder"))

@@ -8,7 +8,7 @@ import confluent_kafka as ck
 import numpy as np
 import pytest
 
-from statestore.columns import Timed, records_of
+from statestore.columnar.columns import Timed, records_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, RollforwardError
 from statestore.kafka import messages

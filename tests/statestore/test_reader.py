@@ -13,7 +13,7 @@ from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader, Record
-from statestore.task import Task
+from statestore.server.task import Task
 from tests.support.task import ROCKS, TaskWorld
 from tests.support.waiting import await_
 

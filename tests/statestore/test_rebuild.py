@@ -10,17 +10,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from statestore.columns import Columns, Entries, column
+from statestore.columnar.columns import Columns, Entries, column
+from statestore.columnar.sort import last_in_order
 from statestore.config import RocksConfig, StoreSpec
 from statestore.kafka.reader import Record
-from statestore.load import gathered
-from statestore.placement import Placement
-from statestore.rebuild import stored_entries as stored_columns
-from statestore.recovery import stored_entries
+from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.local.placement import Placement
+from statestore.recovery.bulk_load import gathered
+from statestore.recovery.full_replay import stored_entries as stored_columns
+from statestore.recovery.replay import stored_entries
 from statestore.rocks import files
 from statestore.rocks.database import Database
-from statestore.sortedrows import last_in_order
-from statestore.version import Checkpoint, TaskDatabase
 
 CONFIG = RocksConfig(write_buffer_bytes=64 * 1024, block_cache_bytes=1024 * 1024)
 HOUR_MS = 3_600_000

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from statestore.columns import Columns
+from statestore.columnar.columns import Columns
 from statestore.context import ChangelogRecord
 from statestore.kinds import version_expiry
 from statestore.kinds.base import Kind

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from statestore.commitfile import CommitFile, Metadata
 from statestore.config import RocksConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import arm
 from statestore.rocks.database import Database
 from statestore.store import Isolation
+from statestore.transactions.commit_marker import CommitFile, Metadata
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
 
 COMMITTED = Isolation.READ_COMMITTED

@@ -10,10 +10,10 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from statestore.client import StoreClient
 from statestore.config import RocksConfig, ServerConfig
-from statestore.server import StoreServer
-from statestore.staging import EMIT_NOTHING, SCHEMA
+from statestore.server.client import StoreClient
+from statestore.server.service import StoreServer
+from statestore.server.staging import EMIT_NOTHING, SCHEMA
 from tests.support.task import TaskWorld, keys_of
 
 KEYS = keys_of(0, 1, 3)

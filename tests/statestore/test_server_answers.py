@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from statestore.client import StoreClient
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig, StoreSpec, TaskSpec
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
-from statestore.folders import doubted
-from statestore.server import _QUERY_ROWS, StoreServer
+from statestore.local.directories import doubted
+from statestore.server.client import StoreClient
+from statestore.server.service import _QUERY_ROWS, StoreServer
+from statestore.server.task import Task, TaskState
 from statestore.store import Entry, Isolation
-from statestore.task import Task, TaskState
 
 NOBODY = KafkaConfig("127.0.0.1:1")
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from statestore import wire
-from statestore.client import StoreClient
-from statestore.lockholder import FolderLock
+from statestore.local.directory_lock import FolderLock
+from statestore.server import protocol as wire
+from statestore.server.client import StoreClient
 from tests.support.task import TaskWorld, keys_of
 from tests.support.waiting import await_, require_within
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from statestore.client import StoreClient
 from statestore.config import RocksConfig, ServerConfig
 from statestore.errors import Fenced, InvalidConfig, Unavailable
-from statestore.server import StoreServer
-from statestore.staging import EMIT_NOTHING, SCHEMA
-from statestore.task import Task
+from statestore.server.client import StoreClient
+from statestore.server.service import StoreServer
+from statestore.server.staging import EMIT_NOTHING, SCHEMA
+from statestore.server.task import Task
 from tests.support.task import COMPACT, TaskWorld, keys_of
 
 KEY = keys_of(0, 1, 1)[0]

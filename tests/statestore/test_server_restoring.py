@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from statestore import recovery
-from statestore.client import StoreClient
 from statestore.config import RocksConfig, ServerConfig
 from statestore.kafka.reader import Reader, Record
-from statestore.server import StoreServer
+from statestore.recovery import replay as recovery
+from statestore.server.client import StoreClient
+from statestore.server.service import StoreServer
 from tests.support.task import TaskWorld
 
 WAIT_S = 60

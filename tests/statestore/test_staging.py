@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.batches import Order
-from statestore.columns import Timed
+from statestore.columnar.columns import Timed
 from statestore.errors import InvalidInput
 from statestore.layouts import timestamped
-from statestore.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA, Staged
+from statestore.log.batch_log import Order
+from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA, Staged
 
 STREAM_TIME_MS = 99
 DEAD = json.dumps({"reason": "bad", "topic": "t", "partition": 0, "offset": 1, "timestamp_ms": 5})

@@ -6,16 +6,16 @@ from collections.abc import Callable
 
 import pytest
 
-from statestore.commitfile import CommitFile
 from statestore.errors import RollforwardError
 from statestore.failpoints import reach
-from statestore.overlay import Overlay
-from statestore.ranges import Ranges
 from statestore.spaces.base import Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.auto import AutoTransaction
+from statestore.transactions.commit_marker import CommitFile
 from statestore.transactions.indexed_batch import IndexedBatchTransaction
+from statestore.transactions.range_tombstones import Ranges
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
+from statestore.transactions.write_buffer import Overlay
 from tests.statestore.conftest import Setup
 from tests.statestore.test_state_machine import KeyValueMachine, live
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from statestore.batches import Order
 from statestore.config import RocksConfig
 from statestore.errors import Unavailable
 from statestore.layouts.window import pack
+from statestore.log.batch_log import Order
 from statestore.store import Isolation
 from tests.statestore.conftest import ONE, TWO
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch, keys_of, stage_windows

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from statestore.errors import Unavailable
-from statestore.task import Task, TaskState
+from statestore.server.task import Task, TaskState
 from tests.statestore.conftest import ONE, TWO
 from tests.support.task import TaskWorld, commit_batch
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from statestore.batches import Order
+from statestore.log.batch_log import Order
 from tests.support.task import PLAN, TaskWorld, keys_of, stage_windows
 
 KEYS = keys_of(0, 1, 15)

@@ -13,15 +13,15 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from statestore import task as module
-from statestore.batches import Order
-from statestore.client import StoreClient
-from statestore.committedhashes import CommittedHashes
 from statestore.config import RocksConfig, ServerConfig
 from statestore.layouts.window import pack, unpack
-from statestore.server import StoreServer
+from statestore.log.batch_log import Order
+from statestore.server import task as module
+from statestore.server.client import StoreClient
+from statestore.server.read_hashes import CommittedHashes
+from statestore.server.service import StoreServer
+from statestore.server.task import Task
 from statestore.store import Entry, Isolation
-from statestore.task import Task
 from tests.support.task import PLAN, TaskWorld, keys_of, stage_windows, window_rows
 
 MINUTE = 60_000

@@ -11,13 +11,13 @@ from statestore.config import RocksConfig
 from statestore.context import ChangelogRecord, StoreVersion
 from statestore.errors import FormatUnsupported, InvalidConfig, InvalidStateStore, TaskCorrupted
 from statestore.kinds.key_value import KeyValue
+from statestore.local.checkpoint import TaskDatabase
 from statestore.position import Position
 from statestore.spaces.base import OWN_SPACES
 from statestore.spaces.memory import MemoryBase
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.taskstores import TaskStores
 from statestore.transactions.indexed_batch import IndexedBatchTransaction
-from statestore.version import TaskDatabase
 from tests.statestore.conftest import TRANSACTIONAL, Setup, TaskUnderTest
 from tests.support.present import present
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from statestore import channel
+from statestore.server import transport as channel
 
 
 def secrets(folder: Path, token: str = "let me in") -> dict[str, str]:

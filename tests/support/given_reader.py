@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from pipelines.deploy import DeployedQuery
 from pipelines.plan import Query
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from pipelines.settings import Settings
 from statestore.config import TaskSpec
 from statestore.store import Isolation

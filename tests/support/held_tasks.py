@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from statestore.task import Opened, Task
+from statestore.server.task import Opened, Task
 
 _open = Task.open
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from statestore import restore
 from statestore.config import KafkaConfig, RocksConfig, StreamConfig
 from statestore.context import RecordContext, StoreVersion
+from statestore.embedded import restore
 from statestore.kafka import blocks
 from statestore.kafka.admin import Admin
 from statestore.kinds.base import Kind

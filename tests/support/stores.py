@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ops.verification import Against, verify_all
 from pipelines.deploy import deployed_queries
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import PipelineDefinition
 from pipelines.settings import Settings
 from statestore.store import Isolation

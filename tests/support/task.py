@@ -11,7 +11,15 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from statestore.batches import (
+from statestore.columnar.murmur3 import tasks_of
+from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, SnapshotConfig, StoreSpec, TaskSpec
+from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.producer import TransactionalProducer
+from statestore.kafka.reader import Reader
+from statestore.layouts.window import pack
+from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
+from statestore.local.placement import Placement
+from statestore.log.batch_log import (
     DONE,
     DRIVER,
     PLANNED,
@@ -24,25 +32,17 @@ from statestore.batches import (
     encode,
     encode_fields,
 )
-from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, SnapshotConfig, StoreSpec, TaskSpec
-from statestore.kafka.admin import Admin, Topic
-from statestore.kafka.producer import TransactionalProducer
-from statestore.kafka.reader import Reader
-from statestore.layouts.window import pack
 from statestore.objects.base import ObjectStore
-from statestore.partitioner import tasks_of
-from statestore.placement import Placement
+from statestore.server.staging import EMIT_NOTHING, SCHEMA
+from statestore.server.task import Opened, Task
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
-from statestore.staging import EMIT_NOTHING, SCHEMA
 from statestore.store import Isolation
-from statestore.task import Opened, Task
-from statestore.travel.cut import Cut, look_back
-from statestore.travel.past import OutOfReach
-from statestore.travel.rewrite import Rewrite, Rewritten
-from statestore.version import ChangelogPosition, TaskDatabase
+from statestore.timetravel.query_history import Cut, look_back
+from statestore.timetravel.rewrite import Rewrite, Rewritten
+from statestore.timetravel.task_version import OutOfReach
 
 COMPACT = {"cleanup.policy": "compact", "message.timestamp.type": "CreateTime"}
 # Small memtables, so that small tests have several table files.

@@ -14,11 +14,11 @@ import confluent_kafka as ck
 
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.plan import EVERY_RECORD, Window
-from pipelines.query import StoreReader
-from statestore.batches import BatchesLog, Order
+from pipelines.reads.store_reader import StoreReader
+from statestore.columnar.murmur3 import task_of
 from statestore.kafka.reader import Reader
 from statestore.layouts.segments import Segments, default_interval_ms
-from statestore.partitioner import task_of
+from statestore.log.batch_log import BatchesLog, Order
 from statestore.store import Isolation
 from tests.support.feed import read_topic
 from tests.support.pipeline import PipelineUnderTest

@@ -13,19 +13,27 @@ import pytest
 
 from ops.past import rewind_all
 from ops.reset import reset_all
-from pipelines import clone as clone_module
 from pipelines import names
-from pipelines.clone import Cloned, clone
+from pipelines.admin import clone as clone_module
+from pipelines.admin.clone import Cloned, clone
+from pipelines.admin.reset import EARLIEST, Target, reset
+from pipelines.admin.rewind import rewind
 from pipelines.deploy import DeployedQuery, deployed_queries
-from pipelines.engine.journal import Journal
+from pipelines.driver.batch_log import Journal
 from pipelines.metastore.embedded import deploy
-from pipelines.past import past_version
 from pipelines.plan import plan_hash
+from pipelines.reads.as_of import past_version
 from pipelines.registry import Registry
-from pipelines.reset import EARLIEST, Target, reset
-from pipelines.rewind import rewind
 from pipelines.settings import Settings
-from statestore.batches import (
+from statestore.columnar.murmur3 import task_of
+from statestore.config import KafkaConfig
+from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
+from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.groups import GroupOffsets
+from statestore.kafka.producer import ProducerFatal, TransactionalProducer
+from statestore.kafka.reader import Reader
+from statestore.layouts.local import PREFIX
+from statestore.log.batch_log import (
     DONE,
     DRIVER,
     PLANNED,
@@ -37,17 +45,9 @@ from statestore.batches import (
     encode,
     encode_fields,
 )
-from statestore.config import KafkaConfig
-from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
-from statestore.kafka.admin import Admin, Topic
-from statestore.kafka.groups import GroupOffsets
-from statestore.kafka.producer import ProducerFatal, TransactionalProducer
-from statestore.kafka.reader import Reader
-from statestore.layouts.local import PREFIX
-from statestore.partitioner import task_of
+from statestore.server.task import Task
 from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
-from statestore.task import Task
 from tests.support.pipeline import settings_for
 from tests.support.present import present
 from tests.support.task import ROCKS, commit_batch

@@ -12,22 +12,22 @@ import psutil
 import pytest
 
 from ops.past import require_stopped
-from pipelines import clone as clone_module
-from pipelines.clone import clone
+from pipelines.admin import clone as clone_module
+from pipelines.admin.clone import clone
+from pipelines.admin.rewind import chosen, one_by_one, require_rewritable, rewind
 from pipelines.deploy import DeployedQuery
 from pipelines.metastore.embedded import want
-from pipelines.past import require_travel
 from pipelines.plan import EVERY_RECORD, Query, Window, query_to_json
+from pipelines.reads.as_of import require_travel
 from pipelines.registry import RUNNING, STOPPED
-from pipelines.rewind import chosen, one_by_one, require_rewritable, rewind
 from pipelines.settings import Settings
 from pipelines.sql import parse_statement
-from pipelines.sql.catalogue import Relations
-from pipelines.sql.define import define
-from pipelines.sql.planner import plan_create
-from pipelines.sql.tree import CreateAs, CreateSource
+from pipelines.sql.parser.tree import CreateAs, CreateSource
+from pipelines.sql.planner.catalog import Relations
+from pipelines.sql.planner.create_source import define
+from pipelines.sql.planner.query import plan_create
 from statestore.errors import InvalidInput
-from statestore.travel.past import OutOfReach
+from statestore.timetravel.task_version import OutOfReach
 from tests.travel.test_pipelines import Written
 
 STREAM = "CREATE STREAM s (a VARCHAR, n INT) WITH (kafka_topic='{topic}', value_format='json')"

@@ -13,14 +13,14 @@ import pyarrow as pa
 import pytest
 
 from ops.cli.past import time_ms
+from pipelines.admin.rewind import rewind
 from pipelines.deploy import DeployedQuery
-from pipelines.engine.statecodec import StateCodec
-from pipelines.past import PastReader, past_version
-from pipelines.rewind import rewind
-from statestore.batches import BatchesLog, Order
+from pipelines.operators.aggregate.state_codec import StateCodec
+from pipelines.reads.as_of import PastReader, past_version
+from statestore.columnar.murmur3 import task_of
 from statestore.kafka.reader import Reader
 from statestore.layouts.window import pack
-from statestore.partitioner import task_of
+from statestore.log.batch_log import BatchesLog, Order
 from statestore.store import Isolation
 from tests.ops.test_cli_broker import Cli
 from tests.support.windows import Cell, TableModel

@@ -9,11 +9,11 @@ from dataclasses import replace
 
 import pytest
 
-from pipelines.clone import clone
+from pipelines.admin.clone import clone
+from pipelines.admin.rewind import rewind
 from pipelines.deploy import DeployedQuery, deployed_queries
-from pipelines.past import past_version
 from pipelines.plan import EVERY_RECORD
-from pipelines.rewind import rewind
+from pipelines.reads.as_of import past_version
 from pipelines.settings import Settings
 from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest

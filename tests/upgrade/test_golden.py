@@ -9,30 +9,30 @@ import struct
 import pyarrow as pa
 import pytest
 
-from pipelines.archive import Archive, read_piece
 from pipelines.deploy import deployed_queries
-from pipelines.engine.deadletters import dead_letters
-from pipelines.engine.decode import decoder
-from pipelines.engine.merge import state_parts
-from pipelines.engine.records import GivenRecords
+from pipelines.formats.decode import decoder
+from pipelines.formats.records import GivenRecords
 from pipelines.metastore import backup, command
+from pipelines.operators.aggregate.spark_sql import state_parts
+from pipelines.operators.dead_letters import dead_letters
 from pipelines.plan import plan_hash, query_from_json
-from pipelines.query import entries_of
+from pipelines.reads.store_reader import entries_of
 from pipelines.registry import Registry
-from statestore.batches import BatchesLog
-from statestore.commitfile import CommitFile
-from statestore.commitnote import CommitNote
+from pipelines.sources.archive import Archive, read_piece
+from statestore.columnar.murmur3 import task_of
 from statestore.config import ObjectsConfig, RocksConfig, StoreSpec
+from statestore.embedded.offset_metadata import CommitNote
 from statestore.kafka.admin import Topic
 from statestore.kafka.reader import Record
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import BatchesLog
 from statestore.objects.open import open_objects
-from statestore.partitioner import task_of
 from statestore.snapshots.layout import TaskLayout
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.store import Isolation
 from statestore.taskstores import TaskStores
-from statestore.version import TaskDatabase
+from statestore.transactions.commit_marker import CommitFile
 from tests.support.given_reader import GivenReader
 from tests.upgrade import library_program, scenario
 from tests.upgrade.make_golden import GOLDEN, STORES, unpack_folders

@@ -11,7 +11,7 @@ from typing import ClassVar
 from pipelines import names
 from pipelines.deploy import deployed_queries
 from pipelines.sql import SqlError
-from statestore.client import StoreClient
+from statestore.server.client import StoreClient
 from tests.benchmarks.systems.base import NotPossible, System
 from tests.support.pipeline import PipelineUnderTest, settings_for
 from tests.support.present import present

@@ -14,9 +14,9 @@ from typing import Any
 import pyarrow as pa
 
 from pipelines.deploy import deployed_queries
-from statestore.client import StoreClient
 from statestore.errors import RollforwardError
-from statestore.staging import EMIT_VALUE, SCHEMA
+from statestore.server.client import StoreClient
+from statestore.server.staging import EMIT_VALUE, SCHEMA
 from statestore.store import Isolation
 from tests.crash.matrix.bench import NAME, Bench
 from tests.support.present import present

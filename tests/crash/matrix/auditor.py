@@ -1,6 +1,6 @@
 """The auditor of the bank: reads the store of balances all the time, at any moment, and no money may be missing.
 
-    between    all tasks at once, between two batches (`pipelines.consistent`): the total is that of the model there
+    between    all tasks at once, between two batches (`pipelines.reads.consistent`): the total is that of the model there
     moment     one task after the other, whatever they are doing: each is the model at a position that it has committed
 
 The second kind of view is also had in the middle of a batch's commits, when one task is behind it and another before it. A
@@ -23,15 +23,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from traceback import extract_stack
 
-from pipelines.consistent import ConsistentReader, View
 from pipelines.deploy import deployed_queries
-from pipelines.query import Row, StoreReader
+from pipelines.reads.consistent import ConsistentReader, View
+from pipelines.reads.store_reader import Row, StoreReader
 from pipelines.registry import Registry
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
+from statestore.columnar.murmur3 import task_of
 from statestore.errors import RollforwardError, Unavailable
 from statestore.kafka.reader import Reader
-from statestore.partitioner import task_of
+from statestore.log.batch_log import BatchesLog
 from statestore.store import Isolation
 from tests.crash.matrix.workload import Balances, Book, Workload
 

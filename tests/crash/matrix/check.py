@@ -12,13 +12,13 @@ import psutil
 
 from pipelines import names
 from pipelines.deploy import deployed_queries
-from pipelines.query import StoreReader
+from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import Registry
 from pipelines.settings import Settings
-from statestore.batches import BatchesLog
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
 from statestore.store import Isolation
 from tests.crash.matrix.workload import EVENT_QUERIES, PARTITIONS, Workload
 from tests.support.feed import compare, read_topic

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pipelines.consistent import View
-from pipelines.query import Row
-from statestore.partitioner import task_of
+from pipelines.reads.consistent import View
+from pipelines.reads.store_reader import Row
+from statestore.columnar.murmur3 import task_of
 from tests.crash.matrix.auditor import TaskView, finding, fits
 from tests.crash.matrix.workload import Balances, Book, Leg
 

@@ -14,8 +14,8 @@ from statestore.errors import FormatUnsupported
 from statestore.kinds.key_value import KeyValue
 from statestore.kinds.timestamped import TimestampedKeyValue
 from statestore.layouts.timestamped import UNKNOWN, pack
-from statestore.overlay import Overlay
 from statestore.store import Isolation
+from statestore.transactions.write_buffer import Overlay
 from statestore.typed.key_value import TypedTimestampedKeyValueStore
 from statestore.typed.serdes import STRING, ValueAndTimestamp
 from tests.statestore.conftest import PERSISTENT, Setup, TaskUnderTest

@@ -13,8 +13,8 @@ import pytest
 
 from statestore.budget import UncommittedBudget
 from statestore.context import RecordContext
+from statestore.embedded.session import Committed
 from statestore.errors import Fenced, InvariantBroken, Unavailable
-from statestore.tasksession import Committed
 from statestore.transactions.base import noting_failure
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
 from tests.statestore.program.conftest import Start

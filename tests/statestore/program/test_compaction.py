@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from statestore import restore
 from statestore.config import StreamConfig
 from statestore.context import RecordContext
+from statestore.embedded import restore
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader, Record
 from statestore.kinds.base import Kind

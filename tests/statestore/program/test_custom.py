@@ -14,7 +14,7 @@ from statestore.committed import CommittedStores
 from statestore.context import ChangelogRecord, StoreContext
 from statestore.errors import InvalidInput, InvalidStateStore
 from statestore.failpoints import arm, is_armed
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from statestore.stores import custom_store_builder
 from statestore.streamtask import StreamTask
 from statestore.taskstores import TaskStores

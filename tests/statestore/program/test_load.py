@@ -15,11 +15,11 @@ from typing import Any
 import psutil
 import pytest
 
-from statestore import restore
+from statestore.embedded import restore
 from statestore.errors import Unavailable
 from statestore.failpoints import DROP_POINTS, LOAD_COPY_POINTS, LOAD_EXPIRE_POINTS, LOAD_POINTS, arm
 from statestore.kafka import blocks
-from statestore.planning.plan import Way
+from statestore.recovery.planner import Way
 from tests.statestore.test_state_machine import chosen_seed
 from tests.support.loading import BLOCK, LOADED, MANY, MECHANISMS, RECORDS, Loading, State, config_for, create_input
 from tests.support.waiting import await_

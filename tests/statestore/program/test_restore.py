@@ -14,11 +14,14 @@ from typing import Any
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from statestore import committed, restore, tasksession
-from statestore.clock import Moment, now_ms
+from statestore import committed
 from statestore.committed import CommittedStores
 from statestore.config import KafkaConfig, StreamConfig
 from statestore.context import ChangelogRecord, RecordContext, StoreVersion
+from statestore.embedded import restore
+from statestore.embedded import session as tasksession
+from statestore.embedded.restore import Changelog, RestorePlan, load_store, plan_restore, restore_store
+from statestore.embedded.session import TaskParts, TaskSession
 from statestore.errors import (
     InvalidInput,
     InvalidStateStore,
@@ -33,16 +36,15 @@ from statestore.kinds.buffered import Change
 from statestore.kinds.key_value import KeyValue
 from statestore.kinds.suppression import SuppressionBuffer
 from statestore.listener import RestoreListener, RestoreLog, RestoreProgress, Restoring
-from statestore.planning.plan import Way
+from statestore.local.checkpoint import ChangelogPosition
 from statestore.query.queries import KeyQuery
 from statestore.query.request import QueryableStoreType, StateQueryRequest, StoreQueryParameters
 from statestore.query.result import FailureReason
 from statestore.query.stores import QueryableStores
-from statestore.restore import Changelog, RestorePlan, load_store, plan_restore, restore_store
+from statestore.recovery.planner import Way
+from statestore.runtime.clock import Moment, now_ms
 from statestore.store import Isolation
-from statestore.tasksession import TaskParts, TaskSession
 from statestore.taskstores import TaskStores, restoring_file
-from statestore.version import ChangelogPosition
 from tests.statestore.program.conftest import Start
 from tests.support.counting import Counting, Input
 from tests.support.present import present
@@ -599,7 +601,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
             asleep(monkeypatch, 2 * 86_400)
 
     with monkeypatch.context() as patch:
-        patch.setattr("statestore.tasksession.reach", reached)
+        patch.setattr("statestore.embedded.session.reach", reached)
         program.run()
     monkeypatch.undo()
     program.task.close()

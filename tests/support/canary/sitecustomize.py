@@ -15,10 +15,10 @@ _CANARY = os.environ.get("ROLLFORWARD_CANARY")
 
 def _position_outside_of_the_transaction() -> None:
     """The position is committed by a transaction of its own before the batch's records are."""
-    from statestore.batches import POSITION, Position, encode
     from statestore.failpoints import reach
     from statestore.kafka.producer import TransactionalProducer
-    from statestore.task import Task
+    from statestore.log.batch_log import POSITION, Position, encode
+    from statestore.server.task import Task
 
     original = Task._transaction
 
@@ -40,8 +40,8 @@ def _position_outside_of_the_transaction() -> None:
 
 def _uncommitted_batch_applied() -> None:
     """The batch goes into the store's files when it is staged, not when it is committed."""
-    from statestore.task import Task
-    from statestore.version import Checkpoint
+    from statestore.local.checkpoint import Checkpoint
+    from statestore.server.task import Task
 
     original = Task.close_stage
 
@@ -57,7 +57,7 @@ def _uncommitted_batch_applied() -> None:
 
 def _part_of_a_task_committed() -> None:
     """A task commits as soon as its rows end, without waiting for the whole job."""
-    from statestore.task import Task
+    from statestore.server.task import Task
 
     original = Task.close_stage
 
@@ -72,7 +72,7 @@ def _decoder_fails_of_poison() -> None:
     """The decoder raises for every block with a value that has this word in it."""
     import pyarrow.compute as pc
 
-    from pipelines.engine.blockvalues import BlockValues
+    from pipelines.formats.value_decoder import BlockValues
 
     original = BlockValues.decode
 

@@ -1,0 +1,1 @@
+"""Operations on a pipeline's state: clone, reset and rewind."""

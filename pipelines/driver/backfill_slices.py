@@ -1,0 +1,99 @@
+"""Splits a long backfill into slices, so that live batches can run between them.
+
+A backfill that reads no more offsets than one live batch may is a single slice. A longer one takes several turns:
+
+    1 index    each turn reads one batch's worth of offsets and notes which hours or days they belong to
+    2 slice    each turn recomputes the next hours or days as one batch, reading only the offsets they need
+    3 record   the request's row notes how far the backfill has come (`Requests.done`)
+
+The index lives in memory; a restarted driver builds it again for the remaining time range. A driver that is killed
+between 2 and 3 repeats that slice, which changes nothing the second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from pipelines.driver.backfills import planned_recompute
+from pipelines.engine.time_index import Extent, TimeIndex
+from pipelines.plan import Query
+from pipelines.recomputes import RecomputeRow
+from pipelines.sources.topic import SourceTopic
+from statestore.failpoints import reach
+from statestore.log.batch_log import Range, Recompute, count_offsets
+
+# Locates the records of a time range in its offset ranges; None if a record makes the time expression fail.
+Locate = Callable[[Recompute], list[Extent] | None]
+
+
+@dataclass(frozen=True)
+class _Indexing:
+    """The index of one request. `ends` is the stream's position when indexing began."""
+
+    request: str
+    index: TimeIndex
+    ends: dict[int, int]
+
+
+class Slices:
+    """Plans the slices of one query's backfills. `limit` is the number of offsets that one turn should read."""
+
+    def __init__(self, query: Query, source: SourceTopic, locate: Locate, *, limit: int) -> None:
+        self._query = query
+        self._source = source
+        self._locate = locate
+        self._limit = limit
+        self._current: _Indexing | None = None
+
+    def next(self, row: RecomputeRow, ends: dict[int, int]) -> Recompute | None:
+        """The request's next slice, given the stream's position; None if this turn only extended the index.
+
+        Raises `InvalidInput` if the remaining range cannot be recomputed, and what Spark raises.
+        """
+        rest = planned_recompute(self._query, row, self._source, ends)
+        if count_offsets(rest.ranges) <= self._limit:
+            self._current = None
+            return rest
+        current = self._indexing(rest)
+        backlog = current.index.missing([replace(r, end=current.ends.get(r.partition, 0)) for r in rest.ranges])
+        if backlog:
+            self._extend(current.index, replace(rest, ranges=_head(backlog, self._limit)))
+            reach("driver.backfill-indexed")
+            return None
+        # Records that arrived meanwhile are indexed in the slice's own turn: a busy stream would otherwise stay ahead.
+        if recent := current.index.missing(rest.ranges):
+            self._extend(current.index, replace(rest, ranges=recent))
+        to_ms, needed = current.index.first_slice(from_ms=rest.from_ms, to_ms=rest.to_ms, limit=self._limit)
+        return replace(rest, to_ms=to_ms, ranges=_narrowed(rest.ranges, needed))
+
+    def _indexing(self, rest: Recompute) -> _Indexing:
+        current = self._current
+        if current is None or current.request != rest.request or _is_truncated(current, rest.ranges):
+            index = TimeIndex(0 if self._query.window is None else self._query.window.size_ms)
+            current = self._current = _Indexing(rest.request, index, {r.partition: r.end for r in rest.ranges})
+        return current
+
+    def _extend(self, index: TimeIndex, part: Recompute) -> None:
+        index.add(part.ranges, self._locate(part))
+
+
+def _is_truncated(current: _Indexing, ranges: Sequence[Range]) -> bool:
+    return current.index.is_beyond(ranges) or any(r.end < current.ends.get(r.partition, 0) for r in ranges)
+
+
+def _head(ranges: Sequence[Range], limit: int) -> tuple[Range, ...]:
+    """About `limit` offsets from the start of the ranges, taken from each in proportion to its size."""
+    share = min(1.0, limit / sum(r.offsets for r in ranges))
+    return tuple(replace(r, end=r.start + max(1, int(r.offsets * share))) for r in ranges)
+
+
+def _narrowed(ranges: Sequence[Range], needed: dict[int, tuple[int, int]]) -> tuple[Range, ...]:
+    narrowed = []
+    for r in ranges:
+        start, end = (min(max(offset, r.start), r.end) for offset in needed.get(r.partition, (r.end, r.end)))
+        narrowed.append(replace(r, start=start, end=end))
+    if any(r.offsets for r in narrowed):
+        return tuple(narrowed)
+    # A batch without input runs no job, but stored keys of a time without records must still be removed.
+    return tuple(replace(r, start=max(r.start, r.end - 1)) for r in ranges)

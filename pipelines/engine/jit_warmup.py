@@ -1,0 +1,16 @@
+"""The compiled loops that a record passes: loaded by each process before anybody waits for them."""
+
+from __future__ import annotations
+
+from pipelines.formats.json import field_scanner, template_reader, writer
+from statestore.columnar import murmur3
+from statestore.kafka import messages
+
+
+def ready() -> None:
+    """Have the machine code of all of them."""
+    messages.ready()
+    template_reader.ready()
+    field_scanner.ready()
+    writer.ready()
+    murmur3.ready()

@@ -1,0 +1,1 @@
+"""Serialization formats: Kafka records to Arrow columns, and result rows to bytes."""

@@ -1,0 +1,1 @@
+"""Reads a query's state from outside the pipeline."""

@@ -1,0 +1,302 @@
+"""The source topic of one query, read by explicit offsets: what there is, what is gone, and the input of given ranges.
+
+A batch ends at the last stable offset of each partition, as `read_committed` sees it: no batch waits for a transaction
+of a producer, and none takes a part of one that a single producer writes to a partition.
+
+Offsets that Kafka has deleted are read from the topic's archive, where there is one that holds them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import asdict, replace
+from itertools import chain, islice
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+import structlog
+
+from pipelines.engine.input import Input, KafkaPart, Part, PartsInTurn
+from pipelines.plan import Query
+from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
+from pipelines.sources.timestamp_search import RecordTimes
+from statestore.config import KafkaConfig, ObjectsConfig
+from statestore.errors import InvalidConfig, Unrecoverable
+from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import Planned, Range
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+    from pipelines.sources.archive_timestamps import ArchivedTimes
+
+log = structlog.get_logger()
+# How much is looked at to learn how large records are.
+_SAMPLED_PARTITIONS = 4
+_SAMPLED_RECORDS = 16
+# A leader that is just being replaced may tell of an old end. Nobody has to wait for a log that is whole.
+_LOOK_AGAIN_S = 1.0
+_FOR_EVER = -1
+# By how much a broker's clock may be ahead of ours.
+_CLOCKS_APART_MS = 5 * 60_000
+
+
+class SourceTopic:
+    """Follows the topic of `query`. `look` has to be called before the rest."""
+
+    def __init__(
+        self, query: Query, kafka: KafkaConfig, *, accept_loss: bool, archive: ObjectsConfig | None = None
+    ) -> None:
+        self._query = query
+        self._kafka = kafka
+        self._admin = Admin(kafka)
+        self._accept_loss = accept_loss
+        self._archive = archive
+        self._topic: Topic | None = None
+        self._times: ArchivedTimes | None = None
+        self._sampled: RecordTimes | None = None
+
+    @property
+    def topic(self) -> Topic:
+        """The topic as it was last seen."""
+        assert self._topic is not None
+        return self._topic
+
+    def look(self) -> None:
+        """See the topic and its partitions anew. Raises `InvalidConfig` or `Unrecoverable` if it cannot be read."""
+        name = self._query.source.topic
+        found = self._admin.describe([name]).get(name)
+        if found is None:
+            raise InvalidConfig(
+                "source topic does not exist", topic=name, hint="create it, or stop the pipeline that reads it"
+            )
+        if self._topic is not None:
+            self._require_same(found, self._topic.topic_id)
+        self._topic = found
+
+    def require_same(self, planned: Planned) -> None:
+        """Raise `Unrecoverable` if the batch was planned over another topic of this name."""
+        for planned_range in planned.ranges:
+            self._require_same(self.topic, planned_range.topic_id)
+
+    def _require_same(self, found: Topic, recorded: str) -> None:
+        if found.topic_id != recorded:
+            raise Unrecoverable(
+                "source topic was deleted and recreated, so the stored offsets are no longer valid",
+                topic=found.name,
+                recorded_topic_id=recorded,
+                topic_id=found.topic_id,
+                hint="deploy the pipeline under another name to start over",
+            )
+
+    def begins(self) -> dict[int, int]:
+        """The first offset present in every partition."""
+        return self._admin.begins(self.topic.name, partitions=self.topic.partitions)
+
+    def stable_ends(self) -> dict[int, int]:
+        """Up to where every partition can be read, not included: an open transaction hides what is behind it."""
+        return self._admin.stable_ends(self.topic.name, partitions=self.topic.partitions)
+
+    def at_time(self, time_ms: int) -> dict[int, int]:
+        """The first offset of every partition whose record is of that time or later; the log's end where there is none."""
+        return self._admin.at_time(self.topic.name, time_ms, partitions=self.topic.partitions)
+
+    def first_at(
+        self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int] | None = None
+    ) -> dict[int, int]:
+        """`at_time` of the records from `starts` on, also of those that only the archive has.
+
+        Brokers tell of a whole partition, and of one record that was ahead of its time, long ago, if they are asked for any
+        time before that record's. There a few records are looked at, and times between them are taken to go on. There, and
+        in the archive, no more than `most` and the next offset are looked at: what is behind is given if none is of that time.
+        """
+        found = self.at_time(time_ms)
+        begins = {} if self._archive is None else self.begins()
+        reached = [partition for partition, start in starts.items() if found[partition] < start]
+        ends = ends or (self.stable_ends() if reached else {})
+        for partition, start in starts.items():
+            begin, end = begins.get(partition, 0), start + most + 1
+            if start < begin:
+                archived = self._archived_times().first(partition, start, min(end, begin), time_ms)
+                if archived is not None or end < begin:
+                    found[partition] = end if archived is None else archived
+            elif partition in reached:
+                found[partition] = self._record_times().first(partition, start, min(end, ends[partition]), time_ms)
+        return found
+
+    def _record_times(self) -> RecordTimes:
+        if self._sampled is None:
+            self._sampled = RecordTimes(Reader(self._kafka), self.topic.name)
+        return self._sampled
+
+    def _archived_times(self) -> ArchivedTimes:
+        # Imports Parquet's reader, which few queries need.
+        from pipelines.sources.archive_timestamps import ArchivedTimes
+
+        if self._times is None or self._times.topic != self.topic:
+            assert self._archive is not None
+            self._times = ArchivedTimes(self._archive, self.topic)
+        return self._times
+
+    def is_compacted(self) -> bool:
+        """Whether Kafka drops records that a newer one of their key has followed."""
+        return self._admin.is_compacted(self.topic.name)
+
+    def kept_from(self, now_ms: int) -> int | None:
+        """From which time on, in ms, records cannot have been deleted by the topic's retention; None if that is not known.
+
+        Kafka deletes a segment by its newest record, so that retention by time takes none that is younger than
+        `retention.ms`, however late others came. Retention by size takes records of any time. Where there is neither, what
+        is gone was deleted by hand. Whether that was, or whether retention was shorter before, no client can tell.
+        """
+        configs = self._admin.configs(self.topic.name)
+        retention_ms = int(configs.get("retention.ms", _FOR_EVER))
+        if retention_ms < 0 or int(configs.get("retention.bytes", _FOR_EVER)) >= 0:
+            return None
+        return now_ms - retention_ms + _CLOCKS_APART_MS
+
+    def lags(self, positions: dict[int, int]) -> dict[int, int]:
+        """How many offsets lie behind `positions`, open transactions included; empty before the first look."""
+        if self._topic is None:
+            return {}
+        ends = self._admin.ends(self._topic.name, partitions=self._topic.partitions)
+        return {partition: end - positions.get(partition, 0) for partition, end in ends.items()}
+
+    def range(self, partition: int, start: int, end: int) -> Range:
+        """Offsets of one partition of the topic."""
+        return Range(self.topic.name, self.topic.topic_id, partition, start, end)
+
+    def value_bytes(self, ranges: tuple[Range, ...]) -> float | None:
+        """An estimate of the value bytes for each offset of these ranges; None if only the archive has them.
+
+        Samples the beginning and the end of the longest ranges that hold a record, and returns the largest result.
+        """
+        begins, reader = self.begins(), Reader(self._kafka)
+        in_kafka = (replace(r, start=min(max(r.start, begins[r.partition]), r.end)) for r in ranges)
+        wanted = sorted((r for r in in_kafka if r.offsets), key=lambda r: -r.offsets)
+        with reader.kept():
+            sampled = (_sampled_bytes(reader, r) for r in wanted)
+            sizes = list(islice((size for size in sampled if size is not None), _SAMPLED_PARTITIONS))
+        return max(sizes, default=0.0 if wanted else None)
+
+    def deleted(self, starts: dict[int, int], begins: dict[int, int]) -> tuple[Range, ...]:
+        """Records from `starts` on that are gone. Raises `Unrecoverable` unless the operator accepts the loss."""
+        lost = tuple(
+            self.range(partition, start, begins[partition])
+            for partition, start in starts.items()
+            if start < begins.get(partition, 0)
+        )
+        held = self.archived() if lost else {}
+        lost = tuple(gone for gone in lost if not holds(held, gone.partition, gone.start, gone.end))
+        if lost and not self._accept_loss:
+            raise Unrecoverable(
+                "source records were deleted before they were read",
+                topic=self.topic,
+                lost=", ".join(f"partition {gone.partition} from {gone.start} to {gone.end - 1}" for gone in lost),
+                hint="restore the records and increase the topic's retention, or start with --accept-loss to skip them",
+            )
+        for gone in lost:
+            log.error("skipping deleted source records (--accept-loss)", query=self._query.name, lost=asdict(gone))
+        return lost
+
+    def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
+        """Records before `positions` that the log has lost at its end, by the stable `ends`.
+
+        A partition gets shorter where its leader loses what no other replica has: by an unclean election, or a disk. What
+        is written next has the lost records' offsets, and would pass for what was read. Raises `Unrecoverable` unless the
+        operator accepts the loss, and whatever he accepts if it is another topic. Sees the topic anew where one is shorter.
+        """
+        if all(ends.get(partition, at) >= at for partition, at in positions.items()):
+            return ()
+        time.sleep(_LOOK_AGAIN_S)
+        # One that was made again is short as well, and none of its records is ours.
+        self.look()
+        # Of all records: an open transaction hides some, which are not lost.
+        again = self._admin.ends(self.topic.name, partitions=self.topic.partitions)
+        cut = tuple(
+            self.range(partition, again[partition], at)
+            for partition, at in positions.items()
+            if again.get(partition, at) < at
+        )
+        if cut and not self._accept_loss:
+            raise Unrecoverable(
+                "source topic was truncated: it now ends before the query's position",
+                topic=self.topic.name,
+                lost=", ".join(f"partition {r.partition} was read up to {r.end} but ends at {r.start}" for r in cut),
+                hint="new records will reuse the lost offsets; start with --accept-loss to resume at the log end",
+            )
+        for gone in cut:
+            log.error(
+                "source topic was truncated; resuming at the log end (--accept-loss)",
+                query=self._query.name,
+                lost=asdict(gone),
+            )
+        return cut
+
+    def archived(self) -> Spans:
+        """First and end of the offsets that the archive holds, by partition; empty without an archive."""
+        return archived_spans(self._archive, self.topic)
+
+    def input(self, session: SparkSession, ranges: tuple[Range, ...]) -> Input:
+        """Exactly the records of `ranges`: from Kafka, and from the archive what it has no more. Nothing is read yet."""
+        return Input(session, self.parts(ranges))
+
+    def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
+        """The same, as one part for each partition that has records.
+
+        A stateless task stages its rows from one Spark task, so partitions that share a task are one part.
+        """
+        begins = {} if self._archive is None else self.begins()
+        parts: dict[int, list[Part]] = {}
+        for r in ranges:
+            if r.offsets:
+                owner = r.partition % self._query.tasks if self._query.stateless else r.partition
+                parts.setdefault(owner, []).append(self._part(r, begins.get(r.partition, 0)))
+        return tuple(some[0] if len(some) == 1 else PartsInTurn(tuple(some)) for some in parts.values())
+
+    def _part(self, wanted: Range, begin: int) -> Part:
+        """One range: one task reads a partition, so that its records stay in their order."""
+        if wanted.start >= begin:
+            return KafkaPart(self._kafka, wanted)
+        assert self._archive is not None
+        # Imports Parquet's reader, which few queries need.
+        from pipelines.sources.archive_reader import archived_part
+
+        gone = replace(wanted, end=min(wanted.end, begin))
+        archived = archived_part(self._archive, open_archive(self._archive, self.topic), gone)
+        return PartsInTurn((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end))))
+
+
+def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
+    """Value bytes for each offset, from the range's first and last records; None if it holds no record."""
+
+    def sizes(start: int) -> list[int]:
+        with closing(reader.read(wanted.topic, wanted.partition, start=start, end=wanted.end)) as chunks:
+            return [len(record.value or b"") for record in islice(chain.from_iterable(chunks), _SAMPLED_RECORDS)]
+
+    first = sizes(wanted.start)
+    if len(first) < _SAMPLED_RECORDS:
+        # These are all of its records, as in a compacted topic, so the size is exact.
+        return sum(first) / wanted.offsets if first else None
+    # A few values among many nulls count with their own size: the next records may all have one.
+    samples = (first, sizes(wanted.end - _SAMPLED_RECORDS))
+    return max(fmean(filter(None, sample)) if any(sample) else 0.0 for sample in samples)
+
+
+def without_lost(planned: Planned, deleted: tuple[Range, ...], cut: tuple[Range, ...]) -> Planned:
+    """The batch over what is left of its input, `deleted` before it and `cut` off behind, to be planned anew under its number.
+
+    A task that had committed it before has recorded the end that is lost, so that only the next batch's positions are sure.
+    """
+    begins = {gone.partition: gone.end for gone in deleted}
+    ends = {gone.partition: gone.start for gone in cut}
+    ranges = []
+    for r in planned.ranges:
+        begin = max(r.start, begins.get(r.partition, 0))
+        end = ends.get(r.partition, max(r.end, begin))
+        ranges.append(replace(r, start=min(begin, end), end=end))
+    left = replace(planned, ranges=tuple(ranges), lost=deleted + cut)
+    return replace(left, floor=planned.batch, cut=planned.batch + 1) if cut else left

@@ -1,0 +1,1 @@
+"""The driver's JVM and Spark session."""

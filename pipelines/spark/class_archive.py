@@ -1,0 +1,71 @@
+"""The class data sharing archive of a driver's JVM. With it, a start takes about half the CPU time.
+
+There is one file for each Java, Spark and training run. A short run (`training`) makes it in a process of its own, because
+the JVM writes the archive when it exits. The JVM checks an archive and ignores one that does not fit, so a damaged file
+costs only time.
+
+This module does not import Spark, because every command that starts a driver looks for the archive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+
+import structlog
+
+from pipelines.child_environment import child_environment
+from pipelines.settings import Settings
+
+log = structlog.get_logger()
+_TIMEOUT_S = 600.0
+_TRAINING = "pipelines.engine.class_archive_job"
+_WORK_PREFIX = ".training-"
+
+
+def archive_path(settings: Settings, folder: Path) -> Path:
+    """Where the archive for these settings lies in `folder`, made or not."""
+    release = (settings.java_home / "release") if settings.java_home is not None else None
+    java = release.read_text() if release is not None and release.exists() else str(settings.java_home)
+    spark = find_spec("pyspark")
+    assert spark is not None
+    training = find_spec(_TRAINING)
+    assert training is not None and training.origin is not None
+    trained = Path(training.origin).read_text()
+    identity = json.dumps([java, metadata.version("pyspark"), spark.origin, trained])
+    return folder / f"spark-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.jsa"
+
+
+def is_made(archive: Path) -> bool:
+    """Whether the archive exists. Release 0.1.0 left an empty file after a failed attempt."""
+    return archive.is_file() and archive.stat().st_size > 0
+
+
+def is_supported(settings: Settings) -> bool:
+    """Whether this Java has the base archive that ours extends. The bundled Java has none."""
+    return settings.java_home is not None and (settings.java_home / "lib" / "server" / "classes.jsa").exists()
+
+
+def make_archive(settings: Settings, target: Path) -> None:
+    """Make the archive. A failure is logged and leaves no file. The caller excludes concurrent calls for one target."""
+    target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    prefix = f"{_WORK_PREFIX}{target.stem}-"
+    for abandoned in target.parent.glob(f"{prefix}*"):
+        shutil.rmtree(abandoned, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix=prefix, dir=target.parent) as work:
+        made = Path(work) / target.name
+        command = [sys.executable, "-m", _TRAINING, str(made)]
+        environment = child_environment(ROLLFORWARD_JAVA_HOME=str(settings.java_home or ""))
+        try:
+            subprocess.run(command, env=environment, check=True, capture_output=True, timeout=_TIMEOUT_S)
+            made.replace(target)
+        except (OSError, subprocess.SubprocessError) as error:
+            output = (getattr(error, "stderr", None) or b"")[-1000:].decode(errors="replace")
+            log.warning("cannot make the class archive; drivers start more slowly", error=str(error), output=output)

@@ -1,0 +1,1 @@
+"""Type-checks SQL expressions and compiles them."""

@@ -1,0 +1,132 @@
+"""How the values of a list become one type: the items of ARRAY, the values of MAP, the results of CASE, and IN.
+
+Numbers become the type that holds all of them, structs the one that has all fields. A literal string beside numbers,
+booleans or times is read as one of them, and is refused if it is none; what is beside a string is a string if it is a
+literal. NULL takes any type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from decimal import Decimal, InvalidOperation
+
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, reject
+from pipelines.sql.functions.registry import Value
+from pipelines.sql.limits import spend
+from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
+from pipelines.sql.parser.printer import print_tree
+from pipelines.sql.quoting import string_literal
+from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
+
+# Beyond any DOUBLE. The digits of a number in a string are written out, and '1e999999999' has a billion.
+EXPONENT_MAX = 1_000
+Literal = Callable[[str], Value]
+
+
+def coerced(values: Sequence[Value], nodes: Sequence[Node], number: Literal) -> tuple[list[Value], SqlType]:
+    """The values, literal strings read as what they stand beside, and the type of all; kind null if all are NULL.
+
+    `number` makes the value of a number's text.
+    """
+    others = [v.type for v in values if v.type.kind != "null" and v.words is None]
+    beside = others[0] if others else STRING
+    read = [_read(value, beside, number) if value.words is not None else value for value in values]
+    if beside == STRING:
+        read = [_told(value, node) for value, node in zip(read, nodes, strict=True)]
+    type_ = read[0].type
+    for value in read[1:]:
+        found = common(type_, value.type)
+        if found is None:
+            raise reject(
+                Code.TYPE_MISMATCH,
+                value.at,
+                f"this value is {value.type.sql}, but the values before it are {type_.sql}",
+                "CAST them to one type",
+            )
+        type_ = found
+    return read, type_
+
+
+def fitted(node: Node, wanted: SqlType) -> Node:
+    """The tree of a list, a map or a struct with literal strings in it read as the type that is wanted there."""
+    match node:
+        case Paren():
+            return replace(node, inner=fitted(node.inner, wanted))
+        case ArrayOf() if wanted.kind == "array":
+            return replace(node, items=tuple(_inner(item, wanted.inner[0]) for item in node.items))
+        case MapOf() if wanted.kind == "map":
+            return replace(node, values=tuple(_inner(value, wanted.inner[1]) for value in node.values))
+        case StructOf() if wanted.kind == "struct":
+            spend(len(wanted.names))
+            types = dict(zip(wanted.names, wanted.inner, strict=True))
+            pairs = zip(node.names, node.values, strict=True)
+            values = (_inner(value, types[name.text]) if name.text in types else value for name, value in pairs)
+            return replace(node, values=tuple(values))
+    return node
+
+
+def _inner(node: Node, wanted: SqlType) -> Node:
+    if not isinstance(node, Text) or not (wanted.is_number or wanted == BOOLEAN):
+        return fitted(node, wanted)
+    words = node.value.strip()
+    if wanted == BOOLEAN:
+        return Truth(_truth(node.value, node.at), at=node.at)
+    _number(words, node.at, wanted)
+    bare = Number(words.lstrip("+-"), at=node.at)
+    return Sign("-", bare, at=node.at) if words.startswith("-") else bare
+
+
+def _told(value: Value, node: Node) -> Value:
+    """A literal number or truth as the string that it is written as."""
+    bare = unwrapped(node)
+    literal = isinstance(bare, Number | Truth) or (
+        isinstance(bare, Sign) and isinstance(unwrapped(bare.operand), Number)
+    )
+    return Value(string_literal(_shown(bare)), STRING, value.at) if literal else value
+
+
+def _shown(node: Node) -> str:
+    """A literal number or boolean as text."""
+    text = print_tree(node)
+    return text.lower() if isinstance(node, Truth) else text
+
+
+def _read(value: Value, beside: SqlType, number: Literal) -> Value:
+    words = value.words or ""
+    if beside.is_number:
+        exact = _number(words, value.at, beside)
+        whole = exact == exact.to_integral_value() and "." not in words
+        return replace(number(f"{exact:f}" if whole or "e" not in words.lower() else words.strip()), at=value.at)
+    if beside == BOOLEAN:
+        return Value("true" if _truth(words, value.at) else "false", BOOLEAN, value.at)
+    if beside.is_time:
+        return Value(value.cast(beside), beside, value.at)
+    return value
+
+
+def _number(words: str, at: int, beside: SqlType) -> Decimal:
+    try:
+        number = Decimal(words.strip())
+    except InvalidOperation:
+        raise _invalid(words, at, beside) from None
+    if not number.is_finite() or abs(number.adjusted()) > EXPONENT_MAX:
+        raise _invalid(words, at, beside)
+    return number
+
+
+def _truth(words: str, at: int) -> bool:
+    told = next((word for word in ("true", "yes", "false", "no") if words and word.startswith(words.lower())), None)
+    if told is None:
+        raise _invalid(words, at, BOOLEAN)
+    return told in ("true", "yes")
+
+
+def _invalid(words: str, at: int, beside: SqlType) -> Refusal:
+    return reject(
+        Code.INVALID_LITERAL,
+        at,
+        f"'{words[:50]}' cannot be read as {beside.sql}",
+        "correct it, or CAST the other values to STRING",
+    )

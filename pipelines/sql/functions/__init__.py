@@ -1,0 +1,1 @@
+"""The scalar and table functions of the SQL dialect."""

@@ -1,0 +1,1 @@
+"""Turns SQL text into statement and expression trees."""

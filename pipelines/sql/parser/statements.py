@@ -1,0 +1,159 @@
+"""A script as statements, each with the text it was read from.
+
+Variables are ksqlDB's: `DEFINE name = 'value';` makes `${name}` stand for the value in every later statement, inside
+of strings and outside. An offset into a text with values in it is led back to the place in the script.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, MutableMapping
+from dataclasses import dataclass
+from itertools import islice
+
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, locate, nearest, reject
+from pipelines.sql.limits import SCRIPT_LENGTH_MAX, SUBSTITUTED_MAX
+from pipelines.sql.parser.statement import read_statement
+from pipelines.sql.parser.tokens import BOM, PIECE, read_statements, too_long
+from pipelines.sql.parser.tree import Define, Statement
+
+# Offset in the piece, offset in the script, and whether both move on together.
+Place = tuple[int, int, bool]
+# Skipped as a whole: trying again at each of its characters would take quadratic time.
+_UNREADABLE = re.compile(r"[0-9.]+")
+VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
+
+
+@dataclass(frozen=True)
+class Parsed:
+    """A statement, its text with variables replaced, and the line of the script it begins in.
+
+    Offsets in the tree count from `start` characters before the text.
+    """
+
+    statement: Statement
+    text: str
+    line: int
+    start: int = 0
+
+
+def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -> Iterator[Parsed]:
+    """The statements one by one, so that the ones before an error can run. DEFINE changes `variables` on the way.
+
+    Raises SqlError, and nothing else, at the statement that is wrong, with the place in `text`.
+    """
+    known = {} if variables is None else variables
+    text = text.removeprefix(BOM)
+    added, line, counted = 0, 1, 0
+    for start, end, _ in _pieces(text):
+        piece, places = _substituted(text, start, end, known)
+        added += len(piece) - (end - start)
+        if added > SUBSTITUTED_MAX:
+            message = f"variables add more than {SUBSTITUTED_MAX:,} characters to the script"
+            raise locate(text, reject(Code.SCRIPT_TOO_LARGE, end - 1, message, "split it, or shorten the variables"))
+        try:
+            cursors = read_statements(piece)
+            if not cursors:
+                continue
+            if len(cursors) > 1:
+                raise reject(
+                    Code.SYNTAX_ERROR,
+                    cursors[1].at,
+                    "a variable expands to more than one statement",
+                    "remove the semicolon from its value",
+                )
+            first = cursors[0].at
+            statement = read_statement(cursors[0])
+        except Refusal as refusal:
+            there = refusal.moved(_original(places, refusal.at, end))
+            error = locate(text, there)
+        else:
+            if isinstance(statement, Define):
+                _define(statement, known)
+            place = _original(places, first, end)
+            line, counted = line + text.count("\n", counted, place), place
+            yield Parsed(statement, piece[first:].rstrip().removesuffix(";").rstrip(), line, first)
+            continue
+        raise error
+
+
+def parse_statement(text: str) -> Parsed:
+    """The one statement of the text. Raises SqlError for none or more than one."""
+    if len(text) > SCRIPT_LENGTH_MAX:
+        raise locate(text, too_long(SCRIPT_LENGTH_MAX))
+    found = list(islice(parse_script(text), 2))
+    if len(found) != 1:
+        message = f"expected one statement, found {count_statements(text) if found else 0}"
+        raise locate(text, reject(Code.SYNTAX_ERROR, 0, message))
+    return found[0]
+
+
+def is_complete(text: str) -> bool:
+    """Whether the text ends with a semicolon that ends a statement, or holds none: then a shell may run it."""
+    return all(ended for _, _, ended in _pieces(text))
+
+
+def _define(statement: Define, variables: MutableMapping[str, str]) -> None:
+    if statement.value is None:
+        variables.pop(statement.name, None)
+    else:
+        variables[statement.name] = statement.value
+
+
+def _pieces(text: str) -> Iterator[tuple[int, int, bool]]:
+    """Start and end of each statement, and whether its semicolon ends it, which it then includes.
+
+    What does not lex belongs to the piece it stands in; a string, name or comment without end takes all that is left.
+    """
+    start = at = len(BOM) if text.startswith(BOM) else 0
+    empty = True
+    while at < len(text):
+        piece = PIECE.match(text, at)
+        empty = empty and piece is not None and piece.lastgroup == "space"
+        endless = text[at] in "'`\"" if piece is None else text.startswith("/*", at) and piece.lastgroup != "space"
+        skipped = piece or _UNREADABLE.match(text, at)
+        at = len(text) if endless else skipped.end() if skipped is not None else at + 1
+        if piece is not None and piece.group() == ";":
+            yield start, at, True
+            start, empty = at, True
+    if not empty:
+        yield start, len(text), False
+
+
+def _substituted(text: str, start: int, end: int, variables: MutableMapping[str, str]) -> tuple[str, list[Place]]:
+    """The piece with its variables replaced, and where its parts came from. Refuses an unknown variable."""
+    out, places, at = "", [], start
+    if text[start:end].lstrip()[:6].upper() != "DEFINE":
+        for match in VARIABLE.finditer(text, start, end):
+            name = match.group(1)
+            if name not in variables:
+                raise locate(
+                    text,
+                    reject(
+                        Code.UNKNOWN_VARIABLE,
+                        match.start(),
+                        f"unknown variable {name}",
+                        nearest(name, variables) or f"run DEFINE {name} = '...' first",
+                    ),
+                )
+            places.append((len(out), at, True))
+            out += text[at : match.start()]
+            places.append((len(out), match.start(), False))
+            out += variables[name]
+            if len(out) > SCRIPT_LENGTH_MAX:
+                raise locate(text, too_long(match.start()))
+            at = match.end()
+    places.append((len(out), at, True))
+    return out + text[at:end], places
+
+
+def _original(places: list[Place], at: int, end: int) -> int:
+    """The offset in the script that the offset `at` of a piece stands for; within a value, where its `${` stands."""
+    begins, from_, moves = max((place for place in places if place[0] <= at), default=places[0])
+    return min(from_ + (at - begins if moves else 0), end)
+
+
+def count_statements(text: str) -> int:
+    """How many statements the text holds, whatever they say."""
+    return sum(bool(text[start:end].strip(" \t\r\n;")) for start, end, _ in _pieces(text))

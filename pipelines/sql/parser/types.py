@@ -1,0 +1,54 @@
+"""Tokens to the tree of a type: `DECIMAL(10, 2)`, `MAP<STRING, ARRAY<INT>>`, `STRUCT<a INT, b STRING>`."""
+
+from __future__ import annotations
+
+from sqlglot.tokenizer_core import TokenType
+
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.names import RESERVED, Name
+from pipelines.sql.parser.nodes import TypeName
+from pipelines.sql.parser.tokens import Cursor
+
+NESTING_MAX = 20
+
+
+def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
+    """The type at the cursor, which goes past it. Whether there is such a type is the planner's question."""
+    at, word = cursor.at, cursor.word()
+    if cursor.is_type(TokenType.IDENTIFIER):
+        return TypeName(cursor.name("a type").text, at=at)
+    if not word or word in RESERVED:
+        raise cursor.unexpected("a type")
+    if depth > NESTING_MAX:
+        raise reject(Code.NESTING_TOO_DEEP, at, "the type is nested too deeply", f"use at most {NESTING_MAX} levels")
+    cursor.index += 1
+    if word in ("ARRAY", "MAP", "STRUCT") and cursor.accept_type(TokenType.LT):
+        names: list[Name] = []
+        inner: list[TypeName] = []
+        while not inner or cursor.accept_type(TokenType.COMMA):
+            if word == "STRUCT":
+                names.append(cursor.name("a field"))
+            inner.append(read_type(cursor, depth + 1))
+        cursor.expect_type(TokenType.GT, "> or ,")
+        return TypeName(word, None, tuple(inner), tuple(names), at=at)
+    return TypeName(word, read_numbers(cursor), at=at)
+
+
+def read_numbers(cursor: Cursor) -> tuple[int, ...] | None:
+    """`(10, 2)`, None if no parenthesis comes next."""
+    if not cursor.accept_type(TokenType.L_PAREN):
+        return None
+    numbers: list[int] = []
+    while not numbers or cursor.accept_type(TokenType.COMMA):
+        at = cursor.at
+        numbers.append(whole_number(cursor.expect_type(TokenType.NUMBER, "a number").text, at))
+    cursor.expect_type(TokenType.R_PAREN, ")")
+    return tuple(numbers)
+
+
+def whole_number(text: str, at: int, *, digits: int = 9) -> int:
+    """The value of a literal of at most so many digits."""
+    if not (text.isascii() and text.isdigit()) or len(text) > digits:
+        raise reject(Code.INVALID_LITERAL, at, f"expected an integer of at most {digits} digits, found {text[:50]}")
+    return int(text)

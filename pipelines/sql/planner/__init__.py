@@ -1,0 +1,1 @@
+"""Turns statement trees into plans."""

@@ -1,0 +1,160 @@
+"""How keys and values are written: the formats of a WITH, with ksqlDB's defaults and limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from pipelines.plan import Column, Source
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.planner.properties import Given, Properties, read_format, text_property
+from pipelines.sql.types import SqlType, parse_type
+
+KEY_FORMATS = ("kafka", "json", "delimited", "none")
+VALUE_FORMATS = ("json", "delimited", "kafka", "none")
+KAFKA_KEYS = ("string", "int", "bigint", "double")
+KAFKA_VALUES = ("string", "int", "bigint", "double", "bytes")
+# What WRAP_SINGLE_VALUE is where a session's setting says it: bare, if there is one column and the format is JSON.
+BARE_IF_SINGLE = "single"
+_DELIMITERS = {"SPACE": " ", "TAB": "\t"}
+
+
+@dataclass(frozen=True)
+class Formats:
+    """See `plan.Source`. An empty format is not given."""
+
+    key: str = ""
+    value: str = ""
+    key_delimiter: str = ","
+    value_delimiter: str = ","
+    wrapped: bool = True
+
+
+def formats_of(source: Source) -> Formats:
+    """Those of a source."""
+    return Formats(source.key_format, source.value_format, source.key_delimiter, source.value_delimiter)
+
+
+def read_formats(properties: Properties, inherited: Formats) -> Formats:
+    """What a WITH says; a query's result has its source's formats where it says nothing."""
+    both = properties.get("FORMAT")
+    for name in ("KEY_FORMAT", "VALUE_FORMAT"):
+        if both is not None and name in properties:
+            message = f"{name} cannot be combined with FORMAT"
+            hint = "FORMAT covers key and value; replace it with KEY_FORMAT and VALUE_FORMAT to set them separately"
+            raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, hint)
+    given = properties if both is None else {**properties, "KEY_FORMAT": both, "VALUE_FORMAT": both}
+    key = read_format(given, "KEY_FORMAT", KEY_FORMATS)
+    value = read_format(given, "VALUE_FORMAT", VALUE_FORMATS)
+    return Formats(
+        key or inherited.key,
+        value or inherited.value,
+        _delimiter(properties, "KEY_DELIMITER", inherited.key_delimiter if key is None else ","),
+        _delimiter(properties, "VALUE_DELIMITER", inherited.value_delimiter if value is None else ","),
+        _wrapped(properties.get("WRAP_SINGLE_VALUE")),
+    )
+
+
+def checked(
+    formats: Formats, columns: Sequence[Column], properties: Properties, at: int, what: str, *, computed: bool
+) -> Formats:
+    """The formats if the columns can be written in them. `what` is stream or table, `at` where columns are named.
+
+    A `computed` relation without keys takes no key format; a stream that is read has one for the queries over it.
+    """
+    keys = [column for column in columns if column.key]
+    values = [column for column in columns if not column.key]
+    given = properties.get("KEY_FORMAT") or properties.get("FORMAT")
+    if not keys:
+        if computed and "KEY_FORMAT" in properties and formats.key != "none":
+            raise reject(
+                Code.CONFLICTING_PROPERTIES,
+                given.at if given else at,
+                f"KEY_FORMAT is set, but the {what} has no key",
+                "remove KEY_FORMAT, or add PARTITION BY",
+            )
+    elif formats.key == "none":
+        if given is not None:
+            _check("none", keys, KAFKA_KEYS, given.value_at, "key")
+        formats = replace(formats, key="kafka")
+    for side in ("key", "value"):
+        form = getattr(formats, side)
+        if (delimiter := properties.get(f"{side.upper()}_DELIMITER")) is not None and form != "delimited":
+            raise reject(
+                Code.CONFLICTING_PROPERTIES,
+                delimiter.at,
+                f"{side.upper()}_DELIMITER applies only to DELIMITED, not {form.upper()}",
+                "remove it, or change the format",
+            )
+    _check(formats.key, keys, KAFKA_KEYS, at, "key")
+    _check(formats.value, values, KAFKA_VALUES, at, "value")
+    wrapping = properties.get("WRAP_SINGLE_VALUE")
+    if wrapping is not None and wrapping.value == BARE_IF_SINGLE:
+        formats = replace(formats, wrapped=formats.value != "json" or len(values) != 1)
+    elif wrapping is not None:
+        _check_wrapping(formats, values, wrapping)
+    return formats
+
+
+def _check_wrapping(formats: Formats, values: Sequence[Column], wrapping: Given) -> None:
+    if len(values) != 1:
+        raise reject(
+            Code.CONFLICTING_PROPERTIES,
+            wrapping.at,
+            f"WRAP_SINGLE_VALUE needs exactly one value column, not {len(values)}",
+            "remove WRAP_SINGLE_VALUE",
+        )
+    if formats.value in ("delimited", "kafka") and formats.wrapped:
+        message = f"a {formats.value.upper()} value has no object to wrap its column in"
+        raise reject(Code.CONFLICTING_PROPERTIES, wrapping.at, message, "remove WRAP_SINGLE_VALUE")
+
+
+def _check(form: str, columns: Sequence[Column], kafka: tuple[str, ...], at: int, side: str) -> None:
+    """Reject the `side` columns, key or value, if the format cannot hold them."""
+    what, hint = f"{side} format {form.upper()}", f"use {side}_format='json' in WITH"
+    for column in columns if side == "key" else ():
+        if "map<" in column.type:
+            message = f"key column {column.name} contains a MAP, and equal maps can serialize to different bytes"
+            raise reject(Code.INVALID_KEY, at, message, "use a STRUCT, or the sorted array from ENTRIES(map, true)")
+    if form == "none" and columns:
+        raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {columns[0].name}", hint)
+    if form == "kafka" and len(columns) > 1:
+        message = f"{what} holds one column, but the {side} has {len(columns)}"
+        raise reject(Code.FORMAT_MISMATCH, at, message, hint)
+    for column in columns:
+        type_ = parse_type(column.type)
+        if (form == "kafka" and column.type not in kafka) or (form == "delimited" and type_.is_nested):
+            raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {column.name} of type {type_.sql}", hint)
+        if form == "json" and any(part.inner[0].kind != "string" for part in _maps(type_)):
+            message = f"{what} cannot hold column {column.name}: JSON object keys are strings"
+            raise reject(Code.FORMAT_MISMATCH, at, message, "use MAP<STRING, ...>")
+
+
+def _maps(type_: SqlType) -> Iterator[SqlType]:
+    """The maps in a type."""
+    if type_.kind == "map":
+        yield type_
+    for inner in type_.inner:
+        yield from _maps(inner)
+
+
+def _wrapped(given: Given | None) -> bool:
+    if given is None:
+        return True
+    text = str(given.value).lower()
+    if text not in ("true", "false", BARE_IF_SINGLE):
+        raise reject(Code.INVALID_PROPERTY, given.value_at, "WRAP_SINGLE_VALUE must be true or false")
+    return text == "true"
+
+
+def _delimiter(properties: Properties, name: str, default: str) -> str:
+    found = text_property(properties, name)
+    if found is None:
+        return default
+    text, at = found
+    text = _DELIMITERS.get(text.upper(), text)
+    if not found[0].strip() or len(text) != 1:
+        hint = "write 'SPACE' for a space and 'TAB' for a tab"
+        raise reject(Code.INVALID_PROPERTY, at, f"{name} must be one visible character, such as '|'", hint)
+    return text

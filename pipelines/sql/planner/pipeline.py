@@ -1,0 +1,217 @@
+"""A file of statements as a pipeline."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipelines import names
+from pipelines.plan import Query, Source
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, locate, nearest, reject
+from pipelines.sql.limits import QUERIES_MAX, planning_budget
+from pipelines.sql.names import PLAN_NAME
+from pipelines.sql.parser.printer import print_tree
+from pipelines.sql.parser.statement import NOT_YET, READERS, read_statement
+from pipelines.sql.parser.tokens import BOM, Cursor, read_statements
+from pipelines.sql.parser.tree import CreateAs, CreateSource, CreateType, InsertSelect
+from pipelines.sql.planner.catalog import Relations
+from pipelines.sql.planner.create_source import define
+from pipelines.sql.planner.named_types import OWN, with_types
+from pipelines.sql.planner.query import Planned, plan_create, plan_insert, plan_name
+from pipelines.sql.types import CASE_HINT, named_type
+
+TOPIC_LENGTH_MAX = 249
+TOPIC_HINT = "choose another topic with KAFKA_TOPIC"
+SHELL_HINT = "run it in `rollforward sql`"
+OTHER_STATEMENTS = {
+    "ALTER": SHELL_HINT,
+    "DEFINE": "variables work only in `rollforward sql`",
+    "DROP": "use `rollforward drop`, or run it in `rollforward sql`",
+    "SELECT": "put CREATE STREAM name AS or CREATE TABLE name AS before it",
+    "SET": "write the setting as a WITH property",
+}
+
+
+@dataclass(frozen=True)
+class Pipeline:
+    """Streams and queries that are deployed together, in the order of the text."""
+
+    name: str
+    sources: tuple[Source, ...]
+    queries: tuple[Query, ...]
+
+
+def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
+    """The pipeline that the text defines.
+
+    `default_tasks` is the number of state partitions of each query, and of its result topic unless the statement
+    says otherwise. Raises SqlError, and nothing else, for any text that is not a pipeline; ValueError if `pipeline`
+    is not of `[a-z0-9_]+` or `default_tasks` is below 1.
+    """
+    if not PLAN_NAME.fullmatch(pipeline):
+        raise ValueError(f"a pipeline name may contain only a-z, 0-9 and _, pipeline={pipeline!r}")
+    if default_tasks < 1:
+        raise ValueError(f"a query needs at least one task, default_tasks={default_tasks}")
+    text = text.removeprefix(BOM)
+    try:
+        with planning_budget():
+            return _Reader(pipeline, default_tasks).read(text)
+    except Refusal as refusal:
+        error = locate(text, refusal)
+    raise error
+
+
+class _Reader:
+    """Reads statement after statement and remembers what they define."""
+
+    def __init__(self, pipeline: str, default_tasks: int) -> None:
+        self.pipeline = pipeline
+        self.default_tasks = default_tasks
+        self.relations = Relations()
+        self.sources: list[Source] = []
+        self.queries: list[Query] = []
+        self.places: list[int] = []
+        self.types: dict[str, str] = {}
+
+    def read(self, text: str) -> Pipeline:
+        for cursor in read_statements(text):
+            self._statement(cursor)
+        if not self.queries:
+            raise reject(
+                Code.NO_QUERY,
+                0,
+                "the file contains no query",
+                "add a CREATE STREAM or CREATE TABLE ... AS SELECT statement",
+            )
+        self._check_own_topics()
+        return Pipeline(self.pipeline, tuple(self.sources), tuple(self.queries))
+
+    def _statement(self, cursor: Cursor) -> None:
+        _check_words(cursor)
+        statement = with_types(read_statement(cursor), self.types)
+        if isinstance(statement, InsertSelect):
+            number = sum(query.name.startswith("insert_") for query in self.queries)
+            self._query(plan_insert(statement, self.relations, name=f"insert_{number}"), statement.name.at)
+            return
+        if isinstance(statement, CreateType):
+            self._type(statement)
+            return
+        if not isinstance(statement, CreateSource | CreateAs):
+            raise reject(
+                Code.STATEMENT_NOT_ALLOWED,
+                statement.at,
+                "a pipeline file may contain only CREATE and INSERT INTO ... SELECT",
+                SHELL_HINT,
+            )
+        name = statement.name
+        if self.relations.find(name.text) is not None:
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
+        if isinstance(statement, CreateAs):
+            self._create_as(statement)
+        else:
+            relation = define(statement)
+            self.relations.add(relation)
+            self.sources.append(relation.source)
+
+    def _type(self, statement: CreateType) -> None:
+        name = statement.name
+        if name.text in self.types or name.text in OWN:
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
+        named_type(statement.type)
+        self.types[name.text] = print_tree(statement.type)
+
+    def _create_as(self, statement: CreateAs) -> None:
+        name = statement.name
+        query_name = plan_name(name)
+        if any(query.name == query_name for query in self.queries):
+            raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", CASE_HINT)
+        if len(names.changelog_topic(self.pipeline, query_name)) > TOPIC_LENGTH_MAX:
+            raise reject(
+                Code.INVALID_NAME,
+                name.at,
+                f"the name is too long: its topic names would exceed {TOPIC_LENGTH_MAX} characters",
+                "shorten it",
+            )
+        topic = f"{self.pipeline}-{query_name}"
+        planned = plan_create(statement, self.relations, topic=topic, tasks=self.default_tasks)
+        self._check_topic(planned.query, name.at)
+        self._query(planned, name.at)
+        self.relations.add(planned.relation)
+
+    def _query(self, planned: Planned, at: int) -> None:
+        if len(self.queries) == QUERIES_MAX:
+            message = f"a pipeline may have at most {QUERIES_MAX:,} queries"
+            raise reject(Code.QUERY_TOO_LARGE, at, message, "split the file into several pipelines")
+        if planned.query.source.topic == planned.query.output_topic:
+            raise reject(
+                Code.TOPIC_CONFLICT,
+                at,
+                f"the query would write to its own input topic '{planned.query.output_topic}'",
+                "write to another topic",
+            )
+        if any(query.name == planned.query.name for query in self.queries):
+            raise reject(
+                Code.ALREADY_EXISTS,
+                at,
+                f"two queries are named {planned.query.name}",
+                "rename one, for INSERT INTO with QUERY_ID",
+            )
+        self.queries.append(planned.query)
+        self.places.append(at)
+
+    def _check_topic(self, query: Query, at: int) -> None:
+        """A result topic is nobody else's: two writers would mix their records, a reader would feed on itself."""
+        topic = query.output_topic
+        if topic.startswith("_"):
+            raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is reserved because it starts with _", TOPIC_HINT)
+        for other in self.queries:
+            if topic == other.output_topic:
+                raise reject(
+                    Code.TOPIC_CONFLICT, at, f"topic '{topic}' is already the output of {other.name}", TOPIC_HINT
+                )
+        if topic in (source.topic for source in self.sources):
+            raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is an input of this pipeline", TOPIC_HINT)
+
+    def _check_own_topics(self) -> None:
+        """When all queries are known: a result among the state of any of them would be read as state."""
+        own = names.own_topics(self.pipeline, (query.name for query in self.queries))
+        for query, at in zip(self.queries, self.places, strict=True):
+            if query.output_topic in own:
+                raise reject(
+                    Code.TOPIC_CONFLICT,
+                    at,
+                    f"topic '{query.output_topic}' holds state or dead letters of {self.pipeline}",
+                    TOPIC_HINT,
+                )
+
+
+def _check_words(cursor: Cursor) -> None:
+    """Refuse at once what a file that is its own definition does not hold."""
+    at, word = cursor.at, cursor.word()
+    if word not in ("CREATE", "INSERT"):
+        if word in NOT_YET:
+            raise reject(Code.UNSUPPORTED_FEATURE, at, *NOT_YET[word])
+        if word in READERS:
+            message = f"{word} is not allowed in a pipeline file"
+            raise reject(Code.STATEMENT_NOT_ALLOWED, at, message, OTHER_STATEMENTS.get(word, SHELL_HINT))
+        raise cursor.unexpected("CREATE", nearest(word, ["CREATE"]))
+    if word == "INSERT" and "VALUES" in (cursor.word(ahead) for ahead in range(len(cursor.tokens))):
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED, at, "INSERT INTO ... VALUES is not allowed in a pipeline file", SHELL_HINT
+        )
+    if cursor.word(1) == "OR":
+        place = cursor.tokens[1].start
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            place,
+            "OR REPLACE is not allowed in a pipeline file",
+            "remove it; a file is always deployed as a whole",
+        )
+    if cursor.word(2) == "IF" and cursor.word(3) == "NOT":
+        place = cursor.tokens[2].start
+        raise reject(
+            Code.STATEMENT_NOT_ALLOWED,
+            place,
+            "IF NOT EXISTS is not allowed in a pipeline file",
+            "remove it; deploying the same file again changes nothing",
+        )

@@ -1,0 +1,369 @@
+"""From the tree of a statement to a plan: names are looked up in a catalogue, expressions become Spark SQL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.expressions.casting import cast_text
+from pipelines.sql.expressions.compiler import RowExpressions, ungrouped_aggregate
+from pipelines.sql.functions.registry import AGGREGATES
+from pipelines.sql.functions.table import table_calls
+from pipelines.sql.limits import check_plan, planning_budget
+from pipelines.sql.names import PLAN_NAME, Name, plan_word
+from pipelines.sql.parser.nodes import Call, walk
+from pipelines.sql.parser.printer import print_tree
+from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, CreateAs, InsertSelect, Item, Select
+from pipelines.sql.planner.aggregation import require_undoable
+from pipelines.sql.planner.catalog import Catalogue, Relation, require
+from pipelines.sql.planner.create_source import read_timestamp
+from pipelines.sql.planner.formats import checked, formats_of, read_formats
+from pipelines.sql.planner.group_by import Computation, plan_table
+from pipelines.sql.planner.projection import plan_projection
+from pipelines.sql.planner.properties import (
+    INSERT_PROPERTIES,
+    QUERY_PROPERTIES,
+    Properties,
+    check_properties,
+    read_emission,
+    read_on_error,
+    read_partitions,
+    read_topic,
+    text_property,
+)
+from pipelines.sql.quoting import string_literal
+from pipelines.sql.time_pattern import spark_problem
+from pipelines.sql.types import SqlType, common, parse_type
+from statestore.spaces.base import OWN_SPACES
+
+
+@dataclass(frozen=True)
+class Planned:
+    """A query and the relation that it fills, which for INSERT INTO is the one it was before."""
+
+    query: Query
+    relation: Relation
+
+
+@planning_budget()
+def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int) -> Planned:
+    """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table."""
+    name = plan_name(statement.name)
+    computed, relation = _compute(statement.query, statement.kind, catalogue, statement.name.text)
+    source = relation.source
+    properties = check_properties(statement.properties, QUERY_PROPERTIES)
+    at = computed.key_at[min(1, len(computed.key_at) - 1)] if computed.key_at else statement.query.at
+    what = statement.kind.lower()
+    formats = checked(
+        read_formats(properties, formats_of(source)), computed.columns, properties, at, what, computed=True
+    )
+    given_topic = read_topic(properties)
+    stateless = not computed.aggregates
+    kept_type, kept_ms = _kept_window(statement.query, source)
+    emission = read_emission(properties)
+    query = Query(
+        name=name,
+        sql=print_tree(statement),
+        source=source,
+        where=computed.where,
+        group_by=computed.keys,
+        aggregates=computed.aggregates,
+        having=computed.having,
+        tables=computed.tables,
+        outputs=_typed(computed.outputs, formats.value, computed.columns),
+        key_format=formats.key,
+        output_topic=given_topic[0] if given_topic else topic,
+        output_partitions=read_partitions(properties) or (0 if stateless else tasks),
+        tasks=0 if stateless else tasks,
+        window=computed.window,
+        emission=EVERY_RECORD if stateless else emission,
+        value_format=formats.value,
+        key_delimiter=formats.key_delimiter,
+        value_delimiter=formats.value_delimiter,
+        wrapped=formats.wrapped,
+        changelog=relation.kind == TABLE,
+        timestamp=_timestamp(properties, computed),
+        keeps_window=bool(kept_type),
+        on_error=read_on_error(properties),
+        base64_keys=_in_base64(formats.key, computed),
+    )
+    check_plan(query, statement.query.at)
+    window = computed.window
+    result = Source(
+        statement.name.text,
+        query.output_topic,
+        formats.value,
+        computed.columns,
+        formats.key,
+        formats.key_delimiter,
+        formats.value_delimiter,
+        formats.wrapped,
+        window_type=window.kind if window is not None else kept_type,
+        window_ms=window.size_ms if window is not None else kept_ms,
+    )
+    windowed = bool(result.window_type)
+    relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
+    return Planned(query, relation)
+
+
+def _kept_window(select: Select, source: Source) -> tuple[str, int]:
+    """The type and size of the source's window if results stay in it. A new key replaces the key and its window."""
+    rekeyed = select.group_by is not None or select.partition_by is not None
+    return ("", 0) if rekeyed else (source.window_type, source.window_ms)
+
+
+def _timestamp(properties: Properties, computed: Computation) -> str | None:
+    """The expression of the results' time, if TIMESTAMP names one of their columns."""
+    name, pattern = read_timestamp(properties, computed.columns)
+    if name is None:
+        return None
+    if computed.aggregates:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            properties["TIMESTAMP"].at,
+            "the TIMESTAMP property is not supported on an aggregation",
+            "set it on the source instead",
+        )
+    texts = {output.name: output.expression for output in computed.outputs}
+    texts |= {key.name: key.expression for key in computed.keys}
+    if pattern is None:
+        return texts[name]
+    if problem := spark_problem(pattern, reads=True):
+        raise reject(Code.INVALID_TIME_PATTERN, properties["TIMESTAMP_FORMAT"].at, problem)
+    return f"unix_millis(try_to_timestamp({texts[name]}, {string_literal(pattern)}))"
+
+
+@planning_budget()
+def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> Planned:
+    """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given."""
+    target = require(catalogue, statement.name, "stream")
+    if target.kind == TABLE:
+        raise reject(
+            Code.WRONG_SOURCE_KIND,
+            statement.name.at,
+            f"{target.name} is a table, and INSERT INTO ... SELECT writes to streams",
+            "use CREATE TABLE ... AS SELECT",
+        )
+    computed, relation = _compute(statement.query, STREAM, catalogue, target.name)
+    _require_same(computed.columns, target, statement)
+    sink = target.source
+    if (sink.window_type, sink.window_ms) != _kept_window(statement.query, relation.source):
+        raise reject(
+            Code.INSERT_MISMATCH,
+            statement.query.at,
+            f"the query's rows and {target.name} differ in window type or size",
+            "insert into a stream with the same window as the rows",
+        )
+    properties = check_properties(statement.properties, INSERT_PROPERTIES)
+    query_id = text_property(properties, "QUERY_ID")
+    if query_id is not None:
+        name = _given_name(*query_id)
+    query = Query(
+        name=name,
+        sql=print_tree(statement),
+        source=relation.source,
+        where=computed.where,
+        group_by=computed.keys,
+        aggregates=(),
+        having=None,
+        tables=computed.tables,
+        outputs=_typed(_widened(computed, target), sink.value_format, target.source.columns),
+        key_format=target.key_format or "kafka",
+        output_topic=target.source.topic,
+        output_partitions=0,
+        tasks=0,
+        emission=EVERY_RECORD,
+        value_format=sink.value_format,
+        key_delimiter=sink.key_delimiter,
+        value_delimiter=sink.value_delimiter,
+        wrapped=sink.wrapped,
+        keeps_window=bool(sink.window_type),
+        on_error=read_on_error(properties),
+        base64_keys=_in_base64(target.key_format, computed),
+    )
+    check_plan(query, statement.query.at)
+    return Planned(query, target)
+
+
+def _in_base64(key_format: str, computed: Computation) -> bool:
+    return key_format == "delimited" and any(key.type == "bytes" for key in computed.keys)
+
+
+def _typed(outputs: tuple[Output, ...], form: str, columns: Sequence[Column]) -> tuple[Output, ...]:
+    """The outputs with their types where the format has to know them: KAFKA of all, DELIMITED of bytes."""
+    types = {column.name: column.type for column in columns}
+    known = {name: kind for name, kind in types.items() if form == "kafka" or (form, kind) == ("delimited", "bytes")}
+    return tuple(replace(each, type=known.get(each.name, each.type)) for each in outputs)
+
+
+def _widened(computed: Computation, target: Relation) -> tuple[Output, ...]:
+    """The outputs in the types of the target, which may be wider."""
+    found = {column.name: column.type for column in computed.columns}
+    wanted = {column.name: column.type for column in target.source.columns}
+    return tuple(
+        Output(each.name, cast_text(each.expression, parse_type(found[each.name]), parse_type(wanted[each.name])))
+        for each in computed.outputs
+    )
+
+
+def plan_name(name: Name) -> str:
+    """The name of the query that makes it: lower case, and part of topics, groups and folders."""
+    return plan_word(name.text)
+
+
+def _given_name(name: str, at: int) -> str:
+    """The name that QUERY_ID gives."""
+    if not PLAN_NAME.fullmatch(name.lower()):
+        raise reject(Code.INVALID_NAME, at, f"QUERY_ID may contain only letters, digits and _, not '{name[:50]}'")
+    if name.lower() in OWN_SPACES:
+        raise reject(
+            Code.RESERVED_NAME, at, f"query id {name} is reserved for an internal store", "choose another QUERY_ID"
+        )
+    return name.lower()
+
+
+def _compute(select: Select, kind: str, catalogue: Catalogue, target: str) -> tuple[Computation, Relation]:
+    try:
+        relation = require(catalogue, select.source.name)
+        _check_clauses(select, kind, relation)
+        alias = select.source.alias or select.source.name
+        rows = RowExpressions(relation.source, alias.text)
+        plan = plan_projection if select.group_by is None else plan_table
+        computed = plan(select, rows, target=target)
+    except RecursionError:
+        raise reject(
+            Code.NESTING_TOO_DEEP,
+            select.at,
+            "an expression is nested too deeply",
+            "compute part of it in an earlier query",
+        ) from None
+    return computed, replace(relation, source=replace(relation.source, places=rows.places))
+
+
+def _check_clauses(select: Select, kind: str, relation: Relation) -> None:
+    is_table = select.group_by is not None or relation.kind == TABLE
+    if relation.windowed and not relation.source.window_type:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.source.name.at,
+            f"{relation.name} was created by an older version that did not record its window",
+            "drop it and create it again",
+        )
+    if relation.source.window_type and relation.kind == TABLE and (clause := select.group_by) is not None:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            clause.at,
+            f"GROUP BY is not supported over the windowed table {relation.name}",
+            "aggregate its source, or declare a stream over its topic with WINDOW_TYPE",
+        )
+    if kind == STREAM and is_table:
+        at = select.group_by.at if select.group_by is not None else select.source.name.at
+        raise reject(
+            Code.WRONG_RESULT_KIND,
+            at,
+            "a query that has GROUP BY or reads a table yields a table, not a stream",
+            "write CREATE TABLE ... AS SELECT",
+        )
+    for call in _aggregates(select) if select.group_by is None else ():
+        raise ungrouped_aggregate(call)
+    if kind == TABLE and not is_table:
+        raise reject(
+            Code.WRONG_RESULT_KIND,
+            select.tail_at,
+            "a table over a stream needs GROUP BY",
+            "add GROUP BY, or write CREATE STREAM ... AS SELECT",
+        )
+    if select.group_by is not None and relation.kind == TABLE:
+        if select.window is not None:
+            raise reject(
+                Code.UNSUPPORTED_FEATURE,
+                select.window.at,
+                f"WINDOW needs a stream, and {relation.name} is a table",
+                "remove WINDOW, or aggregate a stream",
+            )
+        require_undoable(select)
+    if relation.kind == TABLE:
+        _refuse_table_functions(select)
+    if kind == TABLE and select.partition_by is not None:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.partition_by.at,
+            "PARTITION BY is not supported for tables",
+            "use GROUP BY to change a table's key",
+        )
+    _check_end(select)
+
+
+def _aggregates(select: Select) -> Iterator[Call]:
+    nodes = (item.expression for item in select.items if isinstance(item, Item))
+    calls = (part for node in nodes for part in walk(node) if isinstance(part, Call))
+    return (call for call in calls if call.function in AGGREGATES)
+
+
+def _refuse_table_functions(select: Select) -> None:
+    for item in select.items:
+        for call in table_calls(item.expression) if isinstance(item, Item) else ():
+            raise reject(
+                Code.MISPLACED_TABLE_FUNCTION,
+                call.at,
+                f"{call.function} cannot read a table, because it would yield several rows for one key",
+                "read the topic as a stream",
+            )
+
+
+def _check_end(select: Select) -> None:
+    if select.emit == FINAL:
+        raise reject(Code.UNSUPPORTED_FEATURE, select.emit_at, "EMIT FINAL is not supported", "use EMIT CHANGES")
+    if select.limit is not None:
+        raise reject(
+            Code.UNSUPPORTED_FEATURE,
+            select.limit_at,
+            "LIMIT is not supported in a continuous query",
+            "remove it; only pull queries take LIMIT",
+        )
+
+
+def _require_same(columns: Sequence[Column], target: Relation, statement: InsertSelect) -> None:
+    """The result must have the target's columns: names, which are keys, and types that are the same or narrower."""
+    found = {column.name: column for column in columns}
+    wanted = {column.name: column for column in target.source.columns}
+    at = statement.query.at
+    for name in (*wanted, *found):
+        if name not in found:
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} of {target.name} is not selected",
+                f"select a value AS {name}, or CAST(NULL AS type) AS {name}",
+            )
+        if name not in wanted:
+            raise reject(
+                Code.INSERT_MISMATCH, at, f"{target.name} has no column {name}", f"its columns are {', '.join(wanted)}"
+            )
+        is_, shall = found[name], wanted[name]
+        if is_.key != shall.key:
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} is a key in {'the query' if is_.key else target.name} only",
+                f"give the query the key of {target.name} with PARTITION BY",
+            )
+        if is_.type != shall.type and (is_.key or not _widens(parse_type(is_.type), parse_type(shall.type))):
+            raise reject(
+                Code.INSERT_MISMATCH,
+                at,
+                f"column {name} is {parse_type(is_.type).sql} in the query but {parse_type(shall.type).sql} in {target.name}",
+                "use CAST",
+            )
+
+
+def _widens(source: SqlType, target: SqlType) -> bool:
+    order = ["int", "bigint", "decimal", "double"]
+    if not (source.is_number and target.is_number):
+        return False
+    if target.kind == "decimal":
+        return common(source, target) == target
+    return order.index(source.kind) <= order.index(target.kind)

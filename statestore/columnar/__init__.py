@@ -1,0 +1,1 @@
+"""Records and entries as Arrow columns, and the compiled loops over them."""

@@ -1,0 +1,1 @@
+"""The commit coordinator behind `StreamTask`, for programs with their own consumer loop."""

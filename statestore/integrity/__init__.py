@@ -1,0 +1,1 @@
+"""Store checksums, and verification against the changelog and snapshots."""

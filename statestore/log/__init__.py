@@ -1,0 +1,1 @@
+"""The Kafka topics that hold a query's commits and state changes."""

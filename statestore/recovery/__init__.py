@@ -1,0 +1,5 @@
+"""Brings a task's store to its committed version: gathers facts, picks a strategy and runs it."""
+
+from statestore.runtime.aliases import forward_names
+
+__getattr__ = forward_names(__name__, "statestore.recovery.replay", ("stored_entries", "require_no_records"))

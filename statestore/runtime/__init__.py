@@ -1,0 +1,1 @@
+"""Process-wide helpers: clock, logging, memory allocator and timeouts."""

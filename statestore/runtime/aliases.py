@@ -1,0 +1,44 @@
+"""Keeps the old import paths of moved modules working, without importing anything before it is asked for."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+
+class _Aliases(MetaPathFinder, Loader):
+    def __init__(self, moved: Mapping[str, str]) -> None:
+        self._moved = moved
+        self._packages = {name.rpartition(".")[0] for name in moved}
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname in self._moved or fullname in self._packages:
+            return ModuleSpec(fullname, self, is_package=fullname in self._packages)
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        if module.__name__ in self._moved:
+            sys.modules[module.__name__] = import_module(self._moved[module.__name__])
+
+
+def alias_modules(moved: Mapping[str, str]) -> None:
+    """Make each old module name import the very module that it maps to."""
+    sys.meta_path.append(_Aliases(moved))
+
+
+def forward_names(package: str, module: str, names: Sequence[str]) -> Callable[[str], Any]:
+    """A `__getattr__` for a package that used to be one module: `names` come from `module`."""
+
+    def get(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(module), name)
+
+    return get

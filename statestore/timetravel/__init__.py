@@ -1,0 +1,1 @@
+"""Past versions of a store: which can be reached, and how one is built."""
