@@ -97,3 +97,8 @@ def spark_socket_folder() -> Path:
 def socket_prefix(states: Path, pipeline: str) -> str:
     """First part of the names of a pipeline's sockets, the same for every driver of it on this machine."""
     return hashlib.sha256(f"{states}/{pipeline}".encode()).hexdigest()[:12]
+
+
+def internal_topic(pipeline: str, stage: str) -> str:
+    """The rows that a stage hands to the next."""
+    return f"{pipeline}-{stage}-rows"

@@ -48,6 +48,8 @@ DRIVER_POINTS = (
 START_POINTS = ("driver.before-own",)
 # Of a Spark worker: the server has the whole attempt, and Spark does not know it yet.
 WORKER_POINTS = ("worker.staged",)
+# Met only where Spark segments split an attempt into parts.
+PART_POINTS = ("stage.part-closed",)
 # Met only where a driver computes a batch itself.
 SMALL_POINTS = ("driver.small",)
 # Met only where a period is computed again.
@@ -165,6 +167,7 @@ PROGRAM_POINTS = (
     "program.applied",
 )
 ALL_POINTS = (
+    *PART_POINTS,
     *SMALL_POINTS,
     *REFUSE_POINTS,
     *RECOMPUTE_POINTS,

@@ -30,12 +30,12 @@ from statestore.builder import StoreBuilder
 from statestore.cache.record_cache import RecordCache
 from statestore.config import StreamConfig
 from statestore.context import Headers, RecordContext
-from statestore.embedded.inputs import LostInput
 from statestore.embedded.record_collector import Output
 from statestore.embedded.restore import RestorePlan
 from statestore.embedded.session import Committed, Store, TaskParts, TaskSession
 from statestore.errors import Fenced, InvariantBroken, RollforwardError, Unavailable
 from statestore.failpoints import reach
+from statestore.inputs import LostInput
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
 from statestore.kafka.refusals import refusal
 from statestore.kinds.base import Kind

@@ -62,9 +62,9 @@ def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
 
 
 @pytest.fixture(scope="session")
-def kafka(stack: Stack) -> str:
-    """Bootstrap servers of the session's broker."""
-    return stack.status().bootstrap_servers or ""
+def kafka(request: pytest.FixtureRequest) -> str:
+    """Bootstrap servers of the session's broker, or of a running one that ROLLFORWARD_TEST_KAFKA names."""
+    return os.environ.get("ROLLFORWARD_TEST_KAFKA") or request.getfixturevalue("stack").status().bootstrap_servers
 
 
 @pytest.fixture(scope="session")

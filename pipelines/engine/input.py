@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 
@@ -42,18 +43,20 @@ class Part(Protocol):
 
 @dataclass(frozen=True)
 class KafkaPart:
-    """A range of a partition in Kafka."""
+    """A range of a partition in Kafka, with the records' `headers` if asked for."""
 
     kafka: KafkaConfig
     range: Range
+    headers: bool = False
 
     @property
     def size(self) -> int:
         return self.range.offsets
 
     def records(self) -> Iterator[Records]:
-        wanted = self.range
-        yield from BlockReader(self.kafka).read(wanted.topic, wanted.partition, start=wanted.start, end=wanted.end)
+        wanted, reader = self.range, BlockReader(self.kafka)
+        read = partial(reader.read_once, headers=True) if self.headers else reader.read
+        yield from read(wanted.topic, wanted.partition, start=wanted.start, end=wanted.end)
 
 
 @dataclass(frozen=True)

@@ -34,12 +34,12 @@ import structlog
 from statestore.config import StreamConfig
 from statestore.context import StoreVersion
 from statestore.embedded.changelogs import Changelogs
-from statestore.embedded.inputs import Inputs
 from statestore.embedded.offset_metadata import CommitNote
 from statestore.embedded.record_collector import Outbox
 from statestore.embedded.restore import Changelog, RestorePlan, is_loaded, load_store, plan_restore, restore_store
 from statestore.errors import Fenced, InvalidConfig, InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
+from statestore.inputs import Inputs
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.producer import (
     ABORT_S,

@@ -63,11 +63,15 @@ def count_offsets(ranges: Sequence[Range]) -> int:
 
 @dataclass(frozen=True)
 class Refused:
-    """One source record of a batch that goes to the dead letters, because the query cannot be computed with it."""
+    """One source record of a batch that goes to the dead letters, because the query cannot be computed with it.
+
+    `input` is the position of its topic among the stage's inputs.
+    """
 
     partition: int
     offset: int
     reason: str
+    input: int = 0
 
 
 @dataclass(frozen=True)
@@ -126,7 +130,7 @@ class Position:
 
     `ends` says where the input stood: source partition (as text) and the offset after the batch's last record of it.
     `order` is there for tasks that take their records one after the other. `digest` is the store's after the batch; None
-    where the version that it was made from had none.
+    where the version that it was made from had none. `notes` are the named integers that the task's operators keep.
     """
 
     batch: int
@@ -136,6 +140,7 @@ class Position:
     ends: dict[str, int] = field(default_factory=dict)
     order: Order | None = None
     digest: str | None = None
+    notes: dict[str, int] | None = None
 
     def checkpoint(self, tasks: int, at_ms: int) -> Checkpoint:
         """What a store that stands here says of itself; `tasks` is how many the query has, `at_ms` its `written_at_ms`."""

@@ -14,7 +14,7 @@ import pyarrow.flight as flight
 from statestore.config import TaskSpec
 from statestore.log.batch_log import Order
 from statestore.server import protocol, transport
-from statestore.server.staging import SCHEMA
+from statestore.server.staging import SCANNED, SCHEMA
 
 _LOOK_TIMEOUT_S = 1.0
 _KEYS = pa.schema([("key", pa.binary())])
@@ -106,14 +106,43 @@ class StoreClient:
         return Reading(self._client, self._options, command)
 
     def write(
-        self, task: str, *, epoch: int, batch: int, attempt: int, token: int, order: Order | None = None
+        self,
+        task: str,
+        *,
+        epoch: int,
+        batch: int,
+        attempt: int,
+        token: int,
+        order: Order | None = None,
+        part: tuple[int, int] = (0, 1),
+        schema: pa.Schema = SCHEMA,
     ) -> Writing:
-        """Open a stream that stages rows. `order` is the stream time after them and how many records came too late."""
+        """Open a stream that stages rows. `order` is the stream time after them and how many records came too late.
+
+        `part` is the stream's number and the number of streams that make up the attempt. The last one completes it.
+        """
         said = None if order is None else (order.stream_time_ms, order.dropped)
         command = self._command(
-            op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=said
+            op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=said, part=part
         )
-        return Writing(self._client, self._options, command)
+        return Writing(self._client, self._options, command, schema)
+
+    def scan(
+        self, task: str, lowers: pa.Array, uppers: pa.Array, *, epoch: int, token: int, limit: int | None = None
+    ) -> pa.Table:
+        """The committed entries of key ranges as `staging.SCANNED`, at most `limit` of each. Upper keys are excluded."""
+        if not len(lowers):
+            return SCANNED.empty_table()
+        command = self._command(op="scan", task=task, epoch=epoch, token=token, limit=limit)
+        ranges = pa.record_batch([lowers, uppers], names=["lower", "upper"])
+        with _ours():
+            writer, reader = self._client.do_exchange(flight.FlightDescriptor.for_command(command), self._options)
+            writer.begin(ranges.schema)
+            writer.write_batch(ranges)
+            writer.done_writing()
+            found = reader.read_all()
+            writer.close()
+        return found
 
     def entries(self, task: str, **command: Any) -> Iterator[pa.RecordBatch]:
         """Entries of the task's store as batches of key and stored value."""
@@ -137,7 +166,9 @@ class Reading:
         with _ours():
             self._writer, self._reader = client.do_exchange(flight.FlightDescriptor.for_command(command), options)
             self._writer.begin(_KEYS)
-            self.already: bool = protocol.loads(self._reader.read_chunk().app_metadata)["already"]
+            answer = protocol.loads(self._reader.read_chunk().app_metadata)
+        self.already: bool = answer["already"]
+        self.notes: dict[str, int] = answer.get("notes", {})
 
     def states(self, keys: pa.Array) -> tuple[pa.Array, int]:
         """Committed states of the keys, null where there is none, and the version's token."""
@@ -157,10 +188,10 @@ class Reading:
 class Writing:
     """One WRITE stream of one task. Nothing counts until `close` has returned."""
 
-    def __init__(self, client: Any, options: Any, command: bytes) -> None:
+    def __init__(self, client: Any, options: Any, command: bytes, schema: pa.Schema) -> None:
         with _ours():
             self._writer, self._reader = client.do_exchange(flight.FlightDescriptor.for_command(command), options)
-            self._writer.begin(SCHEMA)
+            self._writer.begin(schema)
 
     def add(self, rows: pa.RecordBatch) -> None:
         """Send rows of `staging.SCHEMA`."""
@@ -169,8 +200,16 @@ class Writing:
 
     def close(self) -> int:
         """Say that the attempt is complete; gives the number of rows the server has staged."""
+        rows: int = self.finish()["rows"]
+        return rows
+
+    def finish(self, *, order: Order | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
+        """`close`, with the stream time and the changed notes; gives the server's figures of the attempt."""
         with _ours():
+            if order is not None or notes:
+                said = None if order is None else (order.stream_time_ms, order.dropped)
+                self._writer.write_metadata(protocol.dumps(order=said, notes=dict(notes or {})))
             self._writer.done_writing()
-            rows: int = protocol.loads(self._reader.read_chunk().app_metadata)["rows"]
+            figures = protocol.loads(self._reader.read_chunk().app_metadata)
             self._writer.close()
-            return rows
+            return figures

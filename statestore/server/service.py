@@ -1,6 +1,7 @@
 """The store server: a process that owns tasks and serves them over Arrow Flight.
 
     do_exchange  read    keys in, committed states out, batch by batch
+                 scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit, snapshot, figures, ping
     do_get       entries of a store, for queries
@@ -41,6 +42,7 @@ from statestore.runtime import allocator, logs
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.server import protocol, transport
 from statestore.server.fencing import require_newest
+from statestore.server.staging import SCANNED, Staged
 from statestore.server.task import Task
 from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
@@ -107,6 +109,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             task = self._task_of(command)
             if command["op"] == "read":
                 self._read(task, command, reader, writer)
+            elif command["op"] == "scan":
+                self._scan(task, command, reader, writer)
             else:
                 self._write(task, command, reader, writer)
         except RollforwardError as error:
@@ -146,13 +150,21 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         task.begin_read()
         writer.begin(STATES)
         already = command["batch"] <= task.committed_batch
-        writer.write_metadata(protocol.dumps(already=already))
+        writer.write_metadata(protocol.dumps(already=already, notes=task.notes))
         for chunk in _sent(reader):
             if already:
                 continue
             states, token, stream_time_ms = task.read(chunk.data.column(0))
             answer = pa.record_batch([states], schema=STATES)
             writer.write_with_metadata(answer, protocol.dumps(token=token, stream_time_ms=stream_time_ms))
+
+    def _scan(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
+        ranges = [chunk.data for chunk in _sent(reader)]
+        # Read before anything is sent: a client that stalls must not hold the task's lock.
+        found = list(task.scan(ranges[0], token=command["token"], limit=command["limit"]))
+        writer.begin(SCANNED)
+        for start in range(0, len(found), _QUERY_ROWS):
+            writer.write_batch(pa.record_batch(list(zip(*found[start : start + _QUERY_ROWS], strict=True)), SCANNED))
 
     def _write(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
         if command["batch"] <= task.committed_batch:
@@ -161,17 +173,30 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             writer.write_metadata(protocol.dumps(already=True, rows=0))
             return
         order = None if command["order"] is None else Order(*command["order"])
+        part, parts = command.get("part", (0, 1))
         staged = task.begin_stage(
-            batch=command["batch"], attempt=command["attempt"], token=command["token"], order=order
+            batch=command["batch"], attempt=command["attempt"], token=command["token"], order=order, parts=parts
         )
         for chunk in _sent(reader):
-            if chunk.data is None:
-                continue
-            task.check_stage(chunk.data)
-            staged.add(chunk.data)
-            reach("stage.in-stream")
+            if chunk.data is not None:
+                task.check_stage(chunk.data)
+                with staged.adding:
+                    staged.add(chunk.data)
+                reach("stage.in-stream")
+            elif chunk.app_metadata is not None:
+                with staged.adding:
+                    _take_trailer(staged, protocol.loads(chunk.app_metadata))
+        staged.parts.add(part)
+        if part < parts - 1:
+            reach("stage.part-closed")
+            writer.write_metadata(protocol.dumps(already=False, rows=staged.rows))
+            return
+        if len(staged.parts) < parts:
+            raise Unavailable("a part of the attempt is missing; the batch will be retried", task=task.spec.name)
+        is_staged = not staged.is_empty
+        figures = {"changed": staged.changed_rows, "dead": len(staged.dead), "late": (staged.order or Order()).dropped}
         task.close_stage(staged)
-        writer.write_metadata(protocol.dumps(already=False, rows=staged.rows))
+        writer.write_metadata(protocol.dumps(already=False, rows=staged.rows, is_staged=is_staged, **figures))
 
     def _act(self, name: str, command: dict[str, Any]) -> dict[str, Any]:
         match name:
@@ -302,6 +327,14 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             self._snapshotter.close()
         for task in list(self._tasks.values()):
             task.close()
+
+
+def _take_trailer(staged: Staged, trailer: dict[str, Any]) -> None:
+    """What a part says after its rows: its changed notes, the stream time and its late rows."""
+    staged.notes |= trailer["notes"]
+    if trailer["order"] is not None:
+        before, (stream_time_ms, late) = staged.order or Order(), trailer["order"]
+        staged.order = Order(max(before.stream_time_ms, stream_time_ms), before.dropped + late)
 
 
 def _require_not_older(task: Task, command: dict[str, Any]) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import compress, islice
+from threading import Lock
 
 import numpy as np
 import numpy.typing as npt
@@ -37,6 +38,11 @@ SCHEMA = pa.schema(
         ("dead", pa.string()),
     ]
 )
+HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
+# Rows that may also say where their record goes. `partition` and `headers` count only where `topic` is set.
+ADDRESSED = pa.schema([*SCHEMA, ("topic", pa.string()), ("partition", pa.int32()), ("headers", HEADERS)])
+# The answer to range scans.
+SCANNED = pa.schema([("range", pa.int32()), ("key", pa.binary()), ("value", pa.binary())])
 
 
 @dataclass
@@ -65,12 +71,22 @@ class Staged:
     changed: list[tuple[pa.BinaryArray, pa.BinaryArray]] = field(default_factory=list)
     digest: str | None = None
     keys_added: int = 0
+    # Output rows that name their topic, and the notes that the attempt changes.
+    addressed: list[pa.RecordBatch] = field(default_factory=list)
+    notes: dict[str, int] = field(default_factory=dict)
+    # The parts of the attempt that have been sent completely. Parts may be sent at the same time.
+    parts: set[int] = field(default_factory=set)
+    adding: Lock = field(default_factory=Lock)
     # The same changes as `keys` and `states`, with their times.
     _columns: list[pa.RecordBatch] = field(default_factory=list)
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Take the rows of one Arrow batch of `SCHEMA`."""
+        """Take the rows of one Arrow batch of `SCHEMA` or `ADDRESSED`."""
         self.rows += rows.num_rows
+        if "topic" in rows.schema.names and rows.column("topic").null_count < len(rows):
+            named = rows.column("topic").is_valid()
+            self.addressed.append(rows.filter(pc.and_(named, pc.not_equal(rows.column("emit"), EMIT_NOTHING))))
+            rows = rows.filter(pc.invert(named))
         keys, states, times, emits, values, dead = (rows.column(number) for number in range(6))
         if dead.null_count < len(dead):
             self.dead.extend(dead_letter(text) for text in dead.drop_null().to_pylist())
@@ -130,6 +146,16 @@ class Staged:
     def key_column(self) -> pa.BinaryArray:
         """`keys` as a column."""
         return pa.concat_arrays([rows.column(0) for rows in self._columns] or [pa.array([], pa.binary())])
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether committing it would change nothing."""
+        return not self.rows and not self.notes and self.order is None
+
+    @property
+    def changed_rows(self) -> int:
+        """The number of changed keys or of results, whichever is larger."""
+        return max(len(self.keys), sum(map(len, (*self.outputs, *self.addressed))))
 
     @property
     def changes(self) -> int:

@@ -46,6 +46,7 @@ from statestore.recovery.facts import UNUSABLE, Found, gather, unusable, why_not
 from statestore.recovery.planner import RecoveryPlan, patience_with_snapshots_s
 from statestore.rocks.errors import LockHeld, is_damage
 from statestore.runtime.clock import Moment, now_ms
+from statestore.server.addressed import produce_addressed
 from statestore.server.dead_letter import DeadLetter
 from statestore.server.fencing import own, require_newest
 from statestore.server.read_cache import EntryCache
@@ -142,6 +143,8 @@ class Task:
         self._cache = EntryCache(rocks.entry_cache_bytes)
         self._result_partitions = 1
         self._staged: Staged | None = None
+        # The attempt that is being sent in several parts.
+        self._in_parts: Staged | None = None
         self.steps = Steps()
         self.repository: Repository | None = None
         self._snapshots = snapshots
@@ -366,6 +369,22 @@ class Task:
         """The committed stream time and how many records have come too late."""
         return (None if self._position is None else self._position.order) or Order()
 
+    @property
+    def notes(self) -> dict[str, int]:
+        """The committed notes of the task's operators."""
+        return (None if self._position is None else self._position.notes) or {}
+
+    def scan(self, ranges: pa.RecordBatch, *, token: int, limit: int | None) -> Iterator[tuple[int, bytes, bytes]]:
+        """Committed entries of each range of `lower` and `upper` keys, the upper excluded, with the range's number."""
+        with self._lock, self.spoiling():
+            if token != self.token:
+                raise Unavailable("store version changed during a read; the batch will be retried", task=self.spec.name)
+            reader = AtIsolation(self.store, Isolation.READ_COMMITTED)
+            for number, (lower, upper) in enumerate(zip(*(c.to_pylist() for c in ranges.columns), strict=True)):
+                entries = self._placement.scan(reader, lower=lower, upper=upper)
+                for key, value in islice((entry for entry in entries if entry[0] != upper), limit):
+                    yield number, key, value
+
     def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
         """The stored value of one stored key."""
         return self._placement.get_many(AtIsolation(self.store, isolation), [key])[0]
@@ -400,8 +419,10 @@ class Task:
             raise Unavailable("task is not running", task=self.spec.name, state=self.state.value)
         return database.checkpoint()
 
-    def begin_stage(self, *, batch: int, attempt: int, token: int, order: Order | None = None) -> Staged:
-        """Start collecting an attempt. Raises `Unavailable` if its rows were read at another version."""
+    def begin_stage(
+        self, *, batch: int, attempt: int, token: int, order: Order | None = None, parts: int = 1
+    ) -> Staged:
+        """Start collecting an attempt, or another of its `parts`. Raises `Unavailable` if its rows were read at another version."""
         with self._lock:
             if token != self.token or self.state is not TaskState.RUNNING:
                 raise Unavailable(
@@ -409,7 +430,12 @@ class Task:
                     task=self.spec.name,
                     batch=batch,
                 )
-            return Staged(batch, attempt, token, order)
+            begun = self._in_parts
+            if parts > 1 and begun is not None and (begun.batch, begun.attempt, begun.token) == (batch, attempt, token):
+                return begun
+            staged = Staged(batch, attempt, token, order)
+            self._in_parts = staged if parts > 1 else None
+            return staged
 
     def check_stage(self, rows: pa.RecordBatch) -> None:
         """Refuse rows that belong to another task."""
@@ -428,6 +454,7 @@ class Task:
                     batch=staged.batch,
                 )
             staged.closed = True
+            self._in_parts = None
             # Should this fail half-way, what an earlier attempt said must not be committed with half of this one's rows.
             self._staged = None
             with self._laying, self.spoiling():
@@ -568,6 +595,8 @@ class Task:
         for outputs in staged.outputs:
             for partition, records in self._placement.results(outputs, self._result_partitions).items():
                 producer.produce_many(spec.output_topic, records, partition=partition)
+        for rows in staged.addressed:
+            produce_addressed(producer, rows)
         for dead in self._dead_letters(staged):
             producer.produce(
                 spec.dead_letter_topic,
@@ -582,8 +611,9 @@ class Task:
         reach("commit.delivered")
         # 4.4 The position, in the same transaction.
         stores = {spec.store.name: ChangelogPosition(spec.store.changelog_topic_id, next_offset[0])}
+        notes = self.notes | staged.notes or None
         position = Position(
-            staged.batch, self.epoch, plan, stores, dict(ends), self._order_after(staged), staged.digest
+            staged.batch, self.epoch, plan, stores, dict(ends), self._order_after(staged), staged.digest, notes
         )
         position_at: list[int] = []
         producer.produce(
@@ -748,7 +778,7 @@ class Task:
                     for name in ("live-sst-files-size", "size-all-mem-tables")
                 )
                 figures["memory"] = database.memory() | {"entry_cache": self._cache.bytes}
-                figures |= {"stream_time_ms": order.stream_time_ms, "dropped": order.dropped}
+                figures |= {"stream_time_ms": order.stream_time_ms, "dropped": order.dropped, "notes": self.notes}
             return figures
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from pipelines import driver
 from pipelines.driver import EXIT_FAILED
+from pipelines.driver import __main__ as driver
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.runtime import allocator
@@ -21,7 +21,7 @@ SLOW = {"pyarrow", "sqlalchemy", "sqlglot", "confluent_kafka"}
 LAUNCHED = """
 import sys
 from pathlib import Path
-from pipelines.engine import jvm
+from pipelines.spark import jvm
 from pipelines.settings import load_settings
 work = Path(sys.argv[1])
 options = {"spark.driver.defaultJavaOptions": sys.argv[2]} if sys.argv[2] else {}
@@ -36,7 +36,7 @@ print(session._jvm.System.getProperty("java.io.tmpdir"), session._jvm.org.apache
 """
 BROKEN = """
 import sys
-from pipelines import driver
+from pipelines.driver import __main__ as driver
 class Lost(Exception):
     def __str__(self):
         raise ConnectionRefusedError
@@ -54,7 +54,7 @@ def run(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_what_is_imported_before_the_launch_is_quick() -> None:
-    found = run("-c", "import sys, pipelines.driver; print(*sys.modules)")
+    found = run("-c", "import sys, pipelines.driver.__main__; print(*sys.modules)")
     assert set() == SLOW & set(found.stdout.split()), found.stderr
 
 

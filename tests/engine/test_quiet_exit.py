@@ -11,7 +11,7 @@ CHILD = """
 import sys
 from pathlib import Path
 
-from pipelines.engine import jvm
+from pipelines.spark import jvm
 from pipelines.spark.session import start_session
 from pipelines.settings import load_settings
 

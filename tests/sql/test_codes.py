@@ -14,7 +14,7 @@ from pipelines.testing.definitions import Definitions
 from statestore.errors import InvalidInput
 
 SOURCE = Path(pipelines.__file__).parent
-FILES = [*SOURCE.glob("sql/*.py"), *SOURCE.glob("console/*.py"), SOURCE / "metastore" / "decide.py"]
+FILES = [*SOURCE.glob("sql/**/*.py"), *SOURCE.glob("console/*.py"), SOURCE / "metastore" / "decide.py"]
 DEFINED = """
 CREATE STREAM orders (shop_id STRING KEY, amount INT) WITH (kafka_topic='orders', value_format='json');
 CREATE TABLE totals AS SELECT shop_id, SUM(amount) AS total FROM orders WINDOW TUMBLING (SIZE 30 DAYS) GROUP BY shop_id;

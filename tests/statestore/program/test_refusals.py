@@ -13,8 +13,8 @@ import pytest
 from statestore import stores
 from statestore.config import StreamConfig
 from statestore.context import RecordContext
-from statestore.embedded.inputs import LostInput
 from statestore.errors import FormatUnsupported, InvalidConfig, InvalidInput, Unavailable, Unrecoverable
+from statestore.inputs import LostInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.groups import GroupOffsets
 from statestore.kafka.producer import TransactionalProducer

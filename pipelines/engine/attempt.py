@@ -1,0 +1,159 @@
+"""One attempt of one task, as a worker sees it: committed state to read, and a place to stage rows.
+
+A worker cannot tell a failure upstream from the end of its input. So it only stages; the driver commits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Protocol
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine.exchange import Exchange
+from pipelines.engine.job import TaskResult
+from statestore.config import KafkaConfig
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.blocks import BlockReader
+from statestore.kafka.reader import OffsetsGone
+from statestore.log.batch_log import Order
+from statestore.server.client import StoreClient, Writing
+from statestore.server.staging import ADDRESSED
+
+# Key, value and timestamp of records, by offset.
+Fetched = dict[int, tuple[bytes | None, bytes | None, int]]
+# Offsets that are further apart are fetched separately.
+_GAP_MAX = 20_000
+
+
+class Attempt(Protocol):
+    """`is_committed`: the task committed this batch before, so it must discard its rows."""
+
+    is_committed: bool
+    stream_time_ms: int
+    notes: Mapping[str, int]
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        """See `RawState.get`."""
+        ...
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        """See `RawState.scan`."""
+        ...
+
+    def stage(self, rows: pa.RecordBatch) -> None:
+        """Stage rows of `staging.ADDRESSED`."""
+        ...
+
+    def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
+        """Those of the source records that can still be read."""
+        ...
+
+    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+        """End this part, with the notes that it changed. The last part gives what to commit, if there is anything."""
+        ...
+
+
+class Attempts(Protocol):
+    """Opens attempts. Spark segments split a task's steps into `parts` Python calls, numbered from 0."""
+
+    def open(self, task: int, attempt: int, part: int, parts: int) -> AbstractContextManager[Attempt]: ...
+
+
+@dataclass(frozen=True)
+class ServedAttempts:
+    """Attempts on the store servers. In a `trial` nothing is staged."""
+
+    exchange: Exchange
+    kafka: KafkaConfig
+    trial: bool = False
+
+    @contextmanager
+    def open(self, task: int, attempt: int, part: int, parts: int) -> Iterator[Attempt]:
+        with ExitStack() as connected:
+            client = connected.enter_context(self.exchange.client(task))
+            yield _Served(self, client, task, attempt, (part, parts))
+
+
+class _Served:
+    def __init__(
+        self, attempts: ServedAttempts, client: StoreClient, task: int, attempt: int, part: tuple[int, int]
+    ) -> None:
+        self._exchange, self._kafka, self._trial = attempts.exchange, attempts.kafka, attempts.trial
+        self._client, self._task, self._attempt, self._part = client, task, attempt, part
+        self._reading = self._exchange.read(client, task)
+        self._writing: Writing | None = None
+        self.is_committed = self._reading.already
+        self._token = 0 if self.is_committed else self._reading.states(pa.array([], pa.binary()))[1]
+        self.stream_time_ms = self._reading.stream_time_ms
+        self.notes: Mapping[str, int] = self._reading.notes
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        if not len(keys):
+            return pa.array([], pa.binary())
+        states, token = self._reading.states(keys)
+        if token != self._token:
+            raise Unavailable("store version changed during a read; the batch will be retried", task=self._name)
+        return states
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        return self._client.scan(self._name, lowers, uppers, epoch=self._exchange.epoch, token=self._token, limit=limit)
+
+    @property
+    def _name(self) -> str:
+        return self._exchange.task_name(self._task)
+
+    def stage(self, rows: pa.RecordBatch) -> None:
+        self._exchange.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
+        if not self._trial:
+            self._stream().add(rows)
+
+    def _stream(self) -> Writing:
+        if self._writing is None:
+            self._writing = self._client.write(
+                self._name,
+                epoch=self._exchange.epoch,
+                batch=self._exchange.batch,
+                attempt=self._attempt,
+                token=self._token,
+                part=self._part,
+                schema=ADDRESSED,
+            )
+        return self._writing
+
+    def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
+        found: Fetched = {}
+        for run in _runs(sorted(set(offsets))):
+            wanted = pa.array(run, pa.int64())
+            with suppress(OffsetsGone):
+                for block in BlockReader(self._kafka).read(topic, partition, start=run[0], end=run[-1] + 1):
+                    kept = pc.is_in(block.offsets, value_set=wanted)
+                    at, *columns = (
+                        column.filter(kept).to_pylist()
+                        for column in (block.offsets, block.keys, block.values, block.times)
+                    )
+                    found.update(zip(at, zip(*columns, strict=True), strict=True))
+        return found
+
+    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+        self._reading.close()
+        is_alone = self._part[1] == 1
+        if self.is_committed or self._trial or (is_alone and self._writing is None and order is None and not notes):
+            return None
+        staged = self._stream().finish(order=order, notes=notes)
+        if not staged.get("is_staged"):
+            return None
+        reach("worker.staged")
+        return TaskResult(self._task, self._attempt, staged["changed"], staged["late"], staged["dead"])
+
+
+def _runs(offsets: list[int]) -> Iterator[list[int]]:
+    start = 0
+    for end in range(1, len(offsets) + 1):
+        if end == len(offsets) or offsets[end] - offsets[end - 1] > _GAP_MAX:
+            yield offsets[start:end]
+            start = end

@@ -1,0 +1,136 @@
+"""One batch of a stage as it is given to a runner, and the reading of its records into a program's branches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain, takewhile
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine.input import Part
+from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Segment
+from pipelines.formats.decode import Count
+from pipelines.formats.internal import decode_rows
+from pipelines.formats.records import GivenRecords, Records
+from pipelines.operators.base import BatchTime
+from statestore.log.batch_log import Refused
+
+
+@dataclass(frozen=True)
+class SourcePart:
+    """The batch's records of one partition of the stage's input number `input`."""
+
+    input: int
+    partition: int
+    part: Part
+
+    @property
+    def size(self) -> int:
+        """About how many records there are."""
+        return self.part.size
+
+
+@dataclass(frozen=True)
+class Batch:
+    """What a runner computes. `topics` are the stage's inputs; `text_routing` is as in `Reading`."""
+
+    topics: tuple[str, ...]
+    parts: tuple[SourcePart, ...]
+    time: BatchTime = field(default_factory=BatchTime)
+    refused: tuple[Refused, ...] = ()
+    text_routing: bool = False
+
+
+def internal_branch(
+    schema: pa.Schema, segments: tuple[Segment, ...] = (), *, port: int = 0, forward: int | None = None
+) -> Branch:
+    """A branch that reads one port of the previous stage's internal topic."""
+    return Branch((0,), partial(_decode_internal, port=port, schema=schema), schema, segments, forward=forward)
+
+
+def _decode_internal(
+    blocks: Iterable[Records], reading: Reading, *, port: int, schema: pa.Schema
+) -> Iterator[pa.RecordBatch]:
+    for rows in decode_rows(blocks, port):
+        reading.count(rows.num_rows, 0, rows.num_rows, rows.nbytes)
+        yield rows if rows.schema == schema else rows.cast(schema)
+
+
+@dataclass(frozen=True)
+class BranchReader:
+    """The start of a branch, up to its first Spark segment. `counted` are the inputs whose records it counts."""
+
+    branch: Branch
+    counted: frozenset[int]
+
+    @classmethod
+    def of(cls, program: Program, number: int) -> tuple[BranchReader, tuple[Segment, ...]]:
+        """The reader of a branch, and the segments that follow it."""
+        branch = program.branches[number]
+        arrow = tuple(takewhile(lambda segment: isinstance(segment, ArrowSegment), branch.segments))
+        # Ports share a topic but not its rows. Any other input is counted by the first branch that reads it.
+        is_port = isinstance(branch.decode, partial) and branch.decode.func is _decode_internal
+        earlier = set() if is_port else {each for other in program.branches[:number] for each in other.inputs}
+        return cls(replace(branch, segments=arrow), frozenset(branch.inputs) - earlier), branch.segments[len(arrow) :]
+
+    @property
+    def schema(self) -> pa.Schema:
+        """Of the rows that it yields."""
+        last = self.branch.segments[-1] if self.branch.segments else self.branch
+        assert isinstance(last, ArrowSegment | Branch)
+        return last.schema
+
+    def rows(self, batch: Batch, parts: Sequence[SourcePart], count: Count) -> Iterator[pa.RecordBatch]:
+        """The branch's rows from those of `parts` that it reads."""
+        rows: Iterator[pa.RecordBatch] = chain.from_iterable(
+            self._decoded(batch, number, [each.part for each in parts if each.input == number], count)
+            for number in self.branch.inputs
+        )
+        for segment in self.branch.segments:
+            assert isinstance(segment, ArrowSegment)
+            rows = segment.function(rows, batch.time)
+        return rows
+
+    def _decoded(self, batch: Batch, number: int, parts: list[Part], count: Count) -> Iterator[pa.RecordBatch]:
+        if not parts:
+            return
+        refused = {(r.partition, r.offset): r.reason for r in batch.refused if r.input == number}
+        blocks: Iterator[Records] = chain.from_iterable(part.records() for part in parts)
+        count = count if number in self.counted else uncounted
+        if refused and not self.branch.handles_refused:
+            blocks, refused = _without(blocks, set(refused), count), {}
+        yield from self.branch.decode(
+            blocks, Reading(batch.topics[number], count, batch.time, refused, batch.text_routing)
+        )
+
+
+def _without(blocks: Iterable[Records], places: set[tuple[int, int]], count: Count) -> Iterator[Records]:
+    for records in blocks:
+        offsets = pa.array([offset for partition, offset in places if partition == records.partition], pa.int64())
+        kept = pc.invert(pc.is_in(records.offsets, value_set=offsets))
+        if not kept.false_count:
+            yield records
+            continue
+        count(kept.false_count, kept.false_count, 0, 0)
+        columns = (records.keys, records.values, records.offsets, records.times)
+        yield GivenRecords(records.partition, *(column.filter(kept) for column in columns))
+
+
+def uncounted(*_counts: int) -> None:
+    """A `Count` that counts nothing."""
+
+
+def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
+    """The parts that belong to a task when rows are routed by their source."""
+    return [each for each in batch.parts if each.partition % tasks == task]
+
+
+def dealt(parts: Sequence[SourcePart], hands: int) -> list[list[SourcePart]]:
+    """The parts in so many lists of about equal size."""
+    found: list[list[SourcePart]] = [[] for _ in range(hands)]
+    for part in sorted(parts, key=lambda part: part.size, reverse=True):
+        min(found, key=lambda hand: sum(each.size for each in hand)).append(part)
+    return found

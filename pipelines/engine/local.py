@@ -1,0 +1,83 @@
+"""Runs a program in the calling process: small batches in the driver, and tests. The steps are those of the Spark job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from pipelines.engine.attempt import Attempts
+from pipelines.engine.batch_input import Batch, BranchReader, parts_of_task
+from pipelines.engine.job import TaskResult
+from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
+from pipelines.engine.routing import by_key
+from pipelines.engine.task_steps import StepGroup, step_groups
+from pipelines.formats.decode import Count
+from pipelines.operators.base import BatchTime
+from statestore.errors import InvariantBroken
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+TaskRows = list[tuple[int, pa.RecordBatch]]
+
+
+class LocalExecutor:
+    """`session` is asked for only if a Spark segment has rows."""
+
+    def __init__(
+        self, program: Program, tasks: int, topic: str, session: Callable[[], SparkSession] | None = None
+    ) -> None:
+        self._program, self._tasks, self._session = program, tasks, session
+        self._readers = [BranchReader.of(program, number) for number in range(len(program.branches))]
+        self._groups = step_groups(program, tasks, topic)
+
+    def tasks(
+        self, batch: Batch, attempts: Attempts, attempt: int, count: Count
+    ) -> dict[int, Callable[[], list[TaskResult]]]:
+        """Read and route the batch. Gives the work that is left for each task; it may run in parallel."""
+        routed: list[TaskRows] = [[] for _ in range(self._tasks)]
+        for number in range(len(self._readers)):
+            for task, rows in self._routed(number, batch, count):
+                routed[task].append((number, rows))
+        return {task: partial(self._run, rows, batch, attempts, task, attempt) for task, rows in enumerate(routed)}
+
+    def _routed(self, number: int, batch: Batch, count: Count) -> Iterator[tuple[int, pa.RecordBatch]]:
+        reader, segments = self._readers[number]
+        if self._program.routing is Routing.SOURCE or reader.branch.forward is not None:
+            for task in range(self._tasks):
+                read = reader.rows(batch, parts_of_task(batch, task, self._tasks), count)
+                yield from ((task, rows) for rows in self._through(segments, read, batch.time))
+            return
+        for rows in self._through(segments, reader.rows(batch, batch.parts, count), batch.time):
+            yield from by_key(rows, self._tasks)
+
+    def _run(self, inputs: TaskRows, batch: Batch, attempts: Attempts, task: int, attempt: int) -> list[TaskResult]:
+        results: list[TaskResult] = []
+        for step in self._groups:
+            if isinstance(step, StepGroup):
+                found: Iterable[pa.RecordBatch] = step.run(inputs, batch, attempts, task, attempt, results.append)
+            else:
+                found = self._through([step], (rows for _, rows in inputs), batch.time)
+            inputs = [(0, rows) for rows in found]
+        return results
+
+    def _through(
+        self, segments: Iterable[Segment], rows: Iterable[pa.RecordBatch], time: BatchTime
+    ) -> Iterable[pa.RecordBatch]:
+        for segment in segments:
+            rows = (
+                segment.function(rows, time) if isinstance(segment, ArrowSegment) else self._spark(segment, rows, time)
+            )
+        return rows
+
+    def _spark(self, segment: SparkSegment, rows: Iterable[pa.RecordBatch], time: BatchTime) -> list[pa.RecordBatch]:
+        batches = [each for each in rows if each.num_rows]
+        if not batches:
+            return []
+        if self._session is None:
+            raise InvariantBroken("a program with a Spark segment was run without Spark")
+        frame = self._session().createDataFrame(pa.Table.from_batches(batches)).coalesce(1)
+        return list(segment.function(frame, time).toArrow().to_batches())

@@ -1,0 +1,51 @@
+"""Sends rows to their tasks. Spark's shuffle moves them as opaque Arrow blocks, so the JVM never makes rows of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.engine.program import KEY, TASK
+from pipelines.formats.internal import to_ipc
+from statestore.columnar.murmur3 import tasks_of
+from statestore.errors import InvariantBroken
+
+PACKED = pa.schema([(TASK, pa.int32()), ("branch", pa.int32()), ("rows", pa.binary())])
+
+
+def by_key(rows: pa.RecordBatch, tasks: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """The rows of each task that has any, in their order."""
+    column = rows.column(TASK if TASK in rows.schema.names else KEY)
+    if column.null_count:
+        raise InvariantBroken("a row has neither a key nor a task")
+    if tasks == 1 or not len(rows):
+        yield 0, rows
+        return
+    owners = column.to_numpy() if TASK in rows.schema.names else tasks_of(column.cast(pa.binary()), tasks)
+    # NumPy's stable sort of 16-bit integers is a radix sort.
+    rows = rows.take(pa.array(np.argsort(owners.astype(np.uint16), kind="stable")))
+    start = 0
+    for task, count in enumerate(np.bincount(owners, minlength=tasks).tolist()):
+        if count:
+            yield task, rows.slice(start, count)
+        start += count
+
+
+def packed(routed: Iterable[tuple[int, pa.RecordBatch]], branch: int) -> Iterator[pa.RecordBatch]:
+    """Rows with their tasks as rows of `PACKED`."""
+    for task, rows in routed:
+        if rows.num_rows:
+            stream = to_ipc(rows)
+            ends = pa.array([0, stream.size], pa.int32()).buffers()[1]
+            block = pa.Array.from_buffers(pa.binary(), 1, [None, ends, stream])
+            yield pa.record_batch([pa.array([task], pa.int32()), pa.array([branch], pa.int32()), block], schema=PACKED)
+
+
+def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Inverse of `packed`: rows with their branch."""
+    for batch in batches:
+        for branch, block in zip(batch.column(1).to_pylist(), batch.column(2), strict=True):
+            for rows in pa.ipc.open_stream(block.as_buffer()):
+                yield branch, rows

@@ -1,0 +1,94 @@
+"""The runners of stages, by `Stage.kind`. A front end adds a kind with one line in `_KINDS`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import TYPE_CHECKING, Protocol
+
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch
+from pipelines.engine.clock import Clock
+from pipelines.engine.job import StagedBatch
+from pipelines.engine.local import LocalExecutor
+from pipelines.engine.program import Program
+from pipelines.engine.small import At, TooLarge
+from pipelines.engine.spark_job import SparkJob
+from pipelines.plan.stage import Stage
+from statestore.errors import FormatUnsupported
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+# "module:function" of what makes a `Program` from a `Stage`. Scripts are not here: their programs come from the script.
+_KINDS: dict[str, str] = {}
+
+
+class Runner(Protocol):
+    """Stages the batches of one stage. `is_local`: small batches can run without Spark."""
+
+    @property
+    def clock(self) -> Clock: ...
+
+    @property
+    def is_local(self) -> bool: ...
+
+    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        """Stage the batch with Spark."""
+        ...
+
+    def run_locally(
+        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+    ) -> StagedBatch:
+        """Stage the batch in this process. Raises `TooLarge`, before staging anything, if it has more than `most_bytes`.
+
+        `at` runs a task's work at the address of its server, and gives it up if that server is lost.
+        """
+        ...
+
+
+class ProgramRunner:
+    """The runner of a program."""
+
+    def __init__(self, stage: Stage, program: Program) -> None:
+        self.clock = program.clock
+        self.is_local = not program.spark_segments
+        self._job = SparkJob(program, stage.tasks, stage.output.topic)
+        self._local = LocalExecutor(program, stage.tasks, stage.output.topic)
+
+    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        return self._job.run(session, batch, attempts)
+
+    def run_locally(
+        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+    ) -> StagedBatch:
+        totals = [0, 0, 0, 0]
+
+        def count(*figures: int) -> None:
+            totals[:] = map(sum, zip(totals, figures, strict=True))
+            if totals[3] > most_bytes:
+                raise TooLarge(f"batch exceeds the in-driver limit of {most_bytes} bytes")
+
+        tasks = self._local.tasks(batch, attempts, attempt, count)
+        with ThreadPoolExecutor(max_workers=len(tasks)) as staging:
+            staged = [staging.submit(at, attempts.exchange.sockets[task], work) for task, work in tasks.items()]
+            results = tuple(result for each in staged for result in each.result())
+        records, bad, values, read_bytes = totals
+        return StagedBatch(records, bad, results, values, read_bytes, by_spark=False)
+
+
+def program_of(stage: Stage) -> Program:
+    """The program of a stage whose definition is complete. Raises `FormatUnsupported` for an unknown kind."""
+    if stage.kind not in _KINDS:
+        raise FormatUnsupported(
+            "plan has a kind of stage that this version cannot run", stage=stage.name, kind=stage.kind
+        )
+    module, _, name = _KINDS[stage.kind].partition(":")
+    make: Callable[[Stage], Program] = getattr(import_module(module), name)
+    return make(stage)
+
+
+def runner_of(stage: Stage) -> Runner:
+    """The runner of a stage whose definition is complete."""
+    return ProgramRunner(stage, program_of(stage))

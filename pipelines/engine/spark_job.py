@@ -1,0 +1,257 @@
+"""Runs a program as one Spark job per batch. After routing, Spark's partition n is task n."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import partial, reduce
+from operator import sub
+
+import pyarrow as pa
+from pyspark import Accumulator, TaskContext
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.pandas.types import from_arrow_schema
+
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch, BranchReader, SourcePart, dealt, parts_of_task
+from pipelines.engine.exchange import ArrowFunction, Exchange, task_context
+from pipelines.engine.input import KafkaPart
+from pipelines.engine.job import StagedBatch, TaskResult, collected
+from pipelines.engine.program import TASK, ArrowSegment, Program, Routing, Segment, SparkSegment
+from pipelines.engine.record_size import ResultLimit
+from pipelines.engine.routing import PACKED, by_key, packed, unpacked
+from pipelines.engine.task_steps import StepGroup, step_groups
+from pipelines.formats.decode import Count
+from pipelines.operators.base import BatchTime, Inputs
+from statestore.config import KafkaConfig
+from statestore.errors import InvariantBroken
+from statestore.log.batch_log import Range
+
+RESULTS = pa.schema([("task", pa.int32()), *((name, pa.int64()) for name in ("attempt", "rows", "dropped", "dead"))])
+_PROPERTY = "rollforward.batch"
+# Called in the worker.
+Current = Callable[[], tuple[Batch, ServedAttempts]]
+
+
+@dataclass(frozen=True)
+class _Built:
+    frame: DataFrame
+    counters: tuple[Accumulator[int], ...]
+
+
+class SparkJob:
+    """Spark analyses a frame about as long as a small batch takes, so the frame is reused where that is possible."""
+
+    def __init__(self, program: Program, tasks: int, topic: str) -> None:
+        self._program, self._tasks = program, tasks
+        self._groups = step_groups(program, tasks, topic)
+        self._reusable: _Built | None = None
+
+    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        """Stage the batch. Raises what Spark raises; then nothing may be committed."""
+        timeless = not any(segment.uses_time for segment in self._program.spark_segments)
+        in_kafka = all(isinstance(each.part, KafkaPart) for each in batch.parts)
+        if not (timeless and in_kafka) or batch.refused or attempts.trial:
+            return self._collect(self._build(session, lambda: (batch, attempts), batch.time))
+        # Tasks of a failed job may go on counting, so its frame is not used again.
+        built, self._reusable = self._reusable, None
+        built = built or self._build(session, partial(_announced, attempts.kafka), batch.time)
+        _announce(session, batch, attempts.exchange)
+        staged = self._collect(built)
+        self._reusable = built
+        return staged
+
+    def _collect(self, built: _Built) -> StagedBatch:
+        before = [counter.value for counter in built.counters]
+        # A new frame each time: one that has run keeps its shuffle files, and so its results.
+        rows = collected(built.frame.select("*"), large=self._is_packed)
+        records, bad, values, read_bytes = map(sub, (counter.value for counter in built.counters), before)
+        return StagedBatch(records, bad, tuple(TaskResult(*row) for row in rows), values, read_bytes)
+
+    @property
+    def _is_packed(self) -> bool:
+        program = self._program
+        if program.routing is Routing.SOURCE:
+            return len(program.branches) > 1 and any(
+                BranchReader.of(program, n)[1] for n in range(len(program.branches))
+            )
+        return program.routing is Routing.KEY
+
+    def frame(self, session: SparkSession) -> DataFrame:
+        """The job's frame, for EXPLAIN. It cannot run."""
+        return self._build(session, partial(_announced, KafkaConfig("")), BatchTime()).frame
+
+    def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
+        counters = tuple(session.sparkContext.accumulator(0) for _ in range(4))
+        count = partial(_count, counters)
+        if self._program.routing is Routing.SPARK:
+            session.conf.set("spark.sql.shuffle.partitions", self._tasks)
+        frame, inputs, schema = self._routed(session, current, time, count)
+        for step in self._groups:
+            if isinstance(step, SparkSegment):
+                frame, inputs, schema = step.function(frame, time), _of_branch_0, None
+                continue
+            last = RESULTS if step.is_last else step.steps[-1].schema if step.steps else schema
+            frame = _mapped(frame, partial(_run_group, step, inputs, current), last)
+        return _Built(frame, counters)
+
+    def _routed(
+        self, session: SparkSession, current: Current, time: BatchTime, count: Count
+    ) -> tuple[DataFrame, Callable[[Iterable[pa.RecordBatch]], Inputs], pa.Schema | None]:
+        """A frame with one partition per task, how the first group gets its rows from it, and their schema if known."""
+        program, tasks = self._program, self._tasks
+        branches = [BranchReader.of(program, number) for number in range(len(program.branches))]
+        main = [(reader, rest) for reader, rest in branches if reader.branch.forward is None] or branches
+        last = main[0][1][-1] if main[0][1] else main[0][0]
+        schema = None if isinstance(last, SparkSegment) else last.schema
+        if program.routing is Routing.SOURCE and not any(rest for _, rest in branches):
+            readers = [reader for reader, _ in branches]
+            return _numbers(session, tasks), partial(_read_task, readers, current, count, tasks), schema
+        # A union numbers its partitions from branch to branch. With forwarded branches first, theirs tell the task.
+        order = sorted(range(len(branches)), key=lambda number: program.branches[number].forward is None)
+        frames = [self._branch(session, number, *branches[number], current, time, count) for number in order]
+        if self._is_packed:
+            return reduce(DataFrame.union, frames).repartitionById(tasks, TASK), unpacked, schema
+        return frames[0], _of_branch_0, schema
+
+    def _branch(
+        self,
+        session: SparkSession,
+        number: int,
+        reader: BranchReader,
+        rest: Sequence[Segment],
+        current: Current,
+        time: BatchTime,
+        count: Count,
+    ) -> DataFrame:
+        by_source = self._program.routing is Routing.SOURCE or reader.branch.forward is not None
+        # At least two: Spark leaves out the shuffle of a frame with one partition.
+        hands = self._tasks if by_source else max(2, session.sparkContext.defaultParallelism)
+        frame = _numbers(session, hands)
+        functions: list[ArrowFunction] = [partial(_read_hand, reader, current, count, hands, by_source)]
+        schema = reader.schema
+        for segment in rest:
+            if isinstance(segment, ArrowSegment):
+                functions.append(partial(_run_segment, segment, current))
+                schema = segment.schema
+                continue
+            if functions:
+                frame = _mapped(frame, partial(_chained, functions), schema)
+            frame, functions = segment.function(frame, time), []
+        if self._is_packed:
+            functions.append(partial(_pack, number, self._tasks, by_source, hands))
+            schema = PACKED
+        return _mapped(frame, partial(_chained, functions), schema) if functions else frame
+
+
+def _numbers(session: SparkSession, count: int) -> DataFrame:
+    return session.range(0, count, 1, numPartitions=count)
+
+
+def _mapped(frame: DataFrame, function: ArrowFunction, schema: pa.Schema | None) -> DataFrame:
+    """`schema` None: the function yields rows like the frame's."""
+    return frame.mapInArrow(
+        lambda batches: function(batches), frame.schema if schema is None else from_arrow_schema(schema)
+    )
+
+
+# In the workers.
+
+
+def _count(counters: Sequence[Accumulator[int]], *figures: int) -> None:
+    for counter, figure in zip(counters, figures, strict=True):
+        counter.add(figure)
+
+
+def _chained(functions: Sequence[ArrowFunction], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    for function in functions:
+        batches = function(batches)
+    yield from batches
+
+
+def _hands(numbers: Iterable[pa.RecordBatch]) -> Iterator[int]:
+    for batch in numbers:
+        yield from batch.column(0).to_pylist()
+
+
+def _read_hand(
+    reader: BranchReader, current: Current, count: Count, hands: int, by_source: bool, numbers: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    batch, _ = current()
+    mine = [each for each in batch.parts if each.input in reader.branch.inputs]
+    for hand in _hands(numbers):
+        yield from reader.rows(
+            batch, parts_of_task(batch, hand, hands) if by_source else dealt(mine, hands)[hand], count
+        )
+
+
+def _read_task(
+    readers: Sequence[BranchReader], current: Current, count: Count, tasks: int, numbers: Iterable[pa.RecordBatch]
+) -> Inputs:
+    batch, _ = current()
+    for task in _hands(numbers):
+        for number, reader in enumerate(readers):
+            for rows in reader.rows(batch, parts_of_task(batch, task, tasks), count):
+                yield number, rows
+
+
+def _run_segment(segment: ArrowSegment, current: Current, rows: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    return segment.function(rows, current()[0].time)
+
+
+def _pack(
+    branch: int, tasks: int, by_source: bool, hands: int, batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    task = task_context().partitionId() % hands
+    for rows in batches:
+        yield from packed([(task, rows)] if by_source else by_key(rows, tasks), branch)
+
+
+def _of_branch_0(batches: Iterable[pa.RecordBatch]) -> Inputs:
+    return ((0, rows) for rows in batches)
+
+
+def _run_group(
+    group: StepGroup,
+    inputs: Callable[[Iterable[pa.RecordBatch]], Inputs],
+    current: Current,
+    batches: Iterable[pa.RecordBatch],
+) -> Iterator[pa.RecordBatch]:
+    (batch, attempts), spark = current(), task_context()
+    if spark.partitionId() >= group.tasks:
+        raise InvariantBroken("a Spark segment changed the partitioning", partition=spark.partitionId())
+    results: list[TaskResult] = []
+    yield from group.run(inputs(batches), batch, attempts, spark.partitionId(), spark.taskAttemptId(), results.append)
+    if results:
+        yield pa.RecordBatch.from_pylist([asdict(result) for result in results], schema=RESULTS)
+
+
+# A reused frame learns its batch from a local property. Spark shows those, so it holds no Kafka settings.
+
+
+def _announce(session: SparkSession, batch: Batch, exchange: Exchange) -> None:
+    parts = [
+        [each.input, asdict(each.part.range), each.part.headers]
+        for each in batch.parts
+        if isinstance(each.part, KafkaPart)
+    ]
+    fields = {**asdict(replace(batch, parts=())), "parts": parts, "exchange": asdict(exchange)}
+    session.sparkContext.setLocalProperty(_PROPERTY, json.dumps(fields))
+
+
+def _announced(kafka: KafkaConfig) -> tuple[Batch, ServedAttempts]:
+    context = TaskContext.get()
+    text = None if context is None else context.getLocalProperty(_PROPERTY)
+    if text is None:
+        raise InvariantBroken("Spark task has no batch context")
+    fields = json.loads(text)
+    exchange = fields["exchange"]
+    exchange |= {name: tuple(exchange[name]) for name in ("sockets", "after")}
+    exchange["results"] = ResultLimit(**exchange["results"])
+    parts = tuple(
+        SourcePart(number, at["partition"], KafkaPart(kafka, Range(**at), headers))
+        for number, at, headers in fields["parts"]
+    )
+    batch = Batch(tuple(fields["topics"]), parts, BatchTime(**fields["time"]), (), fields["text_routing"])
+    return batch, ServedAttempts(Exchange(**exchange), kafka)

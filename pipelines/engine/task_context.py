@@ -1,0 +1,128 @@
+"""The `TaskContext` that operators get, and the staging of a task's output rows."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine import program
+from pipelines.engine.attempt import Attempt
+from pipelines.engine.job import TaskResult
+from pipelines.formats.internal import encode_rows, port_key
+from pipelines.operators.base import BatchTime
+from pipelines.operators.stores import RawState, Store
+from statestore.log.batch_log import Order
+from statestore.server.staging import ADDRESSED, DELETED, EMIT_NOTHING, EMIT_VALUE
+
+_ADDRESS = {"partition": program.PARTITION, "headers": program.HEADERS}
+
+
+class AttemptContext:
+    """A task's context in one part of an attempt. `topic` is the stage's output topic."""
+
+    def __init__(self, attempt: Attempt, task: int, tasks: int, time: BatchTime, topic: str) -> None:
+        self.task, self.tasks, self.time = task, tasks, time
+        self.notes = dict(attempt.notes)
+        self.stream_time_ms = attempt.stream_time_ms
+        self.late = 0
+        self._attempt = attempt
+        self._topic = topic
+
+    @property
+    def primary(self) -> RawState:
+        return self
+
+    def store(self, name: str) -> Store:
+        return Store(name, self, self.time.processing_ms)
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        return self._attempt.get(keys)
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        return self._attempt.scan(lowers, uppers, limit)
+
+    def put(self, keys: pa.BinaryArray, values: pa.BinaryArray, times_ms: pa.Int64Array) -> None:
+        self._stage(len(keys), EMIT_NOTHING, key=keys, state=values.fill_null(DELETED), time_ms=times_ms)
+
+    def dead_letters(self, texts: pa.StringArray) -> None:
+        self._stage(len(texts), EMIT_NOTHING, dead=texts)
+
+    def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
+        by_partition: dict[int, dict[int, str]] = {}
+        for partition, offset, reason in zip(partitions, offsets, reasons, strict=True):
+            by_partition.setdefault(int(partition), {}).setdefault(int(offset), reason)
+        for partition, rejected in by_partition.items():
+            records, texts = self._attempt.fetch(topic, partition, list(rejected)), []
+            for offset, reason in rejected.items():
+                key, value, time_ms = records.get(offset, (None, None, self.time.processing_ms))
+                payload = {
+                    name: b64encode(raw).decode() for name, raw in (("key", key), ("value", value)) if raw is not None
+                }
+                place = {"topic": topic, "partition": partition, "offset": offset, "timestamp_ms": time_ms}
+                texts.append(json.dumps({"reason": reason, **place, **payload}))
+            self.dead_letters(pa.array(texts, pa.string()))
+
+    def output(self, rows: pa.RecordBatch) -> None:
+        """Stage result records; the columns are those of `program.py`."""
+        rows = self._live(rows)
+        names, now_ms = rows.schema.names, self.time.processing_ms
+        times = rows.column(program.TIME).fill_null(now_ms) if program.TIME in names else _repeated(now_ms, len(rows))
+        # Kafka's client would replace 0 with the time of sending.
+        columns = {"key": rows.column(program.KEY), "value": rows.column(program.VALUE)}
+        columns["time_ms"] = pc.if_else(pc.equal(times, 0), 1, times)
+        if program.EMIT in names:
+            columns["emit"] = rows.column(program.EMIT)
+        columns |= {name: rows.column(column) for name, column in _ADDRESS.items() if column in names}
+        if program.TOPIC in names:
+            columns["topic"] = rows.column(program.TOPIC).fill_null(self._topic)
+        elif columns.keys() & _ADDRESS.keys():
+            columns["topic"] = _repeated(self._topic, len(rows))
+        self._stage(len(rows), EMIT_VALUE, **columns)
+
+    def hand_on(self, rows: pa.RecordBatch, port: int) -> None:
+        """Stage rows for the next stage, in this task's partition of the internal topic."""
+        rows = self._live(rows)
+        values = list(encode_rows(rows))
+        count = len(values)
+        self._stage(
+            count,
+            EMIT_VALUE,
+            key=_repeated(port_key(port), count),
+            value=pa.array(values, pa.binary()),
+            time_ms=_repeated(max(1, self.time.processing_ms), count),
+            topic=_repeated(self._topic, count),
+            partition=_repeated(self.task, count),
+        )
+
+    def _live(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        if program.DEAD not in rows.schema.names:
+            return rows
+        dead = rows.column(program.DEAD)
+        if dead.null_count == len(dead):
+            return rows
+        self.dead_letters(dead.drop_null())
+        return rows.filter(dead.is_null())
+
+    def _stage(self, count: int, default_emit: int, **columns: pa.Array) -> None:
+        if count:
+            columns.setdefault("emit", pa.repeat(pa.scalar(default_emit, pa.int8()), count))
+            arrays = [
+                columns[each.name].cast(each.type) if each.name in columns else pa.nulls(count, each.type)
+                for each in ADDRESSED
+            ]
+            self._attempt.stage(pa.RecordBatch.from_arrays(arrays, schema=ADDRESSED))
+
+    def close(self) -> TaskResult | None:
+        """End this part of the attempt."""
+        attempt = self._attempt
+        moved = self.stream_time_ms != attempt.stream_time_ms or self.late
+        notes = {name: int(value) for name, value in self.notes.items() if attempt.notes.get(name) != value}
+        return attempt.close(Order(int(self.stream_time_ms), int(self.late)) if moved else None, notes)
+
+
+def _repeated(value: object, count: int) -> pa.Array:
+    return pa.repeat(pa.scalar(value), count)

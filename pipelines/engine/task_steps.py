@@ -1,0 +1,125 @@
+"""What a task runs after routing, cut at Spark segments into groups of steps that each run in one Python call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+
+import pyarrow as pa
+
+from pipelines.engine.attempt import Attempts
+from pipelines.engine.batch_input import Batch
+from pipelines.engine.job import TaskResult
+from pipelines.engine.program import ArrowSegment, Program, SparkSegment
+from pipelines.engine.task_context import AttemptContext
+from pipelines.operators.base import Inputs, Operator
+
+
+@dataclass(frozen=True)
+class StepGroup:
+    """Group `number` of `groups`. The last one stages the output rows; the others yield theirs.
+
+    forward: ports by branch number, for the first group.
+    unhandled: the inputs whose poison records no decoder handles, for the last group.
+    """
+
+    steps: tuple[ArrowSegment | Operator, ...]
+    number: int
+    groups: int
+    tasks: int
+    topic: str
+    internal: bool
+    every_task: bool
+    forward: dict[int, int]
+    unhandled: frozenset[int]
+
+    @property
+    def is_last(self) -> bool:
+        """Whether it completes the attempt."""
+        return self.number == self.groups - 1
+
+    def run(
+        self,
+        inputs: Inputs,
+        batch: Batch,
+        attempts: Attempts,
+        task: int,
+        attempt: int,
+        on_staged: Callable[[TaskResult], None],
+    ) -> Iterator[pa.RecordBatch]:
+        """Run the steps over one task's rows."""
+        rest = (each for each in inputs if each[1].num_rows)
+        first = next(rest, None)
+        refused = [r for r in batch.refused if r.input in self.unhandled and r.partition % self.tasks == task]
+        has_work = first is not None or self.every_task
+        if not has_work and not refused and self.groups == 1:
+            return
+        with attempts.open(task, attempt, self.number, self.groups) as opened:
+            context = AttemptContext(opened, task, self.tasks, batch.time, self.topic)
+            if has_work and not opened.is_committed:
+                yield from self._process(rest if first is None else chain([first], rest), context)
+            # Upstream counts the records that it reads, also for a task that discards them.
+            for _ in rest:
+                pass
+            if not opened.is_committed:
+                for number in {r.input for r in refused}:
+                    places = [(r.partition, r.offset, r.reason) for r in refused if r.input == number]
+                    context.reject(batch.topics[number], *zip(*places, strict=True))
+            result = context.close()
+        if result is not None:
+            on_staged(result)
+
+    def _process(self, inputs: Inputs, context: AttemptContext) -> Iterator[pa.RecordBatch]:
+        inputs = self._kept(inputs, context)
+        for step in self.steps:
+            if isinstance(step, ArrowSegment):
+                found = step.function((rows for _, rows in inputs), context.time)
+            else:
+                found = step.process(inputs, context)
+            inputs = ((0, rows) for rows in found if rows.num_rows)
+        for _, rows in inputs:
+            if not self.is_last:
+                yield rows
+            elif self.internal:
+                context.hand_on(rows, 0)
+            else:
+                context.output(rows)
+
+    def _kept(self, inputs: Inputs, context: AttemptContext) -> Inputs:
+        for branch, rows in inputs:
+            if branch in self.forward:
+                context.hand_on(rows, self.forward[branch])
+            else:
+                yield branch, rows
+
+
+def step_groups(program: Program, tasks: int, topic: str) -> list[StepGroup | SparkSegment]:
+    """The program's steps in order. The first and the last item is a group, which may have no steps."""
+    runs: list[list[ArrowSegment | Operator] | SparkSegment] = [[]]
+    for step in program.steps:
+        if isinstance(step, SparkSegment):
+            runs.append(step)
+        elif isinstance(runs[-1], list):
+            runs[-1].append(step)
+        else:
+            runs.append([step])
+    if isinstance(runs[-1], SparkSegment):
+        runs.append([])
+    count = sum(isinstance(run, list) for run in runs)
+    forward = {number: each.forward for number, each in enumerate(program.branches) if each.forward is not None}
+    inputs = {number for branch in program.branches for number in branch.inputs}
+    handled = {number for branch in program.branches if branch.handles_refused for number in branch.inputs}
+    found: list[StepGroup | SparkSegment] = []
+    number = 0
+    for run in runs:
+        if isinstance(run, SparkSegment):
+            found.append(run)
+            continue
+        unhandled = frozenset(inputs - handled if number == count - 1 else ())
+        ports = forward if number == 0 else {}
+        found.append(
+            StepGroup(tuple(run), number, count, tasks, topic, program.internal, program.every_task, ports, unhandled)
+        )
+        number += 1
+    return found

@@ -1,0 +1,92 @@
+"""The operator interface: rows, the batch's time and the task's stores go in; state changes, rows and dead letters come out.
+
+An operator object is pickled to Spark's workers and called once per task and batch. It keeps nothing between calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import pyarrow as pa
+
+from pipelines.operators.stores import RawState, Store
+
+# Rows, with the number of the program's branch that they come from.
+Inputs = Iterable[tuple[int, pa.RecordBatch]]
+# Notes that the driver understands. Above 0: the task has work left, so run another batch even without input.
+PENDING = "pending"
+# The processing time at which the task next needs a batch; -1 for never.
+DUE_MS = "due_ms"
+
+
+@dataclass(frozen=True)
+class BatchTime:
+    """The time of one batch. It is part of the batch's plan record, so a retry sees the same.
+
+    `marks` are watermarks and other numbers, under the names that the stage's clock gives them.
+    """
+
+    processing_ms: int = 0
+    marks: dict[str, int] = field(default_factory=dict)
+
+
+class TaskContext(Protocol):
+    """One task during one batch.
+
+    notes: small named integers that are committed with the task, such as a cursor or the largest event time. Change
+        them in place. After each batch the stage's clock sees the notes of all tasks.
+    stream_time_ms: the committed stream time, -1 at first. Set it to advance it.
+    late: add the number of late rows to it.
+    """
+
+    task: int
+    tasks: int
+    time: BatchTime
+    notes: dict[str, int]
+    stream_time_ms: int
+    late: int
+
+    @property
+    def primary(self) -> RawState:
+        """The primary store. Its keys must hash to this task, and its values begin with their timestamp."""
+        ...
+
+    def store(self, name: str) -> Store:
+        """A named store of the stage."""
+        ...
+
+    def dead_letters(self, texts: pa.StringArray) -> None:
+        """Stage dead letters, given as the JSON of `operators.dead_letters`."""
+        ...
+
+    def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
+        """Stage source records as dead letters. They are read from Kafka again."""
+        ...
+
+
+class Operator(Protocol):
+    """A keyed, stateful step. `schema` is that of the rows it yields."""
+
+    @property
+    def schema(self) -> pa.Schema: ...
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        """Take all of a task's rows of one batch, and yield its output rows.
+
+        Rows of one source partition arrive in order, but partitions are interleaved arbitrarily. Reads see the state
+        of the last commit, not this batch's writes. If a key is written twice, the last write counts.
+        """
+        ...
+
+
+def gathered(inputs: Inputs, schemas: Sequence[pa.Schema]) -> list[pa.Table]:
+    """All rows of each branch as one table; `schemas` are for branches without rows."""
+    batches: list[list[pa.RecordBatch]] = [[] for _ in schemas]
+    for branch, rows in inputs:
+        batches[branch].append(rows)
+    return [
+        pa.Table.from_batches(some).combine_chunks() if some else schema.empty_table()
+        for some, schema in zip(batches, schemas, strict=True)
+    ]

@@ -1,0 +1,78 @@
+"""An operator's view of its stores: batched reads of the committed state, and staged writes."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from statestore.layouts import timestamped
+from statestore.layouts.named import prefix_end, store_prefix
+
+_NOTHING = pa.scalar(b"", pa.binary())
+
+
+class RawState(Protocol):
+    """A task's entries as they are stored: every value begins with an 8-byte timestamp."""
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        """The committed values of the keys, null where there is none."""
+        ...
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        """The committed entries of many key ranges, at most `limit` of each. A range excludes its upper key.
+
+        Columns: `range` (its position in the arguments), `key` and `value`; sorted by range, then by key.
+        """
+        ...
+
+    def put(self, keys: pa.BinaryArray, values: pa.BinaryArray, times_ms: pa.Int64Array) -> None:
+        """Stage values; null deletes. `times_ms` are above 0 and equal the timestamps inside the values."""
+        ...
+
+
+class Store:
+    """One named store, with plain keys and values. `time_ms` is the timestamp of what is written."""
+
+    def __init__(self, name: str, state: RawState, time_ms: int) -> None:
+        self._prefix = store_prefix(name)
+        self._state = state
+        self._time_ms = max(1, time_ms)
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        """The committed values of the keys, null where there is none."""
+        return _without(self._state.get(_prefixed(self._prefix, keys)), timestamped.SIZE)
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        """As `RawState.scan`. A null upper key means the end of the store."""
+        ends = _prefixed(self._prefix, uppers).fill_null(pa.scalar(prefix_end(self._prefix), pa.binary()))
+        found = self._state.scan(_prefixed(self._prefix, lowers), ends, limit)
+        keys, values = (found.column(name).combine_chunks() for name in ("key", "value"))
+        keys, values = _without(keys, len(self._prefix)), _without(values, timestamped.SIZE)
+        return pa.table({"range": found.column("range"), "key": keys, "value": values})
+
+    def scan_prefixes(self, prefixes: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        """`scan` of the keys that begin with each prefix."""
+        return self.scan(prefixes, pa.array(map(prefix_end, prefixes.to_pylist()), pa.binary()), limit)
+
+    def put(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> None:
+        """Stage values; null deletes."""
+        if len(keys):
+            times = pa.repeat(pa.scalar(self._time_ms, pa.int64()), len(keys))
+            stamped = _prefixed(timestamped.pack(b"", self._time_ms), values)
+            self._state.put(_prefixed(self._prefix, keys), stamped, times)
+
+    def delete(self, keys: pa.BinaryArray) -> None:
+        """Stage the deletion of the keys."""
+        self.put(keys, pa.nulls(len(keys), pa.binary()))
+
+
+def _prefixed(prefix: bytes, column: pa.BinaryArray | pa.ChunkedArray) -> pa.BinaryArray:
+    if isinstance(column, pa.ChunkedArray):
+        column = column.combine_chunks()
+    return pc.binary_join_element_wise(pa.scalar(prefix, pa.binary()), column.cast(pa.binary()), _NOTHING)
+
+
+def _without(column: pa.BinaryArray, first_bytes: int) -> pa.BinaryArray:
+    return pc.binary_replace_slice(column, 0, first_bytes, b"")

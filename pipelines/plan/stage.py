@@ -1,0 +1,149 @@
+"""A stage: the unit that the driver plans, computes and commits. A query is a chain of one or more stages.
+
+The first stage reads all of the query's source topics. Each later stage reads only the internal topic of the one before
+it. What a stage computes is its `definition`, which only its front end understands.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from pipelines.plan.query import Query, Source, query_from_json, query_to_json, source_from_fields
+
+STAGE_VERSION = 2
+# The kind of a stage whose definition is a `Query`.
+SQL_QUERY = "sql-query"
+
+
+@dataclass(frozen=True)
+class StageInput:
+    """A topic that a stage reads.
+
+    start: the first offset to read, by partition number as text. Other partitions start at their beginning.
+    headers: whether records are read with their headers.
+    source: how to decode the topic, where the driver needs event times from a column.
+    """
+
+    topic: str
+    start: dict[str, int] = field(default_factory=dict)
+    headers: bool = False
+    source: Source | None = None
+
+
+@dataclass(frozen=True)
+class StageOutput:
+    """The topic that a stage writes.
+
+    An `internal` topic belongs to the pipeline and has one partition per task. `partitions` is 0 for the default.
+    `topic` is empty if the stage writes no topic, or if each row names its own.
+    """
+
+    topic: str = ""
+    partitions: int = 0
+    internal: bool = False
+    compacted: bool = False
+
+
+@dataclass(frozen=True)
+class NamedStore:
+    """A store of a stage. `mechanism` is a `TransactionalMechanism` value."""
+
+    name: str
+    mechanism: str = "auto"
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One stage of the query `query`. Its `name` is unique in the pipeline and names its topics and tasks.
+
+    kind: selects the code that runs the stage; see `pipelines.engine.runners`.
+    upstream: the name of the stage before it; empty for the first.
+    stores: the named stores. Every stage also has a primary store, whose keys are result keys.
+    retention_ms: set if all stored keys end with a window and expire by the task's stream time.
+    aligns_time: whether a batch must end at the same event time in all partitions of all inputs.
+    state_schema: the fingerprint of what the stores hold. Stores and snapshots can be reused while it stays the same.
+    max_records: the most offsets that one batch may take; 0 for no limit of the stage's own.
+    interval_s: the least time between batches; None for the setting.
+    """
+
+    name: str
+    query: str
+    kind: str
+    definition: Query | dict[str, Any]
+    inputs: tuple[StageInput, ...]
+    output: StageOutput
+    tasks: int
+    upstream: str = ""
+    stores: tuple[NamedStore, ...] = ()
+    retention_ms: int | None = None
+    aligns_time: bool = False
+    on_error: str = ""
+    state_schema: str = ""
+    max_records: int = 0
+    interval_s: float | None = None
+
+    @property
+    def text(self) -> str:
+        """The canonical JSON of the plan. A SQL query keeps its own text, and so its hash."""
+        if isinstance(self.definition, Query):
+            return query_to_json(self.definition)
+        return _canonical({"version": STAGE_VERSION, "stage": asdict(self)})
+
+    @property
+    def fingerprint(self) -> str:
+        """The code fingerprint: an unfinished batch is retried under it."""
+        return hashlib.sha256(self.text.encode()).hexdigest()
+
+
+def stage_of(plan: Query | Stage) -> Stage:
+    """The plan as a stage."""
+    if isinstance(plan, Stage):
+        return plan
+    window = plan.window
+    state = [
+        plan.key_format,
+        plan.key_delimiter,
+        plan.tasks,
+        plan.changelog,
+        None if window is None else asdict(window),
+    ]
+    parts = [*map(asdict, plan.group_by), *map(asdict, plan.aggregates)]
+    return Stage(
+        name=plan.name,
+        query=plan.name,
+        kind=SQL_QUERY,
+        definition=plan,
+        inputs=(StageInput(plan.source.topic, source=plan.source),),
+        output=StageOutput(plan.output_topic, plan.output_partitions),
+        tasks=plan.tasks,
+        retention_ms=None if window is None else window.retention_ms,
+        aligns_time=window is not None,
+        on_error=plan.on_error,
+        state_schema="" if plan.stateless else fingerprint_of([*state, *parts]),
+    )
+
+
+def stage_from_json(text: str) -> Stage:
+    """Inverse of `Stage.text`. Raises ValueError for an unknown version."""
+    found = json.loads(text)
+    if found.get("version") != STAGE_VERSION or "stage" not in found:
+        return stage_of(query_from_json(text))
+    fields = found["stage"]
+    inputs = tuple(
+        StageInput(**{**each, "source": each["source"] and source_from_fields(each["source"])})
+        for each in fields["inputs"]
+    )
+    stores = tuple(NamedStore(**store) for store in fields["stores"])
+    return Stage(**{**fields, "inputs": inputs, "output": StageOutput(**fields["output"]), "stores": stores})
+
+
+def fingerprint_of(value: Any) -> str:
+    """SHA-256, in hex, of a value's canonical JSON."""
+    return hashlib.sha256(_canonical(value).encode()).hexdigest()
+
+
+def _canonical(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, separators=(",", ":"))

@@ -1,0 +1,78 @@
+"""A script's streaming query as the host, the compiler and the delivery stage hand it to each other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from pipelines.engine.program import Program
+from pipelines.plan.stage import Stage
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+    from pyspark.sql.types import StructType
+
+
+@dataclass(frozen=True)
+class Writer:
+    """What the script said on `writeStream`. Option names are in lower case; their values may be secrets.
+
+    format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
+    trigger: the keyword arguments of `trigger`.
+    table: the argument of `toTable`.
+    """
+
+    format: str
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    output_mode: str = "append"
+    query_name: str | None = None
+    partition_by: tuple[str, ...] = ()
+    cluster_by: tuple[str, ...] = ()
+    trigger: Mapping[str, Any] = field(default_factory=dict)
+    function: Any = None
+    table: str | None = None
+
+
+@dataclass(frozen=True)
+class QueryRequest:
+    """A query that a script starts.
+
+    name: its name in the pipeline, and the first part of its stages' names.
+    code: the fingerprint of the script's files and arguments.
+    tasks: the number of tasks of each stage that shuffles.
+    partitions: gives a topic's number of partitions.
+    is_service_kafka: whether a `kafka.bootstrap.servers` value names the service's cluster.
+    deterministic: the user has declared all code deterministic, so it may precede a shuffle.
+    """
+
+    pipeline: str
+    name: str
+    frame: DataFrame
+    writer: Writer
+    code: str
+    tasks: int
+    partitions: Callable[[str], int]
+    is_service_kafka: Callable[[str], bool]
+    deterministic: bool = False
+
+
+@dataclass(frozen=True)
+class CompiledQuery:
+    """A query that runs on our engine.
+
+    source_options: the Kafka source options of each input of the first stage, in lower case. They may hold secrets.
+    delivered: None if the last stage writes the script's Kafka sink. Otherwise it writes rows of this schema to port 0
+        of its internal topic, for a delivery stage.
+    """
+
+    stages: tuple[tuple[Stage, Program], ...]
+    source_options: tuple[Mapping[str, str], ...] = field(repr=False)
+    delivered: StructType | None = None
+
+
+@dataclass(frozen=True)
+class RunsOnSpark:
+    """A query that Spark runs as written, and why."""
+
+    reason: str

@@ -1,0 +1,211 @@
+"""Runs a query's stages without Kafka or RocksDB: production programs and operators over stores in memory."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from sortedcontainers import SortedDict
+
+from pipelines.engine.attempt import Attempt, Fetched
+from pipelines.engine.batch_input import Batch, SourcePart, uncounted
+from pipelines.engine.input import GivenPart
+from pipelines.engine.job import TaskResult
+from pipelines.engine.local import LocalExecutor
+from pipelines.engine.program import Program
+from pipelines.formats.records import GivenRecords
+from pipelines.operators.base import BatchTime
+from pipelines.plan.stage import Stage
+from statestore.log.batch_log import Order
+from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+# Far more than any stage needs to drain its timers and expired state.
+_IDLE_BATCHES_MAX = 1_000
+
+
+@dataclass(frozen=True)
+class Message:
+    """A Kafka record. The partition of a result is None where the producer would choose it."""
+
+    topic: str
+    key: bytes | None
+    value: bytes | None
+    time_ms: int = 1
+    partition: int | None = None
+    headers: tuple[tuple[str, bytes | None], ...] = ()
+
+
+@dataclass
+class MemoryTask:
+    """The committed state of one task."""
+
+    entries: SortedDict = field(default_factory=SortedDict)
+    order: Order = field(default_factory=Order)
+    notes: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass
+class BatchOutput:
+    """What one batch committed. Dead letters are their parsed JSON."""
+
+    messages: list[Message] = field(default_factory=list)
+    dead_letters: list[dict[str, Any]] = field(default_factory=list)
+    late: int = 0
+
+
+class _MemoryAttempt:
+    is_committed = False
+
+    def __init__(self, task: MemoryTask, log: Mapping[tuple[str, int], list[Message]]) -> None:
+        self.stream_time_ms = task.order.stream_time_ms
+        self.notes: Mapping[str, int] = dict(task.notes)
+        self.rows: list[pa.RecordBatch] = []
+        self.order: Order | None = None
+        self.changed_notes: dict[str, int] = {}
+        self._entries, self._log = task.entries, log
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        return pa.array(map(self._entries.get, keys.to_pylist()), pa.binary())
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        found = [
+            {"range": number, "key": key, "value": self._entries[key]}
+            for number, (lower, upper) in enumerate(zip(lowers.to_pylist(), uppers.to_pylist(), strict=True))
+            for key in islice(self._entries.irange(lower, upper, inclusive=(True, False)), limit)
+        ]
+        return pa.Table.from_pylist(found, SCANNED)
+
+    def stage(self, rows: pa.RecordBatch) -> None:
+        self.rows.append(rows)
+
+    def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
+        log = self._log.get((topic, partition), [])
+        return {at: (log[at].key, log[at].value, log[at].time_ms) for at in offsets if at < len(log)}
+
+    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+        self.order = (
+            Order(order.stream_time_ms, order.dropped + (self.order or Order()).dropped) if order else self.order
+        )
+        self.changed_notes |= notes
+        return None
+
+
+class MemoryStage:
+    """One stage with its tasks' committed state."""
+
+    def __init__(
+        self,
+        stage: Stage,
+        program: Program,
+        log: Mapping[tuple[str, int], list[Message]],
+        session: Callable[[], SparkSession] | None,
+    ) -> None:
+        self.stage, self.clock = stage, program.clock
+        self.tasks = [MemoryTask() for _ in range(max(1, stage.tasks))]
+        self.progress: dict[str, int] = {}
+        self._executor = LocalExecutor(program, len(self.tasks), stage.output.topic, session)
+        self._log = log
+        self._attempts: dict[int, _MemoryAttempt] = {}
+
+    @contextmanager
+    def open(self, task: int, attempt: int, part: int, parts: int) -> Iterator[Attempt]:
+        yield self._attempts.setdefault(task, _MemoryAttempt(self.tasks[task], self._log))
+
+    def run(self, batch: Batch) -> BatchOutput:
+        """Compute and commit one batch. If it raises, nothing is committed."""
+        self._attempts = {}
+        for work in self._executor.tasks(batch, self, 0, uncounted).values():
+            work()
+        output = BatchOutput()
+        for task, attempt in sorted(self._attempts.items()):
+            self._commit(self.tasks[task], attempt, output)
+        self.progress = self.clock.progress(self.progress, batch.time.marks, [task.notes for task in self.tasks])
+        return output
+
+    def _commit(self, task: MemoryTask, attempt: _MemoryAttempt, output: BatchOutput) -> None:
+        task.notes |= attempt.changed_notes
+        if attempt.order is not None:
+            task.order = Order(attempt.order.stream_time_ms, task.order.dropped + attempt.order.dropped)
+            output.late += attempt.order.dropped
+        for rows in attempt.rows:
+            output.dead_letters += map(json.loads, rows.column("dead").drop_null().to_pylist())
+            for key, state in zip(rows.column("key").to_pylist(), rows.column("state").to_pylist(), strict=True):
+                if state == DELETED:
+                    task.entries.pop(key, None)
+                elif state is not None:
+                    task.entries[key] = state
+            output.messages += map(
+                self._message, rows.filter(pc.not_equal(rows.column("emit"), EMIT_NOTHING)).to_pylist()
+            )
+
+    def _message(self, row: dict[str, Any]) -> Message:
+        key = row["key"]
+        if self.stage.retention_ms is not None and row["topic"] is None:
+            # The server drops the sequence number from a stored window key.
+            key = key[:-4]
+        headers = tuple((each["key"], each["value"]) for each in row["headers"] or ())
+        return Message(
+            row["topic"] or self.stage.output.topic, key, row["value"], row["time_ms"], row["partition"], headers
+        )
+
+
+class MemoryQuery:
+    """A chain of stages. `session` gives Spark, and is called only for programs with Spark segments."""
+
+    def __init__(
+        self, stages: Sequence[tuple[Stage, Program]], session: Callable[[], SparkSession] | None = None
+    ) -> None:
+        self._log: dict[tuple[str, int], list[Message]] = {}
+        self.stages = [MemoryStage(stage, program, self._log, session) for stage, program in stages]
+
+    def run(self, messages: Sequence[Message], now_ms: int = 1) -> BatchOutput:
+        """Run one batch over these input records through all stages; the messages are those of the last stage."""
+        total, upstream = BatchOutput(), None
+        for each in self.stages:
+            topics = tuple(source.topic for source in each.stage.inputs)
+            time = BatchTime(now_ms, each.clock.marks(each.progress, upstream))
+            output = each.run(Batch(topics, self._parts(topics, messages), time))
+            messages, upstream = output.messages, each.progress
+            total = BatchOutput(output.messages, total.dead_letters + output.dead_letters, total.late + output.late)
+        return total
+
+    def drain(self, now_ms: int = 1) -> list[BatchOutput]:
+        """Run batches without input for as long as a stage's clock asks for one."""
+        outputs: list[BatchOutput] = []
+        while any(each.clock.is_due(each.progress, now_ms) for each in self.stages):
+            if len(outputs) == _IDLE_BATCHES_MAX:
+                raise RuntimeError(f"the query still has work after {_IDLE_BATCHES_MAX} batches without input")
+            outputs.append(self.run([], now_ms))
+        return outputs
+
+    def _parts(self, topics: tuple[str, ...], messages: Sequence[Message]) -> tuple[SourcePart, ...]:
+        starts: dict[tuple[str, int], int] = {}
+        for message in messages:
+            place = (message.topic, message.partition or 0)
+            starts.setdefault(place, len(self._log.setdefault(place, [])))
+            self._log[place].append(message)
+        return tuple(
+            SourcePart(number, partition, GivenPart((_records(partition, start, self._log[topic, partition][start:]),)))
+            for number, wanted in enumerate(topics)
+            for (topic, partition), start in sorted(starts.items())
+            if topic == wanted
+        )
+
+
+def _records(partition: int, start: int, messages: list[Message]) -> GivenRecords:
+    return GivenRecords(
+        partition,
+        pa.array([each.key for each in messages], pa.binary()),
+        pa.array([each.value for each in messages], pa.binary()),
+        pa.array(range(start, start + len(messages)), pa.int64()),
+        pa.array([each.time_ms for each in messages], pa.int64()),
+    )
