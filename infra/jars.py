@@ -1,7 +1,7 @@
 """The jars of the local stack: which ones, and where they lie on this machine.
 
-Owns the four sets (`kafka`: a broker; `s3proxy`: an S3 server; `maven`: it builds the Java programs of tests and
-benchmarks; `connector`: what PySpark needs to read and write Kafka, for a peer in the benchmarks), the lock file
+Owns the four sets (`kafka`: a broker; `s3proxy`: an S3 server; `maven`: it resolves scripts' packages and builds
+the Java programs of tests; `connector`: Spark's Kafka connector, for PySpark scripts), the lock file
 `jars.lock.json` beside this module, which pins every jar by version and SHA-256, and the cache:
 
     <cache>/jars/<set>-<digest of the set's lock entry>/<name>-<version>.jar ...   manifest.json
@@ -44,8 +44,7 @@ DEFINITIONS = {
         ),
         exact=False,
     ),
-    # Builds the Java programs of tests and benchmarks (tests/java); nothing else runs it. Its distribution is an archive,
-    # which Ivy does not unpack, so these are the parts of it that are used.
+    # Maven's distribution is an archive, which Ivy does not unpack, so these are the parts of it that are used.
     "maven": Request(
         roots=tuple(
             Coordinate.parse(text)
@@ -60,7 +59,6 @@ DEFINITIONS = {
         ),
         exact=False,
     ),
-    # The peer `spark` alone reads and writes Kafka with it.
     "connector": Request(
         roots=(Coordinate.parse("org.apache.spark:spark-sql-kafka-0-10_2.13:4.2.0"),),
         exact=False,

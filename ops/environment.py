@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from infra import jars, packages
 from infra.jars import default_cache
 from infra.java import find_java
 from infra.s3 import BUCKET
@@ -74,6 +75,15 @@ def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail
     elif settings.class_archive is None and is_made(archive := warm_up.cached_archive(settings)):
         settings = settings.model_copy(update={"class_archive": archive})
     return settings
+
+
+def script_jars(
+    coordinates: Sequence[str] = (), repositories: Sequence[str] = (), excludes: Sequence[str] = ()
+) -> list[Path]:
+    """Spark's Kafka connector and these Maven packages, downloaded unless they are cached. Raises `InfraError`."""
+    java = find_java(cache_folder())
+    named = packages.resolve(coordinates, java, repositories=repositories, excludes=excludes)
+    return [*jars.resolve("connector", java), *named]
 
 
 def cache_folder() -> Path:

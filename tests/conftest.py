@@ -14,8 +14,9 @@ from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
 from infra.stack import Stack
-from ops.environment import with_spark
+from ops.environment import script_jars, with_spark
 from ops.warm_up import warm_up
+from pipelines.scripts.session import start_script_session
 from pipelines.settings import Settings
 from pipelines.spark.jvm import JAVA_OPTIONS
 from pipelines.spark.session import start_session
@@ -79,6 +80,12 @@ def machine() -> Settings:
 def spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
     """A session of the module's own on Spark as a driver starts it. Consecutive modules share the context."""
     return start_session(machine, SHARED_SPARK, tmp_path_factory.mktemp("spark")).newSession()
+
+
+@pytest.fixture(scope="module")
+def script_spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
+    """A session as a script gets it: Spark's defaults and the Kafka connector. Do not use `spark` in the same module."""
+    return start_script_session(machine, "script", tmp_path_factory.mktemp("spark"), script_jars())
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -12,6 +12,7 @@ import shutil
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
@@ -44,6 +45,29 @@ JAVA_OPTIONS = (
 )
 # Spark parses SQL recursively. The default stack of 1 MiB overflows at about 200 levels, and a plan may have 320.
 STACK = "-Xss8m"
+# What the session that runs our jobs needs, whichever front end made them.
+JOB_OPTIONS = {
+    # A coalesced shuffle would send a key's rows to another task than the hash says.
+    "spark.sql.adaptive.enabled": "false",
+    # Checksums of shuffled rows guard against stages that compute something else when retried; a batch is retried
+    # whole. Spark computes them if either of the two is on.
+    "spark.sql.shuffle.orderIndependentChecksum.enabled": "false",
+    "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch": "false",
+}
+SQL_OPTIONS = {
+    **JOB_OPTIONS,
+    # Division by zero and bad casts give NULL, as in ksqlDB; integers cast to big-endian bytes.
+    "spark.sql.ansi.enabled": "false",
+    # A map that is given a key twice keeps the last value, as in ksqlDB.
+    "spark.sql.mapKeyDedupPolicy": "LAST_WIN",
+    # The analyser resolves nested lambdas one level per pass, and each division of doubles in a chain is one.
+    "spark.sql.analyzer.maxIterations": "1000",
+    "spark.sql.session.timeZone": "UTC",
+    "spark.sql.execution.arrow.maxRecordsPerBatch": "20000",
+    # With a limit in bytes Spark adds up the size of all vectors after every row: a fifth of all samples. Jobs of large
+    # rows set one while they run (`job.py`).
+    "spark.sql.execution.arrow.maxBytesPerBatch": "2147483647",
+}
 # How long the end of a launch is waited for.
 _END_S = 5.0
 _SOCKET_PATH_MAX = 107
@@ -56,7 +80,7 @@ _launched: Future[None] | None = None
 _ended = False
 
 
-def spark_conf(settings: Settings, work: Path) -> SparkConf:
+def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> SparkConf:
     """Spark's configuration. Makes `work` for Spark's own files, and says in the environment what Spark reads there."""
     (work / "tmp").mkdir(parents=True, exist_ok=True, mode=0o700)
     remove_foreign_spark(os.environ)
@@ -65,10 +89,10 @@ def spark_conf(settings: Settings, work: Path) -> SparkConf:
     if settings.java_home is not None:
         os.environ["JAVA_HOME"] = str(settings.java_home)
     os.environ["SPARK_LOCAL_IP"] = settings.spark_driver_host
-    return SparkConf().setMaster(settings.spark_master).setAll(list(_options(settings, work).items()))
+    return SparkConf().setMaster(settings.spark_master).setAll(list(_options(settings, work, session).items()))
 
 
-def launch(settings: Settings, work: Path) -> Future[None]:
+def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> Future[None]:
     """Launch the JVM of this process beside the caller, if nobody has; the session that is started next uses it.
 
     What is given is done when the JVM has answered, and raises what its launch failed of: nobody is to launch another.
@@ -79,7 +103,7 @@ def launch(settings: Settings, work: Path) -> Future[None]:
         if _ended:
             raise Unavailable("cannot launch the JVM because the driver is shutting down")
         if _launched is None:
-            conf = spark_conf(settings, work)
+            conf = spark_conf(settings, work, session)
             _launched = beside("jvm-launch", lambda: SparkContext._ensure_initialized(conf=conf))
         return _launched
 
@@ -139,7 +163,7 @@ def remove_files(work: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _options(settings: Settings, work: Path) -> dict[str, str]:
+def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> dict[str, str]:
     options = {
         "spark.driver.extraJavaOptions": JAVA_OPTIONS,
         # The default options: `spark_conf` may set other extraJavaOptions without losing these.
@@ -153,27 +177,10 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
         "spark.ui.enabled": str(settings.spark_ui).lower(),
         "spark.ui.showConsoleProgress": "false",
         "spark.log.level": "ERROR",
-        # Division by zero and bad casts give NULL, as in ksqlDB; integers cast to big-endian bytes.
-        "spark.sql.ansi.enabled": "false",
-        # A map that is given a key twice keeps the last value, as in ksqlDB.
-        "spark.sql.mapKeyDedupPolicy": "LAST_WIN",
-        # The analyser resolves nested lambdas one level per pass, and each division of doubles in a chain is one.
-        "spark.sql.analyzer.maxIterations": "1000",
-        # A coalesced shuffle would send a key's rows to another task than the hash says.
-        "spark.sql.adaptive.enabled": "false",
         "spark.speculation": "false",
         "spark.task.maxFailures": "1",
         "spark.scheduler.mode": "FAIR",
-        "spark.sql.session.timeZone": "UTC",
-        "spark.sql.execution.arrow.maxRecordsPerBatch": "20000",
-        # With a limit in bytes Spark adds up the size of all vectors after every row: a fifth of all samples. Jobs of large
-        # rows set one while they run (`job.py`).
-        "spark.sql.execution.arrow.maxBytesPerBatch": "2147483647",
-        # Checksums of shuffled rows guard against stages that compute something else when retried; a batch is retried
-        # whole. Spark computes them if either of the two is on.
-        "spark.sql.shuffle.orderIndependentChecksum.enabled": "false",
-        "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch": "false",
-        # And those of its files only tell why a fetch failed.
+        # Checksums of shuffle files only tell why a fetch failed.
         "spark.shuffle.checksum.enabled": "false",
         "spark.sql.warehouse.dir": str(work / "warehouse"),
         "spark.local.dir": str(work / "tmp"),
@@ -184,6 +191,7 @@ def _options(settings: Settings, work: Path) -> dict[str, str]:
         # The daemon is started with `python -m` in the driver's working directory, which may hold another `pipelines`.
         "spark.executorEnv.PYTHONSAFEPATH": "1",
         "spark.shuffle.compress": "false",
+        **session,
         **(_worker_sockets() if settings.spark_master.startswith("local") else {}),
         **settings.spark_conf,
     }

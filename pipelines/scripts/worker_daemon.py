@@ -1,0 +1,20 @@
+"""Spark's Python daemon for scripts: like `pipelines.engine.worker_daemon`, but safe for users' code.
+
+Arrow can find pandas, which pandas UDFs need, and garbage is collected, since users' code may make cycles.
+"""
+
+from __future__ import annotations
+
+import gc
+
+import pandas  # noqa: F401
+import pyspark.daemon
+
+import pipelines.engine.worker_daemon  # noqa: F401
+from pipelines.engine import jit_warmup
+
+if __name__ == "__main__":
+    jit_warmup.ready()
+    gc.collect()
+    gc.freeze()
+    pyspark.daemon.manager()
