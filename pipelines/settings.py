@@ -18,7 +18,7 @@ from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSett
 
 from pipelines import urls
 from pipelines.settings_file import CONFIG_VARIABLE, FILE, explain, read_config
-from statestore.config import KafkaConfig, ObjectsConfig, SnapshotConfig
+from statestore.config import KafkaConfig, ObjectsConfig, SnapshotConfig, UncommittedConfig
 from statestore.errors import InvalidConfig
 
 __all__ = ["AT_ONCE", "FILE", "OFF", "AlertRoute", "Settings", "load_settings"]
@@ -199,7 +199,22 @@ class Settings(BaseSettings):
         True, description="Commit with Kafka transactions. `false` gives up exactly-once and is only for benchmarks."
     )
     request_timeout_s: Annotated[float, Field(gt=0, le=3600)] = Field(
-        60.0, description="Timeout of one Kafka request, retries included. Also the transaction timeout."
+        60.0, description="Timeout of one Kafka request, retries included."
+    )
+    transaction_timeout_s: Annotated[float, Field(gt=0, le=86_400)] | None = Field(
+        None,
+        description="The broker aborts a task's transaction after this time. A batch that would need more than half of "
+        "it is shortened. Default: the value of `request_timeout_s`.",
+    )
+    store_mechanism: Literal["auto", "indexed_batch", "secondary_store"] = Field(
+        "auto",
+        description="Where a store keeps a batch's uncommitted writes, unless it chooses for itself: `indexed_batch` in "
+        "memory, `secondary_store` in a temporary RocksDB, `auto` in memory until they exceed `uncommitted_bytes_max`.",
+    )
+    uncommitted_bytes_max: Annotated[int, Field(ge=64 * 1024, le=1024**3)] = Field(
+        UncommittedConfig.bytes_max,
+        description="Memory budget of one task, in bytes. Staged rows and uncommitted writes each spill to disk at this "
+        "size, and no more than this is queued for Kafka.",
     )
 
     metrics: bool = Field(True, description="Each driver serves Prometheus metrics on the loopback interface.")
@@ -398,6 +413,15 @@ class Settings(BaseSettings):
             bandwidth_bytes_per_s=self.snapshot_bandwidth_bytes_per_s,
         )
 
+    def uncommitted_config(self) -> UncommittedConfig:
+        """Where tasks keep a batch until it commits."""
+        return UncommittedConfig(self.store_mechanism, self.uncommitted_bytes_max)
+
+    @property
+    def transaction_timeout_ms(self) -> int:
+        """The transaction timeout that Kafka is asked for."""
+        return max(_TRANSACTION_MS_MIN, math.ceil((self.transaction_timeout_s or self.request_timeout_s) * 1000))
+
     def kafka_config(self) -> KafkaConfig:
         """Kafka for our own clients."""
         if not self.bootstrap_servers:
@@ -408,7 +432,7 @@ class Settings(BaseSettings):
         return KafkaConfig(
             self.bootstrap_servers,
             dict(self.kafka),
-            transaction_timeout_ms=max(_TRANSACTION_MS_MIN, math.ceil(self.request_timeout_s * 1000)),
+            transaction_timeout_ms=self.transaction_timeout_ms,
             request_timeout_s=self.request_timeout_s,
         )
 

@@ -37,6 +37,7 @@ def main() -> None:
             transactions=settings.transactions,
             snapshots=settings.snapshot_config(),
             states=arguments.states.absolute(),
+            uncommitted=settings.uncommitted_config(),
         )
         serve(config)
     except RollforwardError as error:

@@ -26,11 +26,6 @@ class KafkaConfig:
     transaction_timeout_ms: int = 60_000
     request_timeout_s: float = 30.0
 
-    def __post_init__(self) -> None:
-        if self.request_timeout_s * 1000 > self.transaction_timeout_ms:
-            # A commit that is still retried after the broker has aborted the transaction can only fail.
-            raise ValueError("request_timeout_s must not exceed transaction_timeout_ms")
-
 
 @dataclass(frozen=True)
 class RocksConfig:
@@ -59,12 +54,28 @@ class StoreSpec:
     """One store of a task: its name and its changelog topic with the topic id recorded at deploy.
 
     A windowed store has a retention: how long after a window's start, in stream time, the window can be read.
+
+    mechanisms: pairs of a named store (`layouts.named`) and the value of its `TransactionalMechanism`. The primary
+        store, and a named store that is not listed or has an empty value, use the server's default.
     """
 
     name: str
     changelog_topic: str
     changelog_topic_id: str
     retention_ms: int | None = None
+    mechanisms: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True)
+class UncommittedConfig:
+    """Where a pipeline's task keeps a batch until it commits.
+
+    mechanism: the value of the default `TransactionalMechanism`.
+    bytes_max: the memory budget. It applies separately to staged rows, uncommitted writes and the producer's queue.
+    """
+
+    mechanism: str = TransactionalMechanism.AUTO.value
+    bytes_max: int = 128 * 1024 * 1024
 
 
 @dataclass(frozen=True)
@@ -107,6 +118,7 @@ class ServerConfig:
     transactions: bool = True
     snapshots: SnapshotConfig | None = None
     states: Path | None = None
+    uncommitted: UncommittedConfig = field(default_factory=UncommittedConfig)
 
 
 @dataclass(frozen=True)

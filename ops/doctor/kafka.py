@@ -27,9 +27,9 @@ def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
         fix = "grant DescribeConfigs on the cluster while you run this command"
         yield warning("kafka's settings", "this user is not allowed to read the broker settings", fix)
         return
-    longest, wanted = int(broker.get("transaction.max.timeout.ms", "900000")), int(settings.request_timeout_s * 1000)
+    longest, wanted = int(broker.get("transaction.max.timeout.ms", "900000")), settings.transaction_timeout_ms
     if longest < wanted:
-        fix = f"set the brokers' transaction.max.timeout.ms to {wanted}, or lower request_timeout_s"
+        fix = f"set the brokers' transaction.max.timeout.ms to {wanted}, or lower transaction_timeout_s"
         yield error(
             "kafka transactions", f"transaction.max.timeout.ms is {longest}, but Rollforward needs {wanted}", fix
         )

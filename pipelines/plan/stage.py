@@ -49,10 +49,10 @@ class StageOutput:
 
 @dataclass(frozen=True)
 class NamedStore:
-    """A store of a stage. `mechanism` is a `TransactionalMechanism` value."""
+    """A store of a stage. `mechanism` is a `TransactionalMechanism` value, or empty for the setting."""
 
     name: str
-    mechanism: str = "auto"
+    mechanism: str = ""
 
 
 @dataclass(frozen=True)

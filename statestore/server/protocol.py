@@ -67,6 +67,7 @@ def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
         "topic": spec.store.changelog_topic,
         "topic_id": spec.store.changelog_topic_id,
         "retention_ms": spec.store.retention_ms,
+        "mechanisms": spec.store.mechanisms,
     }
     return {
         "pipeline": spec.pipeline,
@@ -84,10 +85,11 @@ def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
 def task_from_fields(fields: dict[str, Any]) -> TaskSpec:
     """Inverse of `task_to_fields`."""
     store = fields["store"]
+    mechanisms = tuple((name, mechanism) for name, mechanism in store.get("mechanisms", ()))
     return TaskSpec(
         **{
             **fields,
-            "store": StoreSpec(store["name"], store["topic"], store["topic_id"], store["retention_ms"]),
+            "store": StoreSpec(store["name"], store["topic"], store["topic_id"], store["retention_ms"], mechanisms),
             "folder": Path(fields["folder"]),
         }
     )

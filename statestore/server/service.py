@@ -30,7 +30,15 @@ import pyarrow.flight as flight
 import structlog
 
 from statestore.columnar import murmur3, search
-from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, ServerConfig, SnapshotConfig, TaskSpec
+from statestore.config import (
+    KafkaConfig,
+    ObjectsConfig,
+    RocksConfig,
+    ServerConfig,
+    SnapshotConfig,
+    TaskSpec,
+    UncommittedConfig,
+)
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.integrity import column_hashes
@@ -387,6 +395,7 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
         rocks=RocksConfig(**fields["rocks"]),
         transactions=fields["transactions"],
         snapshots=snapshots,
+        uncommitted=UncommittedConfig(**fields.get("uncommitted", {})),
     )
 
 

@@ -34,7 +34,7 @@ from pipelines.driver.servers.handle import Answer, LocalServer, RemoteServer
 from pipelines.driver.servers.warm_pool import Standby
 from pipelines.processes import runs
 from pipelines.spark.background import beside
-from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec
+from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, Unavailable
 from statestore.objects.open import modules_of
 from statestore.server import protocol
@@ -84,6 +84,7 @@ class StoreServers:
         snapshots: SnapshotConfig | None = None,
         answer_timeout_s: float = 20.0,
         addresses: tuple[str, ...] = (),
+        uncommitted: UncommittedConfig | None = None,
     ) -> None:
         """`addresses` are those of servers on machines of their own; without them `count` are started here."""
         self._addresses = addresses
@@ -94,6 +95,7 @@ class StoreServers:
         self._transactions = transactions
         self._log_file = log_file
         self._snapshots = snapshots
+        self._uncommitted = uncommitted or UncommittedConfig()
         self._prefix = names.socket_prefix(states, pipeline)
         self._numbers = itertools.count()
         self._servers: list[LocalServer | RemoteServer | None] = [None] * count
@@ -193,6 +195,7 @@ class StoreServers:
             address=str(socket),
             kafka=asdict(self._kafka),
             rocks=asdict(RocksConfig()),
+            uncommitted=asdict(self._uncommitted),
             transactions=self._transactions,
             snapshots=None if self._snapshots is None else asdict(self._snapshots),
         )
