@@ -1,6 +1,6 @@
 """`make bench`: ours beside its peers on one machine, in one go.
 
-    make bench                                                    everything but the soak, three rounds
+    make bench                                                    the default workloads beside Kafka Streams, one round
     make bench BENCH='--workload key-totals-10000 --records 500000 --rounds 1'
     make bench BENCH='--workload latency --system rollforward --rate 100000'
     make bench BENCH='--workload soak --minutes 30'
@@ -29,7 +29,7 @@ from tests.benchmarks.rounds import Found, failures
 from tests.benchmarks.scenarios import SCENARIOS, Options
 from tests.benchmarks.systems import SYSTEMS, Broker
 from tests.benchmarks.throughput import UNITS, run_workload
-from tests.benchmarks.workloads import WORKLOADS
+from tests.benchmarks.workloads import DEFAULT, WORKLOADS
 
 DOCS = Path("docs")
 
@@ -46,9 +46,10 @@ def parser() -> argparse.ArgumentParser:
         "--records", type=int, help="of each throughput workload, fewer for slow systems; default: each workload's own"
     )
     parser.add_argument(
-        "--batch", type=int, default=4_000_000, help="records a batch at most, ours; Spark's hold an eighth of that"
+        "--batch", type=int, help="max_records_per_batch of ours; Spark's batches hold an eighth of that"
     )
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--run-seconds", type=float, default=60, help="after which a throughput run is stopped")
     parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: half of the peak, 20,000")
     parser.add_argument("--seconds", type=int, default=30, help="of measuring in latency and idle")
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys of state in restart")
@@ -79,7 +80,7 @@ def measure(options: argparse.Namespace, folder: Path, arguments: str) -> list[s
     try:
         bootstrap = stack.up(components=["kafka"]).bootstrap_servers or ""
         broker = Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder(), options.batch)
-        for name in options.workload or [*WORKLOADS, *(n for n, s in SCENARIOS.items() if not s.slow)]:
+        for name in options.workload or DEFAULT:
             found, units = run_one(name, broker, options, folder)
             failed += [f"{name}: {failure}" for failure in failures(found)]
             versions = {system: {system: SYSTEMS[system].version(), **shared_versions()} for system in found}
@@ -92,10 +93,10 @@ def measure(options: argparse.Namespace, folder: Path, arguments: str) -> list[s
 
 def run_one(name: str, broker: Broker, options: argparse.Namespace, folder: Path) -> tuple[Found, Mapping[str, str]]:
     """The figures of one workload and their units."""
-    systems = [SYSTEMS[system] for system in options.system or SYSTEMS]
+    systems = [SYSTEMS[system] for system in options.system or default_systems(name)]
     if name in WORKLOADS:
         workload = WORKLOADS[name]
-        sizes = {"records": options.records or workload.size, "rounds": options.rounds}
+        sizes = {"records": options.records or workload.size, "rounds": options.rounds, "run_s": options.run_seconds}
         return run_workload(broker, workload, systems, **sizes, folder=folder, tell=tell), UNITS
     scenario = SCENARIOS[name]
     asked = Options(
@@ -108,6 +109,13 @@ def run_one(name: str, broker: Broker, options: argparse.Namespace, folder: Path
     )
     chosen = [system for system in systems if system.name in scenario.systems]
     return scenario.run(broker, chosen, asked, folder, tell), scenario.units
+
+
+def default_systems(workload: str) -> list[str]:
+    """Ours and both variants of Kafka Streams; one workload also runs with half of the CPU taken."""
+    stateless = workload in ("stateless", "orders-strings")
+    systems = ["rollforward", "kafka-streams", *([] if stateless else ["kafka-streams-transactional"])]
+    return [*systems, "rollforward-half-cpu"] if workload == "tumbling" else systems
 
 
 def peaks(docs: Path) -> dict[str, float]:

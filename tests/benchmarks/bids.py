@@ -45,29 +45,49 @@ class Draw:
         )
 
 
+def keys(bids: pd.DataFrame, key: list[str]) -> pa.Array:
+    """The record keys: the columns of `key` joined by colons. `day` stands for the day of `dateTime`."""
+    columns = (bids["dateTime"] // DAY_MS if name == "day" else bids[name] for name in key)
+    return pc.binary_join_element_wise(*(pa.array(each).cast(pa.string()) for each in columns), ":").cast(pa.binary())
+
+
 def fill(bootstrap: str, topic: str, bids: pd.DataFrame, key: list[str]) -> None:
-    """Produce the bids, keyed by the columns of `key`; `day` stands for the day of `dateTime`."""
+    """Produce the bids, keyed as `keys` says."""
     produce(bootstrap, topic, (records(bids[at : at + CHUNK], key) for at in range(0, len(bids), CHUNK)))
 
 
 def records(bids: pd.DataFrame, key: list[str]) -> pa.RecordBatch:
     """The bids as records (`columns.RECORDS`)."""
-    columns = {name: pa.array(column) for name, column in bids.assign(day=bids["dateTime"] // DAY_MS).items()}
+    columns = {name: pa.array(column) for name, column in bids.items()}
     texts = {name: column.cast(pa.string()) for name, column in columns.items()}
     pieces: list[pa.Array | str] = []
     for name in ("auction", "price", "bidder", "dateTime"):
         pieces += [f'{"," if pieces else "{"}"{name}":', texts[name]]
-    keys = pc.binary_join_element_wise(*(texts[name] for name in key), ":")
     values = pc.binary_join_element_wise(*pieces, "}", "")
-    return pa.RecordBatch.from_arrays(
-        [keys.cast(pa.binary()), values.cast(pa.binary()), columns["dateTime"]], schema=RECORDS
-    )
+    return pa.RecordBatch.from_arrays([keys(bids, key), values.cast(pa.binary()), columns["dateTime"]], schema=RECORDS)
 
 
 def key_totals(bids: pd.DataFrame) -> Rows:
     """Count, sum and maximum of price per auction."""
     found = bids.groupby("auction")["price"].agg(["size", "sum", "max"])
     return rows(found.set_axis(["N", "TOTAL", "TOP"], axis=1))
+
+
+def window_totals(bids: pd.DataFrame, *, minutes: int, advance: int) -> Rows:
+    """`key_totals` per window; a key ends with its window's start."""
+    step = advance * 60_000
+    panes = bids.groupby([bids["auction"], bids["dateTime"] // step * step])["price"].agg(
+        N="size", TOTAL="sum", TOP="max"
+    )
+    panes = panes.reset_index()
+    copies = pd.concat(panes.assign(dateTime=panes["dateTime"] - back * step) for back in range(minutes // advance))
+    return rows(copies.groupby(["auction", "dateTime"]).agg({"N": "sum", "TOTAL": "sum", "TOP": "max"}))
+
+
+def standing_bids(bids: pd.DataFrame) -> Rows:
+    """Count and sum per auction of each bidder's newest bid. An auction that all have left has zeros."""
+    found = bids.drop_duplicates("bidder", keep="last").groupby("auction")["price"].agg(N="size", TOTAL="sum")
+    return rows(found.reindex(np.unique(bids["auction"]), fill_value=0))
 
 
 def last_per_key(bids: pd.DataFrame) -> Rows:

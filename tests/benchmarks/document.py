@@ -20,10 +20,10 @@ HEADS = (
     "records/s",
     "Rollforward's rate ÷ this",
     "CPU µs per record",
-    "Rollforward's CPU ÷ this",
-    "commit interval",
+    "records in the first 60 s",
     "first commit",
-    "records measured",
+    "commit interval",
+    "memory (MiB)",
 )
 # Column headings of the scenarios' metrics, where the metric's name does not say enough.
 HEADINGS = {
@@ -105,13 +105,21 @@ def throughput_table(rows: Sequence[Row]) -> str:
             shown(value, "records_per_s"),
             f"{ratio(value, 'records_per_s')} ×",
             shown(value, "cpu_us_per_record"),
-            f"{ratio(value, 'cpu_us_per_record')} ×",
-            shown(value, "commit_interval_s", " s"),
+            first_minute(value),
             shown(value, "first_commit_s", " s"),
-            shown(value, "records"),
+            shown(value, "commit_interval_s", " s"),
+            shown(value, "memory_mb"),
         ]
         lines.append(cells)
     return table(HEADS, lines)
+
+
+def first_minute(value: dict[str, Row]) -> str:
+    """The records of the first minute, or what a shorter run did in all."""
+    if "first_minute_records" in value or "whole_run_s" not in value:
+        return shown(value, "first_minute_records")
+    seconds = value["whole_run_s"]["value"]
+    return f"{round(value['whole_run_records_per_s']['value'] * seconds, -4):,.0f} in {seconds:.0f} s"
 
 
 def scenario_table(rows: Sequence[Row], order: Sequence[str] = ()) -> str:

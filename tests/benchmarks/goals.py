@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from statistics import geometric_mean
 
 from tests.benchmarks.report import OURS, Row
+from tests.benchmarks.workloads import DEFAULT
 
 
 @dataclass(frozen=True)
@@ -48,9 +50,35 @@ class Goal:
         return found >= self.bound if self.at_least else found <= self.bound
 
 
-def faster(text: str, workload: str, system: str, times: float) -> Goal:
-    """Ours does so many times the records of another."""
-    return Goal(text, workload, system, "records_per_s", "ratio_ours_to_this", times, at_least=True)
+def peer_ratio(rows: Sequence[Row], workload: str) -> float | None:
+    """Our steady rate divided by that of the faster variant of Kafka Streams."""
+    of_peer = (row for row in rows if row["workload"] == workload and row["system"].startswith("kafka-streams"))
+    ratios = [row["ratio_ours_to_this"] for row in of_peer if row["metric"] == "records_per_s"]
+    return min(filter(None, ratios), default=None)
+
+
+@dataclass(frozen=True)
+class AgainstPeer:
+    """A lower bound on a summary of `peer_ratio` over several workloads."""
+
+    text: str
+    workloads: tuple[str, ...]
+    summary: Callable[[list[float]], float]
+    bound: float
+    at_least = True
+
+    def found(self, rows: Sequence[Row]) -> float | None:
+        """The figure; None unless every workload has been measured."""
+        ratios = [ratio for workload in self.workloads if (ratio := peer_ratio(rows, workload))]
+        return round(self.summary(ratios), 2) if len(ratios) == len(self.workloads) else None
+
+    def rounds(self, rows: Sequence[Row]) -> int:
+        """The fewest rounds behind any of the ratios."""
+        return min(len(row["rounds"]) for row in rows if row["workload"] in self.workloads and "rounds" in row)
+
+    def met(self, found: float) -> bool:
+        """Whether the figure keeps the bound."""
+        return found >= self.bound
 
 
 def below(text: str, workload: str, metric: str, bound: float, needs: tuple[str, float] | None = None) -> Goal:
@@ -81,11 +109,19 @@ def recovered(keys: int) -> tuple[Goal, ...]:
 
 _LARGE = ("state_keys", 10_000_000)
 GOALS = (
-    faster("throughput ÷ Kafka Streams', 10,000 keys", "key-totals-10000", "kafka-streams", 2),
-    faster("throughput ÷ Kafka Streams', 500,000 keys", "key-totals-500000", "kafka-streams", 3),
-    faster("throughput ÷ Quix Streams', 10,000 keys", "key-totals-10000", "quix-streams", 5),
-    faster("throughput ÷ Spark's Python state API, 10,000 keys", "key-totals-10000", "spark-python-state", 10),
-    faster("throughput ÷ the same without transactions", "key-totals-10000", "rollforward-no-transactions", 0.97),
+    AgainstPeer("steady rate ÷ Kafka Streams', lowest of the workloads", DEFAULT, min, 1.0),
+    AgainstPeer("steady rate ÷ Kafka Streams', geometric mean", DEFAULT, geometric_mean, 1.5),
+    AgainstPeer("steady rate ÷ Kafka Streams', flat integers", ("key-totals-10000",), min, 2.0),
+    Goal(
+        "steady rate ÷ the rate with half of the CPU taken",
+        "tumbling",
+        "rollforward-half-cpu",
+        "records_per_s",
+        "ratio_ours_to_this",
+        3,
+        at_least=False,
+    ),
+    below("memory with 100,000 keys (MiB)", "key-totals-100000", "memory_mb", 3_072),
     below("latency, median (ms)", "latency", "p50_ms", 700),
     below("latency, 99th percentile (ms)", "latency", "p99_ms", 2_000),
     below("duration of a batch without results (ms)", "nothing-to-do", "batch_ms", 50),

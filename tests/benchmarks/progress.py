@@ -1,8 +1,7 @@
 """How far a system is, measured in the same way for all: the input that it has committed.
 
 Whoever commits in Kafka (ours, Kafka Streams, Quix) shows it in its consumer groups; Spark shows it in its checkpoint.
-Steady state is what lies between two commits: the first at or behind the warm-up and the last one of the input. Both
-ends are commits, so no work that is not committed counts.
+Steady state is what lies between two commits: the first after the warm-up, and the last. So only committed work counts.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ import confluent_kafka as ck
 from tests.benchmarks.topics import PARTITIONS
 
 POLL_S = 0.05
+FIRST_S = 60.0
 # A new broker has no coordinator yet: nothing is committed.
 NOT_READY = {
     ck.KafkaError.NOT_COORDINATOR,
@@ -58,6 +58,11 @@ class Groups:
             self._seen[reader, each.partition].setdefault(each.offset, time.monotonic())
         return sum(max(0, partition.offset) for partition in found)
 
+    def offsets(self) -> list[int]:
+        """The first group's committed offset in each partition."""
+        reader, partitions = self._readers[0]
+        return [max(0, each.offset) for each in reader.committed(partitions, timeout=20)]
+
     def interval_s(self) -> float | None:
         """The median time between two commits of one partition, as `committed` has seen them; None without two.
 
@@ -91,44 +96,50 @@ class Meter(Protocol):
 
 @dataclass(frozen=True)
 class Watched:
-    """One run from the start of its process. `steady` is None where the warm-up's commit was the input's last."""
+    """One run from the start of its process to its last commit. `steady` is None if it had only one commit.
+
+    `early_records` were committed in the first `FIRST_S`; None if the run ended before that.
+    """
 
     first_commit_s: float
     whole_s: float
+    records: int
+    early_records: int | None
     steady: Window | None
 
 
 def watch(
     committed: Callable[[], int],
-    meter: Callable[[], Meter],
+    meter: Meter,
     alive: Callable[[], None],
     *,
-    warm_up: int,
+    warm_up_share: float,
     total: int,
+    stop_after_s: float,
     timeout_s: float,
 ) -> Watched:
-    """Waits until `total` records are committed. `meter` begins to count CPU, `alive` raises if the system has died.
+    """Wait until `total` records are committed, or until `stop_after_s` have passed and there were two commits.
 
-    Raises TimeoutError.
+    `alive` raises if the system has died. Raises TimeoutError.
     """
-    began = time.monotonic()
-    seen: list[tuple[float, int]] = []
-    warm: int | None = None
-    cpu = meter()
-    while not seen or seen[-1][1] < total:
-        now, at = time.monotonic(), committed()
-        if now - began > timeout_s:
+    began, now = time.monotonic(), 0.0
+    seen: list[tuple[float, int, dict[str, float]]] = []
+    while not seen or (seen[-1][1] < total and (now < stop_after_s or len(seen) < 2)):
+        now, at = time.monotonic() - began, committed()
+        if now > timeout_s:
             raise TimeoutError(f"{seen[-1][1] if seen else 0} of {total} records in {timeout_s} s")
         if at > (seen[-1][1] if seen else 0):
-            seen.append((now, at))
-            if at >= warm_up and warm is None:
-                warm, cpu = len(seen) - 1, meter()
+            seen.append((now, at, meter.by_kind()))
         else:
             alive()
             time.sleep(POLL_S)
-    return Watched(seen[0][0] - began, seen[-1][0] - began, _steady(seen[warm or 0 :], cpu.by_kind()))
+    ended, records, _ = seen[-1]
+    early = max((at for when, at, _ in seen if when <= FIRST_S), default=0) if now >= FIRST_S else None
+    warm = next(number for number, (_, at, _) in enumerate(seen) if at >= warm_up_share * records)
+    return Watched(seen[0][0], ended, records, early, _steady(seen[min(warm, max(0, len(seen) - 2)) :]))
 
 
-def _steady(seen: list[tuple[float, int]], cpu: dict[str, float]) -> Window | None:
-    (began, start), (ended, end) = seen[0], seen[-1]
+def _steady(seen: list[tuple[float, int, dict[str, float]]]) -> Window | None:
+    (began, start, before), (ended, end, after) = seen[0], seen[-1]
+    cpu = {kind: spent - before.get(kind, 0.0) for kind, spent in after.items()}
     return Window(end - start, ended - began, len(seen) - 1, cpu) if len(seen) > 1 else None

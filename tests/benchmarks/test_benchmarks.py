@@ -7,8 +7,8 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -77,16 +77,6 @@ def test_a_wrong_column_or_value_of_a_stream_is_refused() -> None:
             require_equal("s", right, wrong)
 
 
-@dataclass
-class Counted:
-    """A meter that has read this."""
-
-    spent: dict[str, float]
-
-    def by_kind(self) -> dict[str, float]:
-        return self.spent
-
-
 BUSY = """
 import time
 while time.process_time() < 0.2:
@@ -106,17 +96,25 @@ def test_a_process_that_ends_takes_nothing_away_from_what_others_have_spent() ->
     assert meter.seconds() >= 0
 
 
+def watched(steps, cpu, **limits):
+    steps, cpu = iter(steps), iter(cpu)
+    meter = SimpleNamespace(by_kind=lambda: {"jvm": next(cpu)})
+    limits = {"warm_up_share": 0.4, "total": 100, "stop_after_s": 60, "timeout_s": 60, **limits}
+    return watch(lambda: next(steps), meter, lambda: None, **limits)
+
+
 def test_steady_state_lies_between_two_commits_behind_the_warm_up() -> None:
-    steps = iter([0, 10, 50, 80, 100])
-    meters = iter([Counted({"jvm": 3.0}), Counted({"jvm": 2.0, "workers": 0.5})])
-    seen = watch(lambda: next(steps), lambda: next(meters), lambda: None, warm_up=40, total=100, timeout_s=60)
-    assert seen.steady is not None
-    assert (50, 2, {"jvm": 2.0, "workers": 0.5}) == (seen.steady.records, seen.steady.commits, seen.steady.cpu)
+    steady = watched([0, 10, 50, 80, 100], [1.0, 3.0, 4.0, 5.0]).steady
+    assert (50, 2, {"jvm": 2.0}) == (steady.records, steady.commits, steady.cpu)
 
 
 def test_without_two_commits_there_is_no_steady_state() -> None:
-    seen = watch(lambda: 100, lambda: Counted({"main": 1.0}), lambda: None, warm_up=40, total=100, timeout_s=60)
-    assert seen.steady is None
+    assert watched([100], [1.0]).steady is None
+
+
+def test_a_run_that_is_out_of_time_ends_at_its_second_commit() -> None:
+    seen = watched([10, 30, 100], [1.0, 2.0], stop_after_s=0)
+    assert (30, 20) == (seen.records, seen.steady.records)
 
 
 def test_latency_is_that_of_the_first_result_that_counts_a_record() -> None:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from tests.benchmarks import topics
-from tests.benchmarks.outputs import Expected
+from tests.benchmarks import cpu, topics
 from tests.benchmarks.progress import Window, watch
 from tests.benchmarks.rounds import Figures, Found, Tell, interleaved
 from tests.benchmarks.systems import Broker, System
@@ -16,7 +15,7 @@ from tests.benchmarks.workloads import Workload
 WARM_UP_SHARE = 0.4
 RUN_TIMEOUT_S = 3_600.0
 # Longer than any commit interval here.
-SETTLED_S = 5.0
+SETTLED_S = 4.0
 UNITS = {
     "records_per_s": "records/s",
     "cpu_us_per_record": "µs",
@@ -24,29 +23,61 @@ UNITS = {
     "partition_commit_interval_s": "s",
     "first_commit_s": "s",
     "records": "records",
+    "first_minute_records": "records",
+    "whole_run_s": "s",
+    "memory_mb": "MiB",
     "whole_run_records_per_s": "records/s",
 }
 
 
-def measure(system: System, records: int, expected: dict[str, Expected]) -> Figures:
-    """One run over the topic's `records`. The results are read and compared before the figures are given."""
+def measure(system: System, records: int, run_s: float) -> Figures:
+    """One run over the topic's `records`, for about `run_s` at most. Its results are checked before it has figures."""
+    workload = system.workload
+    may_stop = workload.expected_up_to is not None and system.stops_cleanly
     system.prepare()
     system.start()
+    memory = PeakMemory(system)
     watched = watch(
         system.committed,
-        system.cpu_meter,
-        system.require_alive,
-        warm_up=int(records * WARM_UP_SHARE),
+        system.cpu_meter(),
+        memory.sample,
+        warm_up_share=WARM_UP_SHARE,
         total=records,
+        stop_after_s=run_s if may_stop else RUN_TIMEOUT_S,
         timeout_s=RUN_TIMEOUT_S,
     )
-    await_settled(system)
-    system.require_correct(expected)
-    cold = {"first_commit_s": watched.first_commit_s, "whole_run_records_per_s": records / watched.whole_s}
-    steady = steady_figures(watched.steady) if watched.steady else {}
+    if workload.expected_up_to is not None and watched.records < records:
+        system.require_correct(workload.expected_up_to(records, system.stop()))
+    else:
+        if workload.expected_up_to is None:
+            await_settled(system)
+        system.require_correct(workload.expected(records))
+    figures = steady_figures(watched.steady) if watched.steady else {}
     if (interval_s := system.partition_interval_s()) is not None:
-        steady["partition_commit_interval_s"] = interval_s
-    return {**steady, **cold}
+        figures["partition_commit_interval_s"] = interval_s
+    if watched.early_records is not None:
+        figures["first_minute_records"] = watched.early_records
+    return figures | {
+        "first_commit_s": watched.first_commit_s,
+        "whole_run_records_per_s": watched.records / watched.whole_s,
+        "whole_run_s": watched.whole_s,
+        "memory_mb": memory.most / 2**20,
+    }
+
+
+class PeakMemory:
+    """The most memory that a system's processes had allocated together, sampled every two seconds."""
+
+    def __init__(self, system: System) -> None:
+        self.most = 0
+        self._system, self._next = system, 0.0
+
+    def sample(self) -> None:
+        """Raises if the system has died."""
+        self._system.require_alive()
+        if time.monotonic() >= self._next:
+            self._next = time.monotonic() + 2
+            self.most = max(self.most, sum(cpu.allocated_bytes(self._system.pid).values()))
 
 
 def steady_figures(window: Window) -> Figures:
@@ -65,7 +96,7 @@ def await_settled(system: System, timeout_s: float = 120) -> None:
     """Wait until nothing comes out any more, for systems whose progress over two stages is known to a few records."""
     deadline = time.monotonic() + timeout_s
     before = -1
-    while system.inner_topics() and before != (now := topics.end_offsets(system.broker.bootstrap, system.run)):
+    while before != (now := topics.end_offsets(system.broker.bootstrap, system.run)):
         if time.monotonic() > deadline:
             raise TimeoutError(f"{system.name} goes on writing without input")
         before = now
@@ -80,11 +111,11 @@ class Input:
         self._workload = workload
         self._asked = asked
         self._tell = tell
-        self._made: dict[int, dict[str, Expected]] = {}
+        self._made: set[int] = set()
         self.prefix = f"source-{workload.name}-"
 
-    def of(self, system: type[System]) -> tuple[str, int, dict[str, Expected]]:
-        """The topic for a system, how many records it has, and the right results."""
+    def of(self, system: type[System]) -> tuple[str, int]:
+        """The topic for a system, and how many records it has."""
         most = self._asked if system.most is None else min(self._asked, system.most)
         records = self._workload.records(most)
         topic = f"{self.prefix}{records}"
@@ -92,8 +123,8 @@ class Input:
             self._tell(f"filling {topic}")
             topics.create(self._bootstrap, topic)
             self._workload.fill(self._bootstrap, topic, records)
-            self._made[records] = self._workload.expected(records)
-        return topic, records, self._made[records]
+            self._made.add(records)
+        return topic, records
 
 
 def run_workload(
@@ -103,6 +134,7 @@ def run_workload(
     *,
     records: int,
     rounds: int,
+    run_s: float,
     folder: Path,
     tell: Tell,
 ) -> Found:
@@ -110,10 +142,10 @@ def run_workload(
     source = Input(broker.bootstrap, workload, records, tell)
 
     def one(kind: type[System], run: str) -> Figures:
-        topic, count, expected = source.of(kind)
+        topic, count = source.of(kind)
         system = kind(broker, workload, topic, run, folder / run)
         try:
-            return measure(system, count, expected)
+            return measure(system, count, run_s)
         finally:
             system.close()
             system.remove()

@@ -62,6 +62,8 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch]) -> No
         "queue.buffering.max.messages": 2 * QUEUED_MAX,
         "queue.buffering.max.kbytes": 1_000_000,
         "partitioner": "murmur2_random",
+        # Keeps the order of a partition's records when a request is retried.
+        "enable.idempotence": True,
     }
     producer = ck.Producer(settings)
     for batch in records:

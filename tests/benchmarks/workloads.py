@@ -6,18 +6,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
+import pyarrow as pa
 
 import pipelines
 from ops.demo import expected as demo_expected
 from ops.demo import flights as demo_flights
-from tests.benchmarks import bids
+from statestore.columnar.murmur2 import partitions_of
+from tests.benchmarks import bids, orders
 from tests.benchmarks.bids import Draw
 from tests.benchmarks.outputs import Expected
-from tests.benchmarks.topics import in_batches, produce
+from tests.benchmarks.topics import CHUNK, in_batches, produce
 
 SOURCE = """CREATE STREAM bids (auction BIGINT, price BIGINT, bidder BIGINT, dateTime BIGINT)
   WITH (kafka_topic = '{topic}', value_format = 'json');
@@ -26,12 +30,32 @@ KEY_TOTALS = """CREATE TABLE totals AS
   SELECT auction, COUNT(*) AS n, SUM(price) AS total, MAX(price) AS top
   FROM bids GROUP BY auction EMIT CHANGES;
 """
-# Times and prices in one number: the newest bid is the largest. Prices are below 100,000.
+WINDOW_TOTALS = KEY_TOTALS.replace("FROM bids", "FROM bids WINDOW {window}")
 LAST_PER_KEY = """CREATE TABLE last WITH (key_format = 'json') AS
-  SELECT auction, bidder,
-    MAX(dateTime * 100000 + price) % 100000 AS price,
-    MAX(dateTime * 100000 + price) / 100000 AS at
+  SELECT auction, bidder, LATEST_BY_OFFSET(price) AS price, LATEST_BY_OFFSET(dateTime) AS at
   FROM bids GROUP BY auction, bidder EMIT CHANGES;
+"""
+TABLE_TOTALS = """CREATE TABLE offers (id STRING PRIMARY KEY, auction BIGINT, price BIGINT, bidder BIGINT, dateTime BIGINT)
+  WITH (kafka_topic = '{topic}', value_format = 'json');
+CREATE TABLE standing AS SELECT auction, COUNT(*) AS n, SUM(price) AS total FROM offers GROUP BY auction EMIT CHANGES;
+"""
+ORDERS = """CREATE STREAM orders (
+    id STRING, customer BIGINT, country STRING, amount DECIMAL(12, 2), weight DOUBLE,
+    shipping STRUCT<method STRING, zip STRING>, tags ARRAY<STRING>, note STRING, placed BIGINT
+  ) WITH (kafka_topic = '{topic}', value_format = 'json');
+"""
+WEIGHTS = """CREATE TABLE weights AS
+  SELECT customer, COUNT(*) AS n, SUM(weight) AS total
+  FROM orders WHERE UCASE(country) <> 'US' GROUP BY customer EMIT CHANGES;
+"""
+AMOUNTS = """CREATE TABLE amounts AS
+  SELECT customer, COUNT(*) AS n, SUM(amount) AS total
+  FROM orders WHERE shipping->method <> 'pickup_point' GROUP BY customer EMIT CHANGES;
+"""
+LABELS = """CREATE STREAM labels AS
+  SELECT SUBSTRING(id, 3) AS serial, CONCAT(UCASE(country), '-', shipping->zip) AS region,
+    REPLACE(shipping->method, '_', ' ') AS method
+  FROM orders WHERE weight >= 25 EMIT CHANGES;
 """
 # Nexmark's query 17, whose filtered aggregates are three counts, with two filtered sums more.
 AUCTION_DAY = """CREATE TABLE days WITH (key_format = 'json') AS
@@ -56,7 +80,9 @@ FLIGHTS_MAX = 5_100_000
 class Workload:
     """One workload. `fill` produces so many records to a topic; `expected` gives each result's rows for as many.
 
-    `size` is how many records it takes for some ten seconds of steady state of ours on two cores.
+    size: the number of records by default.
+    expected_up_to: the same, for the records before an offset in each partition. None if a peer repartitions, since a
+        run that is stopped early then has results in flight.
     """
 
     name: str
@@ -67,6 +93,7 @@ class Workload:
     fill: Callable[[str, str, int], None]
     expected: Callable[[int], dict[str, Expected]]
     size: int
+    expected_up_to: Callable[[int, list[int]], dict[str, Expected]] | None = None
 
     def records(self, asked: int) -> int:
         """How many records it takes of those asked for."""
@@ -90,16 +117,38 @@ def on_bids(
     def fill(bootstrap: str, topic: str, records: int) -> None:
         bids.fill(bootstrap, topic, draw.frame(records), list(key))
 
-    return Workload(
-        name,
-        peer or name,
-        what,
-        SOURCE + query,
-        (table,),
-        fill,
-        lambda records: {table: result(draw.frame(records))},
-        size,
-    )
+    def up_to(records: int, ends: list[int]) -> dict[str, Expected]:
+        return {table: result(before(draw.frame(records), partial(bids.keys, key=list(key)), ends))}
+
+    def whole(records: int) -> dict[str, Expected]:
+        return {table: result(draw.frame(records))}
+
+    return Workload(name, peer or name, what, SOURCE + query, (table,), fill, whole, size, up_to)
+
+
+def on_orders(name: str, what: str, query: str, table: str, result: Callable[[pd.DataFrame], Expected]) -> Workload:
+    """A workload over orders, which are keyed by customer."""
+
+    def fill(bootstrap: str, topic: str, records: int) -> None:
+        frame = orders.frame(records)
+        produce(bootstrap, topic, (orders.records(frame[at : at + CHUNK]) for at in range(0, records, CHUNK)))
+
+    def up_to(records: int, ends: list[int]) -> dict[str, Expected]:
+        return {table: result(before(orders.frame(records), orders.keys, ends))}
+
+    def whole(records: int) -> dict[str, Expected]:
+        return {table: result(orders.frame(records))}
+
+    return Workload(name, name, what, ORDERS + query, (table,), fill, whole, 12_000_000, up_to)
+
+
+def before(frame: pd.DataFrame, keys: Callable[[pd.DataFrame], pa.Array], ends: list[int]) -> pd.DataFrame:
+    """The rows whose offset is below their partition's end."""
+    partitions = partitions_of(keys(frame), len(ends))
+    kept = np.zeros(len(frame), np.bool_)
+    for partition, end in enumerate(ends):
+        kept[np.flatnonzero(partitions == partition)[:end]] = True
+    return frame[kept]
 
 
 def flights_sample(records: int) -> tuple[pd.DataFrame, int]:
@@ -156,17 +205,61 @@ WORKLOADS: dict[str, Workload] = {
                 size=size,
                 peer="key-totals",
             )
-            for keys, size in ((10_000, 40_000_000), (500_000, 16_000_000))
+            for keys, size in ((10_000, 30_000_000), (100_000, 30_000_000), (500_000, 16_000_000))
         ),
         on_bids(
             "last-per-key",
-            "latest bid per bidder and auction, computed with MAX, 500,000 keys",
+            "LATEST_BY_OFFSET per bidder and auction, 500,000 keys",
             LAST_PER_KEY,
             "last",
             Draw(auctions=500, bidders=1_000),
             bids.last_per_key,
-            size=4_000_000,
+            size=12_000_000,
             key=("auction", "bidder"),
+        ),
+        *(
+            on_bids(
+                name,
+                f"count, sum and maximum per key in {what}, 10,000 keys",
+                WINDOW_TOTALS.format(window=window),
+                "totals",
+                Draw(auctions=10_000),
+                partial(bids.window_totals, minutes=minutes, advance=advance),
+                size=size,
+            )
+            for name, what, window, minutes, advance, size in (
+                (
+                    "tumbling",
+                    "10-minute windows",
+                    "TUMBLING (SIZE 10 MINUTES, GRACE PERIOD 1 MINUTE)",
+                    10,
+                    10,
+                    20_000_000,
+                ),
+                (
+                    "hopping",
+                    "20-minute windows that start every 5 minutes",
+                    "HOPPING (SIZE 20 MINUTES, ADVANCE BY 5 MINUTES, GRACE PERIOD 1 MINUTE)",
+                    *(20, 5, 12_000_000),
+                ),
+            )
+        ),
+        on_orders("orders-double", "SUM of a DOUBLE, UCASE in WHERE", WEIGHTS, "weights", orders.weights),
+        on_orders("orders-decimal", "SUM of a DECIMAL, a STRUCT field in WHERE", AMOUNTS, "amounts", orders.amounts),
+        on_orders("orders-strings", "stateless, with string functions; half pass", LABELS, "labels", orders.labels),
+        replace(
+            on_bids(
+                "table-totals",
+                "aggregation of a table: 100,000 rows in 1,000 groups",
+                "",
+                "standing",
+                Draw(auctions=1_000),
+                bids.standing_bids,
+                size=4_000_000,
+                key=("bidder",),
+            ),
+            sql=TABLE_TOTALS,
+            expected_up_to=None,
         ),
         on_bids(
             "auction-day",
@@ -199,3 +292,17 @@ WORKLOADS: dict[str, Workload] = {
         ),
     )
 }
+# What `make bench` runs. The targets are over these.
+DEFAULT = (
+    "key-totals-10000",
+    "key-totals-100000",
+    "tumbling",
+    "hopping",
+    "last-per-key",
+    "orders-double",
+    "orders-decimal",
+    "orders-strings",
+    "table-totals",
+)
+# What the programs for Quix Streams and Spark implement.
+OF_ALL_PEERS = ("key-totals", "last-per-key", "auction-day", "stateless", "flights")

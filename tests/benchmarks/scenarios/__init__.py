@@ -30,7 +30,7 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario(
             "restart",
             "time from kill -9 to new committed results",
-            _BOTH,
+            (*_BOTH, "kafka-streams-transactional"),
             restart.UNITS,
             restart.measure,
             keys=lambda options: options.state_keys,

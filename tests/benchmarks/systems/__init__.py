@@ -1,17 +1,18 @@
 """The systems that are compared, each behind the same few methods."""
 
 from tests.benchmarks.systems.base import Broker, NotPossible, System
-from tests.benchmarks.systems.kafka_streams import KafkaStreams
+from tests.benchmarks.systems.kafka_streams import KafkaStreams, KafkaStreamsTransactional
 from tests.benchmarks.systems.quix import QuixStreams
-from tests.benchmarks.systems.rollforward import Rollforward
+from tests.benchmarks.systems.rollforward import Rollforward, RollforwardHalfCpu
 from tests.benchmarks.systems.spark import Spark
 
 SYSTEMS: dict[str, type[System]] = {
     system.name: system
     for system in (
         Rollforward,
-        Rollforward.without_transactions(),
+        RollforwardHalfCpu,
         KafkaStreams,
+        KafkaStreamsTransactional,
         QuixStreams,
         Spark,
         Spark.with_python_state(),

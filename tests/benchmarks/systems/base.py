@@ -28,13 +28,14 @@ from tests.benchmarks.workloads import Workload
 class Broker:
     """What every run shares: the broker and Java (`found`), and settings of the run.
 
-    `batch` bounds a batch in records where a system has such a bound; `interval_s` is between commits.
+    `batch` bounds a batch in records where a system has such a bound, or is None for its default;
+    `interval_s` is between commits; None is our default, and one second for the peers.
     """
 
     found: Settings
     cache: Path
-    batch: int
-    interval_s: float = 1.0
+    batch: int | None
+    interval_s: float | None = None
 
     @property
     def bootstrap(self) -> str:
@@ -52,6 +53,8 @@ class System(ABC):
     name: ClassVar[str]
     guarantee: ClassVar[str] = "exactly-once"
     most: ClassVar[int | None] = None
+    # Whether `stop` leaves results that match the committed offsets.
+    stops_cleanly: ClassVar[bool] = False
 
     def __init__(self, broker: Broker, workload: Workload, topic: str, run: str, folder: Path) -> None:
         self.broker = broker
@@ -147,6 +150,13 @@ class System(ABC):
         """The end of its log."""
         return "\n".join(line[:400] for line in self.log.read_text(errors="replace").splitlines()[-lines:])
 
+    def stop(self) -> list[int]:
+        """SIGTERM; gives the offsets that it has committed when it has ended."""
+        assert self.process is not None
+        self.process.terminate()
+        self.process.wait(300)
+        return self._groups.offsets()
+
     def kill(self) -> None:
         """SIGKILL to its root process and all that it started; they are gone when this returns."""
         if self.process is None or self.process.poll() is not None:
@@ -175,7 +185,7 @@ class System(ABC):
 
     def spawn(self, command: list[str], environment: dict[str, str] | None = None) -> None:
         """Start its process, with its output in the log."""
-        interval_ms = round(1000 * self.broker.interval_s)
+        interval_ms = round(1000 * (self.broker.interval_s or 1.0))
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
                 command,

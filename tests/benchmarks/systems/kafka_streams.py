@@ -14,6 +14,8 @@ class KafkaStreams(System):
     """Two threads, static membership; twice the heap of ours: with one gigabyte it can run out of it at ten million keys."""
 
     name = "kafka-streams"
+    stops_cleanly = True
+    transactional_stores = False
 
     @classmethod
     def version(cls) -> str:
@@ -25,7 +27,14 @@ class KafkaStreams(System):
 
     def start(self) -> None:
         arguments = [self.workload.peer, self.broker.bootstrap, self.run, self.topic, str(self.folder / "state")]
-        self.spawn([*self._command, *arguments])
+        self.spawn([*self._command, *arguments], {"TRANSACTIONAL_STORES": str(self.transactional_stores).lower()})
 
     def inner_topics(self) -> list[str]:
         return [f"{self.run}-{name}-repartition" for name in GROUPINGS] if self.workload.peer == "flights" else []
+
+
+class KafkaStreamsTransactional(KafkaStreams):
+    """The same with `enable.transactional.statestores`."""
+
+    name = "kafka-streams-transactional"
+    transactional_stores = True

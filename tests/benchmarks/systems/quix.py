@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from tests.benchmarks.systems.base import NotPossible, System
+from tests.benchmarks.workloads import OF_ALL_PEERS
 
 FOLDER = Path(__file__).parents[1] / "peers"
 LOCK = FOLDER / "quix.lock"
@@ -30,6 +31,8 @@ class QuixStreams(System):
         return found[1]
 
     def prepare(self) -> None:
+        if self.workload.peer not in OF_ALL_PEERS:
+            raise NotPossible("not implemented for this workload")
         self._python = virtualenv(self.broker.cache)
         self.create_outputs()
 

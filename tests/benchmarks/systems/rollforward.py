@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
-from typing import ClassVar
 
 from pipelines import names
 from pipelines.deploy import deployed_queries
@@ -18,19 +20,10 @@ from tests.support.present import present
 
 
 class Rollforward(System):
-    """Exactly-once, with the settings that users get, but for the batch's bound and interval."""
+    """Exactly-once, with default settings unless the run names a batch size or a commit interval."""
 
     name = "rollforward"
-    transactions: ClassVar[bool] = True
-
-    @classmethod
-    def without_transactions(cls) -> type[Rollforward]:
-        """The same without a guarantee."""
-        return type(
-            "WithoutTransactions",
-            (cls,),
-            {"name": "rollforward-no-transactions", "guarantee": "none", "transactions": False},
-        )
+    stops_cleanly = True
 
     @classmethod
     def version(cls) -> str:
@@ -45,9 +38,8 @@ class Rollforward(System):
             self.broker.bootstrap,
             java_home=found.java_home,
             class_archive=found.class_archive,
-            max_records_per_batch=self.broker.batch,
-            batch_interval_s=self.broker.interval_s,
-            transactions=self.transactions,
+            **({"batch_interval_s": self.broker.interval_s} if self.broker.interval_s else {}),
+            **({"max_records_per_batch": self.broker.batch} if self.broker.batch else {}),
         )
         return PipelineUnderTest(settings, self.run, self.workload.sql.format(topic=self.topic))
 
@@ -83,6 +75,8 @@ class Rollforward(System):
     def key_text(self, key: bytes) -> str:
         if key.startswith(b"{"):
             return ":".join(str(value) for value in json.loads(key).values())
+        if len(key) == 16:
+            return f"{self.key_text(key[:8])}:{self.key_text(key[8:])}"
         # A single key column is plain: eight bytes of a bigint, or text.
         return str(int.from_bytes(key, "big", signed=True)) if len(key) == 8 else key.decode()
 
@@ -94,3 +88,20 @@ class Rollforward(System):
         super().close()
         if "pipeline" in self.__dict__:
             self.pipeline.close()
+
+
+class RollforwardHalfCpu(Rollforward):
+    """The same beside busy loops that take half of the cores."""
+
+    name = "rollforward-half-cpu"
+
+    def start(self) -> None:
+        busy = [sys.executable, "-c", "while True: pass"]
+        self._busy = [subprocess.Popen(busy) for _ in range(max(1, (os.cpu_count() or 2) // 2))]
+        super().start()
+
+    def close(self) -> None:
+        for process in getattr(self, "_busy", ()):
+            process.kill()
+            process.wait()
+        super().close()

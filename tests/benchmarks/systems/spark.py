@@ -12,6 +12,7 @@ from typing import ClassVar
 from infra.jars import resolve
 from infra.java import find_java
 from tests.benchmarks.systems.base import NotPossible, System
+from tests.benchmarks.workloads import OF_ALL_PEERS
 
 PROGRAM = Path(__file__).parents[1] / "peers" / "spark_app.py"
 
@@ -39,7 +40,8 @@ class Spark(System):
     def prepare(self) -> None:
         if self.kind == "python" and self.workload.peer != "key-totals":
             raise NotPossible("implemented only for the key-totals workloads")
-        # Spark's Kafka connector: nothing of ours needs it.
+        if self.workload.peer not in OF_ALL_PEERS:
+            raise NotPossible("not implemented for this workload")
         jars = resolve("connector", find_java(self.broker.cache), cache=self.broker.cache)
         self._connector = os.pathsep.join(map(str, jars))
         self.create_outputs()
@@ -51,7 +53,7 @@ class Spark(System):
             "JAVA_HOME": str(self.broker.found.java_home),
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
-        batch = max(1, int(self.broker.batch * self.batch_share))
+        batch = max(1, int((self.broker.batch or 4_000_000) * self.batch_share))
         where = [self.broker.bootstrap, self.run, self.topic, str(self.folder), str(batch)]
         self.spawn([sys.executable, str(PROGRAM), self.workload.peer, *where, self.kind], environment)
 

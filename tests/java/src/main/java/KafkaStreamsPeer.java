@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.util.Properties;
 import java.util.concurrent.CountDownLatch;
 import java.util.function.Function;
@@ -18,6 +19,7 @@ import org.apache.kafka.common.serialization.Serde;
 import org.apache.kafka.common.serialization.Serdes;
 import org.apache.kafka.common.utils.Bytes;
 import org.apache.kafka.streams.KafkaStreams;
+import org.apache.kafka.streams.KeyValue;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.StreamsConfig;
 import org.apache.kafka.streams.errors.StreamsUncaughtExceptionHandler.StreamThreadExceptionResponse;
@@ -28,7 +30,9 @@ import org.apache.kafka.streams.kstream.KGroupedStream;
 import org.apache.kafka.streams.kstream.KStream;
 import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.kstream.TimeWindows;
 import org.apache.kafka.streams.state.KeyValueStore;
+import org.apache.kafka.streams.state.WindowStore;
 
 /**
  * The workloads of the benchmark as a Kafka Streams application of the DSL, exactly-once.
@@ -109,10 +113,8 @@ public final class KafkaStreamsPeer {
     public long AT = Long.MIN_VALUE;
 
     Last add(Bid bid) {
-      if (bid.dateTime >= AT) {
-        AT = bid.dateTime;
-        PRICE = bid.price;
-      }
+      AT = bid.dateTime;
+      PRICE = bid.price;
       return this;
     }
 
@@ -294,6 +296,34 @@ public final class KafkaStreamsPeer {
     }
   }
 
+  /** What a table's rows add to their group, and take back. */
+  public static final class Standing extends State {
+    public long N;
+    public long TOTAL;
+
+    Standing add(long price, int sign) {
+      N += sign;
+      TOTAL += sign * price;
+      return this;
+    }
+
+    @Override
+    void write(ByteBuffer to) {
+      to.putLong(N).putLong(TOTAL);
+    }
+
+    @Override
+    void read(ByteBuffer from) {
+      N = from.getLong();
+      TOTAL = from.getLong();
+    }
+
+    @Override
+    int size() {
+      return 16;
+    }
+  }
+
   /** The stateless result. */
   public static final class High {
     public long AUCTION;
@@ -395,9 +425,53 @@ public final class KafkaStreamsPeer {
         (key, flight, state) -> state.add(flight));
   }
 
+  static Bytes text(String text) {
+    return Bytes.wrap(text.getBytes(StandardCharsets.UTF_8));
+  }
+
+  static void windows(KGroupedStream<Bytes, Bid> grouped, int minutes, int advance, String application) {
+    grouped
+        .windowedBy(
+            TimeWindows.ofSizeAndGrace(Duration.ofMinutes(minutes), Duration.ofMinutes(1))
+                .advanceBy(Duration.ofMinutes(advance)))
+        .aggregate(
+            Totals::new,
+            (key, bid, state) -> state.add(bid),
+            Materialized.<Bytes, Totals, WindowStore<Bytes, byte[]>>as("totals")
+                .withKeySerde(Serdes.Bytes())
+                .withValueSerde(binary(Totals::new)))
+        .toStream((key, state) -> text(new String(key.key().get(), StandardCharsets.UTF_8) + ":" + key.window().start()))
+        .to(application + "-totals", Produced.with(Serdes.Bytes(), json(Totals.class)));
+  }
+
+  static void standing(StreamsBuilder builder, String topic, String application) {
+    builder
+        .table(topic, Consumed.with(Serdes.Bytes(), json(Bid.class)))
+        .groupBy(
+            (key, bid) -> KeyValue.pair(text(Long.toString(bid.auction)), bid.price),
+            Grouped.with("auctions", Serdes.Bytes(), Serdes.Long()))
+        .aggregate(
+            Standing::new,
+            (key, price, state) -> state.add(price, 1),
+            (key, price, state) -> state.add(price, -1),
+            Materialized.<Bytes, Standing, KeyValueStore<Bytes, byte[]>>as("standing")
+                .withKeySerde(Serdes.Bytes())
+                .withValueSerde(binary(Standing::new)))
+        .toStream()
+        .to(application + "-standing", Produced.with(Serdes.Bytes(), json(Standing.class)));
+  }
+
   static void build(StreamsBuilder builder, String workload, String topic, String application) {
     if (workload.equals("flights")) {
       flights(builder, topic, application);
+      return;
+    }
+    if (workload.startsWith("orders-")) {
+      OrdersPeer.build(builder, workload, topic, application);
+      return;
+    }
+    if (workload.equals("table-totals")) {
+      standing(builder, topic, application);
       return;
     }
     KStream<Bytes, Bid> bids = builder.stream(topic, Consumed.with(Serdes.Bytes(), json(Bid.class)));
@@ -411,6 +485,8 @@ public final class KafkaStreamsPeer {
     switch (workload) {
       case "key-totals" ->
           table(grouped, "totals", application + "-totals", Totals.class, Totals::new, (k, bid, s) -> s.add(bid));
+      case "tumbling" -> windows(grouped, 10, 10, application);
+      case "hopping" -> windows(grouped, 20, 5, application);
       case "last-per-key" ->
           table(grouped, "last", application + "-last", Last.class, Last::new, (k, bid, s) -> s.add(bid));
       case "auction-day" ->
@@ -432,6 +508,7 @@ public final class KafkaStreamsPeer {
     properties.put(StreamsConfig.consumerPrefix(ConsumerConfig.AUTO_OFFSET_RESET_CONFIG), "earliest");
     // A restarted member takes its place at once instead of waiting for the session of the killed one.
     properties.put(StreamsConfig.consumerPrefix(ConsumerConfig.GROUP_INSTANCE_ID_CONFIG), application);
+    properties.put("enable.transactional.statestores", System.getenv().getOrDefault("TRANSACTIONAL_STORES", "false"));
     return properties;
   }
 
