@@ -46,7 +46,7 @@ _AHEAD = 10_000
 class PipelineDefinition:
     """A deployed pipeline. `queries` is a list of {plan, topic ids}; `desired` is running or stopped.
 
-    `origin` is the pipeline that a clone is a copy of.
+    `origin` is the pipeline that a clone is a copy of. `script` describes a PySpark script, whose `sql` is empty.
     """
 
     name: str
@@ -56,10 +56,14 @@ class PipelineDefinition:
     deployed_at: float
     desired: str = STOPPED
     origin: str = ""
+    script: dict[str, Any] | None = None
 
 
 class DriverRow(Base):
-    """The newest driver of a pipeline. `state` is starting, recovering, running, stopping, stopped, failed or fenced."""
+    """The newest driver of a pipeline.
+
+    `state` is starting, recovering, running, stopping, stopped, finished (a script that has ended), failed or fenced.
+    """
 
     __tablename__ = "drivers"
     pipeline: Mapped[str] = mapped_column(String(100), primary_key=True)
@@ -390,4 +394,4 @@ def _row_of(session: Session, pipeline: str, *, pid: int, process_started: float
 def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> PipelineDefinition:
     fields = {field: body[field] for field in ("sql", "sources", "queries", "deployed_at")}
     state, origin = (desired or {}).get("state", STOPPED), body.get("origin", "")
-    return PipelineDefinition(name=name, **fields, desired=state, origin=origin)
+    return PipelineDefinition(name=name, **fields, desired=state, origin=origin, script=body.get("script"))

@@ -130,6 +130,17 @@ class Settings(BaseSettings):
     spark_driver_memory: Annotated[str, AfterValidator(_jvm_size)] = Field(
         "1g", description="Heap size of the driver's JVM."
     )
+    spark_jars: list[Path] = Field(
+        [], description="Jars for every PySpark script, in addition to the Kafka connector and the script's packages."
+    )
+    checkpoint_url: str = Field(
+        "",
+        description="Where a script's queries that run on Spark keep their checkpoints, unless the script names a "
+        "location: a path or Hadoop URL that every machine can reach. Default: `<home>/checkpoints`.",
+    )
+    kafka_aliases: list[Annotated[str, AfterValidator(urls.check_brokers)]] = Field(
+        [], description="Other `host:port` addresses under which scripts name the cluster of `bootstrap_servers`."
+    )
     java_home: Path | None = Field(
         None, description="Directory of Java 17 or newer. Default: an installed Java, or else the bundled one."
     )

@@ -15,7 +15,7 @@ from typing import Any
 
 import orjson
 
-from pipelines.metastore.command import CHECKPOINT, Command, Head, encode, hash_of
+from pipelines.metastore.command import CHECKPOINT, CODE, Command, Head, encode, hash_of
 from pipelines.metastore.rows import Rows
 
 COMMANDS_KEPT = 1_000
@@ -38,6 +38,7 @@ def checkpoint_values(rows: Rows, head: Head, key: str) -> list[bytes]:
         statement="CHECKPOINT;",
         changes=(),
         at_ms=now,
+        reads=2 if any(row.kind == CODE for row in rows.definitions) else 1,
     )
     values: list[bytes] = []
     for number, part in enumerate(parts):

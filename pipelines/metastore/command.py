@@ -6,8 +6,9 @@
 
 `sequence` counts the records of the log from 0 and `previous` is the hash of the record before, so a gap or an edit is
 found at replay. `changes` hold all that was decided (plans, topic ids): replay looks at nothing outside of the log.
-`version` says who wrote it, `reads` the oldest version that may read it; fields that this program does not know are
-kept. Everything else in the log (not JSON, no command) takes a sequence number and has a hash like the others.
+`version` is its format and `reads` the oldest version that may read it: 2 if it defines a PySpark script, otherwise 1.
+Fields that this program does not know are kept.
+Everything else in the log (not JSON, no command) takes a sequence number and has a hash like the others.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from typing import Any, Literal
 
 import orjson
 
-VERSION = 1
+VERSION = 2
+# The kind of definition that holds a script's files.
+CODE = "code"
 CHECKPOINT = "checkpoint"
 # What a database column holds: a longer one would be a command that some servers can apply and others cannot.
 NAME_LENGTH_MAX = 255
@@ -80,6 +83,7 @@ class Command:
     changes: tuple[Change, ...]
     at_ms: int
     other: dict[str, Any] = field(default_factory=dict)
+    reads: int = 1
 
     @property
     def head(self) -> Head:
@@ -98,7 +102,7 @@ def encode(command: Command) -> bytes:
         "changes": [change.to_json() for change in command.changes],
     }
     # Fields of a later version stand beside ours and never over them.
-    return orjson.dumps({**command.other, "version": VERSION, "reads": VERSION, **fields})
+    return orjson.dumps({**command.other, "version": command.reads, "reads": command.reads, **fields})
 
 
 def hash_of(value: bytes | None) -> str:
@@ -143,7 +147,8 @@ def _command(fields: dict[str, Any]) -> Command:
             raise ValueError(f"field '{name}' is longer than {NAME_LENGTH_MAX} characters")
     other = {name: value for name, value in fields.items() if name not in (*_FIELDS, "version", "reads")}
     changes = tuple(change_of(change) for change in known["changes"])
-    return Command(**{**known, "names": tuple(map(str, known["names"])), "changes": changes}, other=other)
+    known |= {"names": tuple(map(str, known["names"])), "changes": changes}
+    return Command(**known, other=other, reads=fields["reads"])
 
 
 def change_of(fields: Any) -> Change:

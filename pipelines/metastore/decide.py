@@ -12,6 +12,7 @@ from typing import Any
 
 from pipelines.metastore import script
 from pipelines.metastore.command import Change, drop, put
+from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.statement import DROP, SQL, Statement, deploy_script
 from pipelines.metastore.validate import (
@@ -46,6 +47,8 @@ from pipelines.sql.types import named_type
 
 def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepted:
     """Accept the statement, whatever its kind, or raise `SqlError`, `InvalidInput` or `InvalidConfig`."""
+    if statement.job is not None:
+        return decide_job(statement, statement.job, snapshot, world)
     if statement.kind != SQL:
         accepted = validate(statement, snapshot, world)
         left = _unfilled(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()

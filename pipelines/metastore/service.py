@@ -459,6 +459,7 @@ def _encoded(statement: Statement, accepted: Accepted, head: Head, key: str) -> 
         statement=statement.logged,
         changes=accepted.changes,
         at_ms=int(time.time() * 1000),
+        reads=1 if statement.job is None else 2,
     )
     value = encode(command)
     if len(value) > VALUE_BYTES_MAX:

@@ -2,15 +2,18 @@
 
 Kinds: `deploy` (a script of SQL becomes a pipeline), `start` and `stop` (RESUME and PAUSE: whether it is to run),
 `drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, a table or a query), `schedule` (set or
-remove a pipeline's backfill schedule). The text is what people see in the log; the kind and the names decide.
+remove a pipeline's backfill schedule), `deploy-job` and `add-query` (a PySpark script; see `jobs.py`).
+The text is what people see in the log; the kind and the names decide.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from pipelines.metastore.command import NAME_LENGTH_MAX
+from pipelines.plan.stage import Stage
 from pipelines.schedules import BackfillSchedule
 from pipelines.sql import Code, SqlError, parse_statement
 from pipelines.sql.error import invalid_input
@@ -29,9 +32,19 @@ from statestore.errors import InvalidInput
 
 DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"
 SCHEDULE = "schedule"
-KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE)
+DEPLOY_JOB, ADD_QUERY = "deploy-job", "add-query"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY)
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
 _VERBS = {"RESUME": START, "PAUSE": STOP}
+
+
+@dataclass(frozen=True)
+class Job:
+    """A PySpark script's description, the stages of its queries, and at deploy its files as a ZIP archive in base64."""
+
+    script: dict[str, Any]
+    stages: tuple[Stage, ...]
+    archive: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)
@@ -48,6 +61,7 @@ class Statement:
     names: tuple[str, ...] = ()
     origin: str = ""
     backfill: BackfillSchedule | None = None
+    job: Job | None = None
 
     @property
     def logged(self) -> str:
@@ -58,6 +72,17 @@ class Statement:
 def deploy_script(sql: str, pipeline: str, *, origin: str = "", backfill: BackfillSchedule | None = None) -> Statement:
     """The script becomes the pipeline."""
     return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill)
+
+
+def deploy_job(pipeline: str, job: Job) -> Statement:
+    """The PySpark script becomes the pipeline."""
+    return Statement(DEPLOY_JOB, pipeline, f"-- deploy {job.script['file']} (code {job.script['code'][:12]})", job=job)
+
+
+def add_query(pipeline: str, job: Job) -> Statement:
+    """Registers the queries of `job` that the deployed script does not have yet."""
+    names = ", ".join(query["name"] for query in job.script["queries"])
+    return Statement(ADD_QUERY, pipeline, f"-- add query {names} to {pipeline}", job=job)
 
 
 def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> Statement:

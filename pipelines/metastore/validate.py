@@ -8,6 +8,7 @@ Definitions by kind:
 
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
                           "deployed_at"}, of a clone also "origin": whose copy it is
+    code       <name>    {"archive"}: the files of a pipeline that is a PySpark script; see `jobs.py`
     desired    <name>    {"state": "running" or "stopped"}, with a backfill schedule also "backfill": see `schedules.py`
     result     <topic>   {"pipeline"}: who alone writes this topic, INSERT INTO apart
     relation   <NAME>    a stream or table that one statement made: see `relations.py`
@@ -23,7 +24,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pipelines import names
-from pipelines.metastore.command import Change, drop, put
+from pipelines.metastore.command import CODE, Change, drop, put
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query, plan_hash, query_from_json
 from pipelines.resolve import resolved_as
@@ -256,8 +257,7 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     changes = [drop(PIPELINE, pipeline)]
     # Several queries of a pipeline may write one topic.
     results: set[str] = set()
-    if snapshot.get(DESIRED, pipeline) is not None:
-        changes.append(drop(DESIRED, pipeline))
+    changes += [drop(kind, pipeline) for kind in (DESIRED, CODE) if snapshot.get(kind, pipeline) is not None]
     for stored in body["queries"]:
         query = query_from_json(stored["plan"])
         left["topics"][names.batches_topic(pipeline, query.name)] = stored["batches_topic_id"]

@@ -1,0 +1,73 @@
+"""Statements that deploy a PySpark script, and that add a query which the script starts later.
+
+A script is a `pipeline` definition with empty `sql`, its stages in `queries`, and a `script` (see
+`pipelines.scripts.definition`). Its files and arguments may hold secrets, so they are a separate `code` definition that
+no route or page shows. Only `rollforward deploy` and the pipeline's driver make these statements.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from pipelines.metastore.command import CODE, Change, drop, put
+from pipelines.metastore.statement import DEPLOY_JOB, Job, Statement
+from pipelines.metastore.validate import (
+    DESIRED,
+    DROPPED,
+    PIPELINE,
+    STOPPED,
+    Accepted,
+    Definitions,
+    World,
+    kept_topics,
+    require_writable,
+    unknown_pipeline,
+)
+from statestore.errors import InvalidInput
+
+
+def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: World) -> Accepted:
+    """Accept a statement about a script, or raise `InvalidInput` or `InvalidConfig`."""
+    pipeline = statement.pipeline
+    body = snapshot.get(PIPELINE, pipeline)
+    changes: list[Change] = []
+    if body is not None:
+        require_same_code(pipeline, body.get("script"), job.script)
+    elif statement.kind != DEPLOY_JOB:
+        raise unknown_pipeline(pipeline, snapshot.names(PIPELINE))
+    else:
+        script = {**job.script, "queries": []}
+        body = {"sql": "", "sources": [], "queries": [], "deployed_at": time.time(), "script": script}
+        changes += [put(CODE, pipeline, {"archive": job.archive}), put(DESIRED, pipeline, {"state": STOPPED})]
+        if (left := snapshot.get(DROPPED, pipeline)) is not None:
+            # The drop was killed after its commit. The new pipeline must not start with that state.
+            world.remove(left["topics"], left["groups"])
+            changes.append(drop(DROPPED, pipeline))
+    known = {query["name"] for query in body["script"]["queries"]}
+    added = [query for query in job.script["queries"] if query["name"] not in known]
+    if not added and not changes:
+        return Accepted(())
+    names = tuple(query["name"] for query in added)
+    written = [query["topic"] for query in added if query["topic"]]
+    for topic in written:
+        require_writable(topic, snapshot)
+    read = sorted({*(source["topic"] for source in body["sources"]), *(t for q in added for t in q["topics"])})
+    stages = [world.create_topics(pipeline, stage) for stage in job.stages if stage.query in names]
+    body = {
+        **body,
+        "sources": [{"name": topic, "topic": topic} for topic in read],
+        "queries": [*body["queries"], *stages],
+        "script": {**body["script"], "queries": [*body["script"]["queries"], *added]},
+    }
+    return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def require_same_code(pipeline: str, deployed: dict[str, Any] | None, script: dict[str, Any]) -> None:
+    """Raises `InvalidInput` unless the deployed pipeline is this script."""
+    if deployed is None or any(deployed[field] != script[field] for field in ("code", "packages")):
+        raise InvalidInput(
+            "pipeline is already deployed with different code, arguments or packages",
+            pipeline=pipeline,
+            hint="deploy it under another name, or drop the pipeline and its state first",
+        )
