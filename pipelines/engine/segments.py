@@ -1,0 +1,215 @@
+"""Makes a segment from a filter and named expressions: in Arrow if it covers all of them, otherwise in Spark.
+
+Both kinds give the same rows. A row whose `__error` is set passes the filter and gets null results. A row on which an
+expression fails gets null results too, and the reason in `__error`. Only expressions that need Spark can fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine.program import ArrowSegment, Segment, SparkSegment
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.base import BatchTime
+from pipelines.operators.expressions.evaluator import Evaluator
+from pipelines.operators.expressions.values import Unsupported
+from pipelines.plan import Output
+from pipelines.plan.expressions import NOW, Node, tree_of
+from pipelines.plan.failures import failure_reason
+from pipelines.plan.quoting import quote, string_literal
+from pipelines.sql.types import parse_type
+
+if TYPE_CHECKING:
+    from pyspark.sql import Column, DataFrame
+
+ERROR = "__error"
+_VERDICT, _FAILURE, _RESULT = "__verdict", "__failure", "__result_"
+# What the filter says of a row.
+_FAILED, _REJECTED, _PASSED, _SKIPPED = range(4)
+
+
+@dataclass(frozen=True)
+class _Selection:
+    columns: tuple[Output, ...]
+    where: str | None
+    keep: tuple[str, ...]
+    passed: str
+    for_tombstones: frozenset[str]
+
+
+def expression_segment(
+    schema: pa.Schema,
+    columns: Sequence[Output],
+    *,
+    where: str | None = None,
+    keep: Sequence[str] = (),
+    on_error: str = "dead-letter",
+    passed: str = "",
+    for_tombstones: Collection[str] = (),
+    in_spark: str = "",
+) -> Segment:
+    """The segment from rows of `schema` to rows of `output_schema`.
+
+    columns: what to compute. One that has a `type` is cast to it.
+    keep: input columns to pass through.
+    on_error: with `stop`, a failing expression fails the batch.
+    passed: if given, the filter drops no row. A column of this name says which rows passed; the others get null results.
+    for_tombstones: the columns that are also computed for records without a value.
+    in_spark: if given, the reason to use Spark even where Arrow covers the expressions.
+    """
+    selection = _Selection(tuple(columns), where, tuple(keep), passed, frozenset(for_tombstones))
+    conditions = [] if where is None else [tree_of(where)]
+    trees = [_tree(each) for each in columns]
+    try:
+        condition, results = Evaluator(conditions, schema), Evaluator(trees, schema)
+    except Unsupported as missing:
+        in_spark = in_spark or f"Arrow has no kernel for {missing}"
+    if in_spark:
+        fallible = [on_error != "stop" and _arrow_type(tree, schema) is None for tree in (*trees, *conditions)]
+        uses_time = any("now" in tree.calls for tree in (*trees, *conditions))
+        return SparkSegment(partial(_in_spark, selection, fallible, uses_time), uses_time, f"Spark: {in_spark}")
+    output = _schema(schema, columns, results.types, keep, passed)
+    return ArrowSegment(partial(_in_arrow, selection, condition, results, output), output)
+
+
+def output_schema(
+    schema: pa.Schema, columns: Sequence[Output], keep: Sequence[str] = (), passed: str = ""
+) -> pa.Schema:
+    """The schema of a segment's rows: `keep`, `columns`, `passed` and `__error`.
+
+    A version 1 expression that has no type and needs Spark is listed with the null type.
+    """
+    types = [
+        arrow_type(name) if (name := _type_name(each)) else _arrow_type(_tree(each), schema) or pa.null()
+        for each in columns
+    ]
+    return _schema(schema, columns, types, keep, passed)
+
+
+def _schema(
+    schema: pa.Schema, columns: Sequence[Output], types: Sequence[pa.DataType], keep: Sequence[str], passed: str
+) -> pa.Schema:
+    computed = [(each.name, type_) for each, type_ in zip(columns, types, strict=True)]
+    verdict = [(passed, pa.bool_())] if passed else []
+    return pa.schema([*map(schema.field, keep), *computed, *verdict, (ERROR, pa.string())])
+
+
+def _type_name(column: Output) -> str:
+    """Empty if it is not known."""
+    name = column.type or tree_of(column.expression).type
+    return "" if name == "null" else name
+
+
+def _tree(column: Output) -> Node:
+    tree, name = tree_of(column.expression), _type_name(column)
+    return Node("cast", name, (tree,), parse_type(name).ddl) if name else tree
+
+
+def _arrow_type(tree: Node, schema: pa.Schema) -> pa.DataType | None:
+    """None if the tree needs Spark."""
+    try:
+        return Evaluator([tree], schema).types[0]
+    except Unsupported:
+        return None
+
+
+def _in_arrow(
+    selection: _Selection,
+    condition: Evaluator,
+    results: Evaluator,
+    output: pa.Schema,
+    batches: Iterable[pa.RecordBatch],
+    time: BatchTime,
+) -> Iterator[pa.RecordBatch]:
+    needed = {ERROR, *selection.keep, *results.columns}
+    for rows in batches:
+        if ERROR not in rows.schema.names:
+            rows = rows.append_column(ERROR, pa.nulls(rows.num_rows, pa.string()))
+        active = rows.column(ERROR).is_null()
+        if selection.where is not None:
+            holds = condition(rows, time.processing_ms)[0].fill_null(False)
+            if selection.passed:
+                active = pc.and_(active, holds)
+            else:
+                rows = rows.select([name for name in rows.schema.names if name in needed])
+                rows = rows.filter(pc.or_(holds, pc.invert(active)))
+                active = rows.column(ERROR).is_null()
+        errors, computed = rows.column(ERROR), results(rows, time.processing_ms)
+        if active.false_count:
+            with_tombstones = pc.or_kleene(active, pc.equal(errors, NULL_VALUE)).fill_null(False)
+            computed = [
+                _only(with_tombstones if each.name in selection.for_tombstones else active, values)
+                for each, values in zip(selection.columns, computed, strict=True)
+            ]
+        verdict = [active] if selection.passed else []
+        yield pa.RecordBatch.from_arrays(
+            [*map(rows.column, selection.keep), *computed, *verdict, errors], schema=output
+        )
+
+
+def _only(wanted: pa.BooleanArray, values: pa.Array) -> pa.Array:
+    """The values, of any type, with nulls in the other rows."""
+    return values.take(pa.array(np.arange(len(values)), mask=~wanted.to_numpy(zero_copy_only=False)))
+
+
+def _in_spark(
+    selection: _Selection, fallible: Sequence[bool], uses_time: bool, frame: DataFrame, time: BatchTime
+) -> DataFrame:
+    """`fallible` says for each column, and then for the filter, whether to catch its failures."""
+    from pyspark.sql.functions import expr, when
+
+    from pipelines.spark.try_eval import try_eval
+
+    if ERROR not in frame.columns:
+        frame = frame.selectExpr("*", f"CAST(NULL AS STRING) AS {ERROR}")
+    if uses_time:
+        frame = frame.selectExpr("*", f"{time.processing_ms}L AS {NOW}")
+    frame = frame.withColumn(_VERDICT, _verdict(frame, selection.where, fallible))
+    failures = []
+    if selection.where is not None:
+        reason = failure_reason("the filter", tree_of(selection.where))
+        failures.append(f"WHEN {_VERDICT} = {_FAILED} THEN {string_literal(reason)}")
+        frame = frame if selection.passed else frame.where(f"{_VERDICT} <> {_REJECTED}")
+    attempts, results = [], []
+    for number, each in enumerate(selection.columns):
+        name, active = f"{_RESULT}{number}", f"{_VERDICT} = {_PASSED}"
+        if each.name in selection.for_tombstones:
+            active = f"({active} OR {ERROR} <=> {string_literal(NULL_VALUE)})"
+        type_name = _type_name(each)
+        sql = f"CAST({each.expression} AS {parse_type(type_name).ddl})" if type_name else each.expression
+        if fallible[number]:
+            attempts.append(when(expr(active), try_eval(frame, sql)).alias(name))
+            reason = failure_reason(f"column {each.name}", tree_of(each.expression))
+            failures.append(f"WHEN {active} AND {name} IS NULL THEN {string_literal(reason)}")
+        else:
+            attempts.append(expr(f"CASE WHEN {active} THEN {sql} END AS {name}"))
+        value = f"{name}.v" if fallible[number] else name
+        results.append(f"CASE WHEN {_FAILURE} IS NULL THEN {value} END AS {quote(each.name)}")
+    keep = [quote(name) for name in selection.keep]
+    failure = f"CASE {' '.join(failures)} END" if failures else "CAST(NULL AS STRING)"
+    frame = frame.select(*keep, ERROR, _VERDICT, *attempts).selectExpr("*", f"{failure} AS {_FAILURE}")
+    verdict = (
+        [f"{_VERDICT} = {_PASSED} AND {_FAILURE} IS NULL AS {quote(selection.passed)}"] if selection.passed else []
+    )
+    return frame.selectExpr(*keep, *results, *verdict, f"coalesce({_FAILURE}, {ERROR}) AS {ERROR}")
+
+
+def _verdict(frame: DataFrame, where: str | None, fallible: Sequence[bool]) -> Column:
+    from pyspark.sql.functions import coalesce, expr, lit, when
+
+    from pipelines.spark.try_eval import try_eval
+
+    if where is None:
+        found = lit(_PASSED)
+    else:
+        sql = f"CASE WHEN {where} THEN {_PASSED} ELSE {_REJECTED} END"
+        found = coalesce(try_eval(frame, sql)["v"], lit(_FAILED)) if fallible[-1] else expr(sql)
+    return when(expr(f"{ERROR} IS NULL"), found).otherwise(_SKIPPED)

@@ -1,0 +1,1 @@
+"""Evaluates plan expressions with Arrow kernels, where their results equal Spark's."""

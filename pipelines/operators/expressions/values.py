@@ -1,0 +1,40 @@
+"""What all kernels share.
+
+A kernel takes arrays, and scalars for constants. It never fails on a value, because CASE evaluates every branch. It
+raises `Unsupported` from its arguments' types and constants alone, so a run over no rows shows whether it applies.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+Values = pa.Array | pa.Scalar
+
+
+class Unsupported(Exception):
+    """Arrow cannot give Spark's result. The message names the operation."""
+
+
+def require(condition: bool) -> None:
+    """Raise `Unsupported` unless the condition holds."""
+    if not condition:
+        raise Unsupported
+
+
+def constant(values: Values) -> Any:
+    """The value of an argument that Arrow takes only as an option."""
+    require(isinstance(values, pa.Scalar) and values.is_valid)
+    return values.as_py()
+
+
+def null_unless(wanted: Values, values: Values) -> Values:
+    """The values, with nulls where `wanted` is not true."""
+    return pc.if_else(wanted, values, pa.scalar(None, values.type))
+
+
+def as_array(values: Values, rows: int) -> pa.Array:
+    """The values with one entry per row."""
+    return pa.repeat(values, rows) if isinstance(values, pa.Scalar) else values

@@ -1,0 +1,35 @@
+"""The reason in the dead letter of a record on which an expression fails.
+
+Spark's `TryEval` discards the exception, so the reason lists the known ways in which the expression's functions fail.
+"""
+
+from __future__ import annotations
+
+from pipelines.plan.expressions import Node
+
+# Steps of a GENERATE_SERIES.
+SERIES_MAX = 1_000_000
+# Items of a CUBE_EXPLODE, each of which doubles the rows.
+CUBED_MAX = 16
+# Characters, or bytes, that LPAD and RPAD make: more than any topic takes as a record.
+PADDED_MAX = 16 * 1024 * 1024
+
+# SQL functions in upper case; in lower case Spark's, which trees and version 1 plans name.
+_CAUSES = {
+    "a time overflows the supported range": "timestamp_millis FORMAT_TIMESTAMP TIMESTAMPTOSTRING FORMAT_DATE "
+    "DATETOSTRING CONVERT_TZ TIMESTAMPADD TIMESTAMPSUB DATEADD DATESUB",
+    "a time zone is unknown": "from_utc_timestamp to_utc_timestamp CONVERT_TZ PARSE_TIMESTAMP STRINGTOTIMESTAMP",
+    "a regular expression or its group is invalid": "regexp_extract regexp_extract_all REGEXP_EXTRACT "
+    "REGEXP_EXTRACT_ALL REGEXP_REPLACE REGEXP_SPLIT_TO_ARRAY",
+    f"GENERATE_SERIES is limited to {SERIES_MAX} steps, which must lead to its end": "GENERATE_SERIES",
+    f"CUBE_EXPLODE is limited to {CUBED_MAX} items": "CUBE_EXPLODE",
+    f"the length of LPAD and RPAD is limited to {PADDED_MAX}": "lpad rpad LPAD RPAD",
+    "the sum does not fit its DECIMAL type": "SUM_LIST",
+}
+
+
+def failure_reason(place: str, tree: Node) -> str:
+    """The reason for a failure of the tree, which computes `place`."""
+    calls = set(tree.calls)
+    causes = [cause for cause, functions in _CAUSES.items() if calls.intersection(functions.split())]
+    return f"expression failed: cannot compute {place}" + (f"; likely cause: {', or '.join(causes)}" if causes else "")
