@@ -1,0 +1,66 @@
+"""An index of store keys by the time at which they expire.
+
+One entry lists up to a thousand keys, so the index adds little to a batch's writes. Its key is the earliest deadline
+and a serial number; its value is an Arrow IPC stream of deadlines and keys, sorted by deadline.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.formats.internal import to_ipc
+from pipelines.operators.base import TaskContext
+from pipelines.operators.keys import Ints, joined, sortable
+from pipelines.operators.row_codec import flat
+
+_ENTRY_KEYS = 1_000
+_ENTRY_BYTES = 128 * 1024
+_PAGE_ENTRIES = 64
+
+
+class ExpiryIndex:
+    """The index in the named store `name`. In one batch, call `pop` before `add`, and `pop` only once."""
+
+    def __init__(self, context: TaskContext, name: str) -> None:
+        self._store, self._notes = context.store(name), context.notes
+        self._serial, self._floor = f"{name}.serial", f"{name}.floor"
+
+    def add(self, deadlines: Ints, keys: pa.BinaryArray) -> None:
+        """List the keys under their deadlines."""
+        if not len(keys):
+            return
+        order = np.argsort(deadlines, kind="stable")
+        rows = pa.record_batch([pa.array(deadlines[order]), keys.take(order)], names=["deadline", "key"])
+        size = max(1, min(_ENTRY_KEYS, _ENTRY_BYTES * len(rows) // rows.nbytes))
+        firsts, serial = deadlines[order][::size], self._notes.get(self._serial, 0)
+        values = [to_ipc(rows.slice(start, size)).to_pybytes() for start in range(0, len(rows), size)]
+        self._store.put(
+            joined(sortable(firsts), sortable(serial + np.arange(len(firsts)))), pa.array(values, pa.binary())
+        )
+        self._notes[self._serial] = serial + len(firsts)
+        self._notes[self._floor] = min(int(firsts[0]), self._notes.get(self._floor, int(firsts[0])))
+
+    def pop(self, before: int, most: int) -> tuple[Ints, pa.BinaryArray, bool]:
+        """Remove about `most` committed keys with deadlines below `before`; gives deadlines, keys and whether more are due."""
+        floor = self._notes.get(self._floor)
+        if floor is None or before <= floor:
+            return np.zeros(0, np.int64), pa.array([], pa.binary()), False
+        # Starting at the floor keeps the scan away from the tombstones of earlier batches.
+        lower, upper = sortable(np.array([floor])), sortable(np.array([before]))
+        entries: list[pa.RecordBatch] = []
+        more = True
+        while more and sum(map(len, entries)) < most:
+            page = self._store.scan(lower, upper, _PAGE_ENTRIES)
+            more, names = len(page) == _PAGE_ENTRIES, flat(page.column("key"))
+            entries += [rows for value in page.column("value").to_pylist() for rows in pa.ipc.open_stream(value)]
+            self._store.delete(names)
+            lower = joined(names[-1:], b"\0")
+        self._notes[self._floor] = entries[-1].column(0)[0].as_py() if more else before
+        if not entries:
+            return np.zeros(0, np.int64), pa.array([], pa.binary()), False
+        found = pa.Table.from_batches(entries).sort_by("deadline")
+        deadlines, keys = found.column("deadline").to_numpy(), flat(found.column("key"))
+        due = int(np.searchsorted(deadlines, before))
+        self.add(deadlines[due:], keys[due:])
+        return deadlines[:due], keys[:due], more

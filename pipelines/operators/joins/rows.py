@@ -1,0 +1,118 @@
+"""The rows that joins take and give, and the order in which a task takes them.
+
+Beside its side's own columns, whose names must differ from the other side's, a row has those of `HEAD`:
+
+    __key       the join key's bytes; null matches nothing (route such a row with `__task`)
+    __time      its event time in ms
+    __deleted   it is a table's tombstone
+    __turn      the largest event time so far in its source partition, within the batch
+    __slot      its source: the input's number and the partition
+    __offset    its offset there
+
+A result has the order columns of the row that caused it, so the next stage can sort by them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from pipelines.operators.base import Inputs, gathered
+from pipelines.operators.keys import Ints, codes_of
+from pipelines.operators.row_codec import flat, nullable
+
+Bools = npt.NDArray[np.bool_]
+LEFT, RIGHT = 0, 1
+HEAD = pa.schema(
+    [
+        ("__key", pa.binary()),
+        ("__time", pa.int64()),
+        ("__deleted", pa.bool_()),
+        ("__turn", pa.int64()),
+        ("__slot", pa.int32()),
+        ("__offset", pa.int64()),
+    ]
+)
+
+
+def with_head(*payloads: pa.Schema) -> pa.Schema:
+    """`HEAD` followed by the columns of the sides."""
+    return nullable([*HEAD, *(field for payload in payloads for field in payload)])
+
+
+class Merged:
+    """Both sides' rows in the order of processing: by turn, then the right side first, then by source and offset.
+
+    head: the `HEAD` columns. side: each row's side. row: its position in `sides[side]`.
+    code: its key's position in `keys`, -1 for a null key.
+    """
+
+    def __init__(self, inputs: Inputs, payloads: Sequence[pa.Schema]) -> None:
+        schemas = [with_head(payload) for payload in payloads]
+        chosen = ((side, rows.select(schemas[side].names).cast(schemas[side])) for side, rows in inputs)
+        self.sides = gathered(chosen, schemas)
+        head = pa.concat_tables(table.select(HEAD.names) for table in self.sides)
+        side = np.repeat(np.arange(len(schemas)), [len(table) for table in self.sides])
+        row = np.concatenate([np.arange(len(table)) for table in self.sides])
+        offset, slot, turn = (head.column(name).to_numpy() for name in ("__offset", "__slot", "__turn"))
+        order = np.lexsort((offset, slot, -side, turn))
+        self.head = head.take(order).combine_chunks()
+        self.side: Ints = side[order]
+        self.row: Ints = row[order]
+        self.time: Ints = self.head.column("__time").to_numpy()
+        self.deleted: Bools = self.head.column("__deleted").to_numpy()
+        self.code, self.keys = codes_of(flat(self.head.column("__key")))
+
+    def __len__(self) -> int:
+        return len(self.side)
+
+    def heads(self, positions: Ints, **replaced: npt.NDArray[np.generic]) -> list[pa.Array]:
+        """The `HEAD` columns of these rows; `time` and `deleted` may be replaced."""
+        taken = self.head.take(positions)
+        return [
+            pa.array(replaced[name[2:]]) if name[2:] in replaced else flat(taken.column(name)) for name in HEAD.names
+        ]
+
+    def payload(self, side: int, positions: Ints) -> pa.Table:
+        """The rows at these positions, which are all of that side."""
+        return self.sides[side].take(self.row[positions])
+
+
+def latest(codes: Ints, is_change: Bools) -> tuple[Ints, Ints]:
+    """For each row, the position of the last change of its key up to and including it, and before it; -1 for none."""
+    order = np.argsort(codes, kind="stable")
+    by_key = codes[order]
+    upto = np.maximum.accumulate(np.where(is_change[order], np.arange(len(order)), -1))
+    found = []
+    for at in (upto, np.concatenate([[-1], upto])[:-1]):
+        positions = np.empty(len(order), np.int64)
+        positions[order] = np.where((at >= 0) & (by_key[at] == by_key), order[at], -1)
+        found.append(positions)
+    return found[0], found[1]
+
+
+def last_of_each(codes: Ints, chosen: Bools) -> Ints:
+    """The position of the last chosen row of each key that is not null, in their order."""
+    positions = np.flatnonzero(chosen & (codes >= 0))
+    last = np.full(codes.max(initial=-1) + 1, -1)
+    np.maximum.at(last, codes[positions], positions)
+    return np.sort(last[last >= 0])
+
+
+def picked(columns: Sequence[pa.Array], positions: Ints) -> list[pa.Array]:
+    """The columns at these positions; null where a position is negative."""
+    indices = pa.array(positions, mask=positions < 0)
+    return [column.take(indices) for column in columns]
+
+
+def stacked(first: Sequence[pa.Array], second: Sequence[pa.Array]) -> list[pa.Array]:
+    """Each column of `first` continued by that of `second`."""
+    return [pa.concat_arrays([one, other.cast(one.type)]) for one, other in zip(first, second, strict=True)]
+
+
+def columns_of(rows: pa.Table, schema: pa.Schema) -> list[pa.Array]:
+    """The schema's columns, each in one piece."""
+    return [flat(rows.column(name)) for name in schema.names]

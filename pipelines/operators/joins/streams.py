@@ -1,0 +1,310 @@
+"""The join of two streams, as two operators: `FindPairs` only reads, and `SettlePairs` writes and emits.
+
+A segment between them may evaluate a further join condition: it sets `__match` on the rows whose `__kind` is `PAIR`,
+and keeps every row. Each side has three stores:
+
+    <name>           its buffered rows, under the delimited key, the event time and a serial number
+    <name>-matched   which of them have matched; only for a side whose unmatched rows are results
+    <name>-expiry    when each may go
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import PENDING, Inputs, TaskContext
+from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.joins.rows import HEAD, LEFT, RIGHT, Bools, Merged, columns_of, picked, stacked, with_head
+from pipelines.operators.keys import Ints, delimited, joined, number_at, sortable
+from pipelines.operators.row_codec import RowCodec, flat
+
+# Kinds of rows between the two operators. A new row's kind is its side.
+PAIR = 2
+_IDS = ("__left_id", "__right_id")
+_PAIRS_AT_ONCE = 100_000
+_EXPIRED_MIN = 100_000
+# Beyond any event time, and far from overflow.
+_FAR_MS = 1 << 61
+# What a buffered row keeps of its head.
+_ORIGIN = [HEAD.field(name) for name in ("__slot", "__offset")]
+
+
+@dataclass(frozen=True)
+class StreamSide:
+    """One side of a join.
+
+    keep_ms: a row expires once the time is more than this past its own; None keeps it for ever.
+    mark: the batch's mark that is this time; None for the task's stream time, by which a row that has expired on
+        arrival is late.
+    keeps_unmatched: a row that expires without a match is a result.
+    """
+
+    payload: pa.Schema
+    store: str
+    keep_ms: int | None = None
+    mark: str | None = None
+    keeps_unmatched: bool = False
+
+    @property
+    def stores(self) -> tuple[str, str, str]:
+        """The names of its stores."""
+        return self.store, f"{self.store}-matched", f"{self.store}-expiry"
+
+    @property
+    def codec(self) -> RowCodec:
+        """Of its buffered rows."""
+        return RowCodec(pa.schema([*_ORIGIN, *self.payload]))
+
+
+@dataclass(frozen=True)
+class StreamJoin:
+    """A left row at time t matches right rows from t - `before_ms` to t + `after_ms`, both included; None is unbounded.
+
+    semi: a left row is a result once, at its first match, with nulls on the right.
+    topics: the first stage's inputs, if late rows are to become dead letters. `__slot` is input * 2**20 + partition.
+    """
+
+    sides: tuple[StreamSide, StreamSide]
+    before_ms: int | None = None
+    after_ms: int | None = None
+    semi: bool = False
+    topics: tuple[str, ...] = ()
+
+    def reach(self, side: Ints) -> tuple[Ints, Ints]:
+        """How far back and ahead rows of these sides look."""
+        before, after = (_FAR_MS if bound is None else bound for bound in (self.before_ms, self.after_ms))
+        return np.where(side == LEFT, before, after), np.where(side == LEFT, after, before)
+
+
+@dataclass(frozen=True)
+class FindPairs:
+    """Yields every pair within the time bounds, in the order of its later row, and then the new rows."""
+
+    join: StreamJoin
+
+    @property
+    def schema(self) -> pa.Schema:
+        extra = [("__kind", pa.int8()), ("__match", pa.bool_()), *((name, pa.binary()) for name in _IDS)]
+        return with_head(*(side.payload for side in self.join.sides), pa.schema(extra))
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        rows = Merged(inputs, [side.payload for side in self.join.sides])
+        if not len(rows):
+            return
+        now, live = self._on_time(rows, context)
+        serial = context.notes.get(note := f"{self.join.sides[LEFT].store}.serial", 0)
+        context.notes[note] = serial + len(rows)
+        keys = flat(rows.head.column("__key")).fill_null(b"")
+        # Rows with a null key get the prefix of no key, so that none finds them.
+        prefixes = pc.if_else(pa.array(rows.code < 0), b"\xff" * 4, delimited(keys))
+        ids = joined(prefixes, sortable(rows.time), sortable(serial + np.arange(len(rows))))
+        probes = np.flatnonzero(live & (rows.code >= 0))
+        buffers = [_Buffer(self.join, rows, probes, ids, side, context) for side in (LEFT, RIGHT)]
+        yield from self._pairs(rows, probes, now, buffers)
+        for side, buffer in enumerate(buffers):
+            new = np.flatnonzero(live & (rows.side == side))
+            at = [np.full(len(new), -1), np.full(len(new), -1)]
+            at[side] = buffer.stored + rows.row[new]
+            yield self._batch(rows.heads(new), buffers, at, side)
+
+    def _on_time(self, rows: Merged, context: TaskContext) -> tuple[Ints, Bools]:
+        """The time by which buffered rows have expired at each row, and which rows are not late."""
+        if any(side.mark is not None or side.keep_ms is None for side in self.join.sides):
+            return np.full(len(rows), -_FAR_MS), np.ones(len(rows), np.bool_)
+        now = np.maximum(np.maximum.accumulate(rows.time), context.stream_time_ms)
+        context.stream_time_ms = int(now[-1])
+        late = rows.time + np.array([side.keep_ms for side in self.join.sides])[rows.side] < now
+        context.late += int(late.sum())
+        slots, offsets = (rows.head.column(name).to_numpy()[late] for name in ("__slot", "__offset"))
+        for number, topic in enumerate(self.join.topics):
+            mine = slots >> 20 == number
+            reasons = ["late record: its join window has closed"] * int(mine.sum())
+            context.reject(topic, (slots[mine] & 0xFFFFF).tolist(), offsets[mine].tolist(), reasons)
+        return now, ~late
+
+    def _pairs(self, rows: Merged, probes: Ints, now: Ints, buffers: list[_Buffer]) -> Iterator[pa.RecordBatch]:
+        side = rows.side[probes]
+        back, ahead = self.join.reach(side)
+        first, count = np.zeros(len(probes), np.int64), np.zeros(len(probes), np.int64)
+        for other, buffer in enumerate(buffers):
+            asking = side != other
+            at, code = rows.time[probes[asking]], rows.code[probes[asking]]
+            first[asking], count[asking] = buffer.between(code, at - back[asking], at + ahead[asking])
+        ends = np.cumsum(count)
+        for start in range(0, int(ends[-1]) if len(ends) else 0, _PAIRS_AT_ONCE):
+            number = np.arange(start, min(start + _PAIRS_AT_ONCE, ends[-1]))
+            probe = np.searchsorted(ends, number, side="right")
+            rank, position = first[probe] + number - (ends - count)[probe], probes[probe]
+            at, times, kept = [], rows.time[position], np.ones(len(number), np.bool_)
+            for other, buffer in enumerate(buffers):
+                asking, found = side[probe] != other, buffer.stored + rows.row[position]
+                found[asking] = buffer.order[rank[asking]]
+                kept[asking] = buffer.is_there(found[asking], position[asking], now[position[asking]])
+                times = np.maximum(times, buffer.times[found])
+                at.append(found)
+            yield self._batch(rows.heads(position[kept], time=times[kept]), buffers, [each[kept] for each in at], PAIR)
+
+    def _batch(self, heads: list[pa.Array], buffers: list[_Buffer], at: list[Ints], kind: int) -> pa.RecordBatch:
+        (left_id, *left), (right_id, *right) = (picked(b.columns, mine) for b, mine in zip(buffers, at, strict=True))
+        marks = [pa.repeat(pa.scalar(kind, pa.int8()), len(left_id)), pa.repeat(kind == PAIR, len(left_id))]
+        return pa.record_batch([*heads, *left, *right, *marks, left_id, right_id], schema=self.schema)
+
+
+class _Buffer:
+    """One side's rows that the batch may match: the `stored` ones that are in reach, then all of the batch's."""
+
+    def __init__(
+        self, join: StreamJoin, rows: Merged, probes: Ints, ids: pa.Array, side: int, context: TaskContext
+    ) -> None:
+        own = join.sides[side]
+        self._keep_ms = _FAR_MS if own.keep_ms is None else own.keep_ms
+        codes, found = self._in_reach(join, rows, probes[rows.side[probes] != side], side, context)
+        self.stored = len(found)
+        mine = np.flatnonzero(rows.side == side)
+        position = np.empty(len(mine), np.int64)
+        position[rows.row[mine]] = mine
+        stored_ids = flat(found.column("key"))
+        stored = [stored_ids, *own.codec.decode(found.column("value"))[2:]]
+        self.columns = stacked(stored, [ids.take(position), *columns_of(rows.sides[side], own.payload)])
+        self.times = np.concatenate([number_at(stored_ids, 16), rows.time[position]])
+        self._position = np.concatenate([np.full(self.stored, -1), position])
+        codes = np.concatenate([codes, rows.code[position]])
+        self._distinct, ranks = np.unique(self.times, return_inverse=True)
+        places = codes * (len(self._distinct) + 1) + ranks
+        self.order = np.lexsort((self._position, places))
+        self._places = places[self.order]
+
+    @staticmethod
+    def _in_reach(
+        join: StreamJoin, rows: Merged, askers: Ints, side: int, context: TaskContext
+    ) -> tuple[Ints, pa.Table]:
+        """The stored rows that the other side's rows may match, with their key codes. One range scan per key."""
+        back, ahead = join.reach(rows.side[askers])
+        lowest, highest = np.full(len(rows.keys), 2 * _FAR_MS), np.full(len(rows.keys), -2 * _FAR_MS)
+        np.minimum.at(lowest, rows.code[askers], rows.time[askers] - back)
+        np.maximum.at(highest, rows.code[askers], rows.time[askers] + ahead)
+        asked = np.flatnonzero(lowest <= highest)
+        prefixes = delimited(rows.keys.take(asked))
+        bounds = (joined(prefixes, sortable(times[asked])) for times in (lowest, highest + 1))
+        found = context.store(join.sides[side].store).scan(*bounds)
+        return asked[found.column("range").to_numpy()], found
+
+    def between(self, codes: Ints, lowest: Ints, highest: Ints) -> tuple[Ints, Ints]:
+        """Where in `order` the rows of each key between two times begin, and how many they are."""
+        base = codes * (len(self._distinct) + 1)
+        first = np.searchsorted(self._places, base + np.searchsorted(self._distinct, lowest))
+        end = np.searchsorted(self._places, base + np.searchsorted(self._distinct, highest, side="right"))
+        return first, np.maximum(end - first, 0)
+
+    def is_there(self, at: Ints, position: Ints, now: Ints) -> Bools:
+        """Whether each row came before the asking one, and had not expired by then. A late row had."""
+        there: Bools = (self._position[at] < position) & (self.times[at] + self._keep_ms >= now)
+        return there
+
+
+@dataclass(frozen=True)
+class SettlePairs:
+    """Emits the pairs that match, buffers the new rows, and expires old ones, with their results if they have any."""
+
+    join: StreamJoin
+
+    @property
+    def schema(self) -> pa.Schema:
+        return with_head(*(side.payload for side in self.join.sides))
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        sides, between = self.join.sides, FindPairs(self.join).schema
+        matched: list[set[bytes]] = [set(), set()]
+        new: list[pa.RecordBatch] = []
+        for _, rows in inputs:
+            rows = rows.select(between.names).cast(between)
+            is_pair = pc.equal(rows.column("__kind"), PAIR)
+            new.append(rows.filter(pc.invert(is_pair)))
+            pairs = rows.filter(pc.and_(is_pair, rows.column("__match").fill_null(False)))
+            if self.join.semi:
+                pairs = self._first_matches(pairs, matched[LEFT], context)
+            for side in (LEFT, RIGHT):
+                if self._tracks(side):
+                    matched[side].update(pairs.column(_IDS[side]).unique().to_pylist())
+            yield pairs.select(self.schema.names)
+        arrived = pa.Table.from_batches(new, between)
+        pending = False
+        for side in (LEFT, RIGHT):
+            own = arrived.filter(pc.equal(arrived.column("__kind"), side))
+            unmatched, more = self._buffer(side, own, matched[side], context)
+            pending |= more
+            if sides[side].keeps_unmatched:
+                yield from unmatched
+        if pending or PENDING in context.notes:
+            context.notes[PENDING] = int(pending)
+
+    def _tracks(self, side: int) -> bool:
+        return self.join.sides[side].keeps_unmatched or (self.join.semi and side == LEFT)
+
+    def _first_matches(self, pairs: pa.RecordBatch, seen: set[bytes], context: TaskContext) -> pa.RecordBatch:
+        ids = pairs.column(_IDS[LEFT])
+        distinct = ids.unique()
+        is_new = context.store(self.join.sides[LEFT].stores[1]).get(distinct).is_null()
+        fresh = pa.array([each for each in distinct.filter(is_new).to_pylist() if each not in seen], pa.binary())
+        pairs = pairs.take(pc.index_in(fresh, value_set=ids))
+        for field in self.join.sides[RIGHT].payload:
+            at = pairs.schema.get_field_index(field.name)
+            pairs = pairs.set_column(at, pairs.schema.field(at), pa.nulls(len(pairs), field.type))
+        return pairs
+
+    def _buffer(
+        self, side: int, new: pa.Table, matched: set[bytes], context: TaskContext
+    ) -> tuple[list[pa.RecordBatch], bool]:
+        """Store the side's new rows and expire; gives the expired rows that never matched, and whether more are due."""
+        own = self.join.sides[side]
+        store, flags, index = (
+            context.store(own.store),
+            context.store(own.stores[1]),
+            ExpiryIndex(context, own.stores[2]),
+        )
+        ids, values = flat(new.column(_IDS[side])), own.codec.encode(new)
+        stays, more = np.ones(len(ids), np.bool_), False
+        gone = pa.array([], pa.binary())
+        if own.keep_ms is not None:
+            now = context.stream_time_ms if own.mark is None else context.time.marks.get(own.mark, -_FAR_MS)
+            _, gone, more = index.pop(now, max(_EXPIRED_MIN, 2 * len(ids)))
+            deadlines = new.column("__time").to_numpy() + own.keep_ms
+            stays = deadlines >= now
+            index.add(deadlines[stays], ids.filter(stays))
+        store.put(ids.filter(stays), values.filter(stays))
+        store.delete(gone)
+        if not self._tracks(side):
+            return [], more
+        just_matched = pa.array(sorted(matched), pa.binary())
+        leaving = pa.concat_arrays([gone, ids.filter(~stays)])
+        lasting = just_matched.filter(pc.invert(pc.is_in(just_matched, value_set=leaving)))
+        flags.put(lasting, pa.repeat(pa.scalar(b"", pa.binary()), len(lasting)))
+        flagged = flags.get(gone).is_valid()
+        flags.delete(gone.filter(flagged))
+        if not own.keeps_unmatched:
+            return [], more
+        gone = gone.filter(pc.invert(flagged))
+        leaving, rows = (
+            pa.concat_arrays([gone, ids.filter(~stays)]),
+            pa.concat_arrays([store.get(gone), values.filter(~stays)]),
+        )
+        alone = pc.invert(pc.is_in(leaving, value_set=just_matched))
+        return [self._unmatched(side, leaving.filter(alone), rows.filter(alone), context)], more
+
+    def _unmatched(
+        self, side: int, ids: pa.BinaryArray, values: pa.BinaryArray, context: TaskContext
+    ) -> pa.RecordBatch:
+        slots, offsets, *own = self.join.sides[side].codec.decode(values)
+        times = pa.array(number_at(ids, 16))
+        keys = pc.if_else(pc.starts_with(ids, b"\xff" * 4), None, pc.binary_slice(ids, 4, -16))
+        # They come after everything else in the batch.
+        turns = pa.repeat(pa.scalar(_FAR_MS, pa.int64()), len(ids))
+        other = [pa.nulls(len(ids), field.type) for field in self.join.sides[1 - side].payload]
+        columns = [*own, *other] if side == LEFT else [*other, *own]
+        head = [keys, times, pa.repeat(False, len(ids)), turns, slots, offsets]
+        return pa.record_batch([*head, *columns], schema=self.schema)

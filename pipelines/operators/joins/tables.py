@@ -1,0 +1,132 @@
+"""Joins that look up a table by its primary key: stream with table, and table with table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import Inputs, TaskContext
+from pipelines.operators.joins.rows import (
+    LEFT,
+    RIGHT,
+    Bools,
+    Merged,
+    columns_of,
+    last_of_each,
+    latest,
+    picked,
+    stacked,
+    with_head,
+)
+from pipelines.operators.keys import Ints
+from pipelines.operators.row_codec import RowCodec, nullable
+from pipelines.operators.stores import Store
+
+_TIME = pa.field("__time", pa.int64())
+
+
+class TableSide:
+    """One side's table during a batch. A version is a stored row, by key code, or one of the batch's changes.
+
+    now: each row's version of its key, with its own change applied. before: without it. -1 where there is none.
+    """
+
+    def __init__(self, rows: Merged, side: int, payload: pa.Schema, store: Store) -> None:
+        self._codec = RowCodec(nullable([_TIME, *payload]))
+        self._rows, self._side, self._store = rows, side, store
+        stored = store.get(rows.keys)
+        times, *self._columns = stacked(self._codec.decode(stored), columns_of(rows.sides[side], self._codec.schema))
+        self._times: Ints = np.append(times.fill_null(-1).to_numpy(), -1)
+        in_store = np.where(
+            np.append(stored.is_valid().to_numpy(zero_copy_only=False), False)[rows.code], rows.code, -1
+        )
+        changed = np.where(rows.deleted | (rows.code < 0), -1, len(stored) + rows.row)
+        self.now, self.before = (
+            np.where(at >= 0, changed[at], in_store) for at in latest(rows.code, rows.side == side)
+        )
+        self.stored: Ints = in_store
+
+    def columns(self, versions: Ints) -> list[pa.Array]:
+        """The side's columns of these versions."""
+        return picked(self._columns, versions)
+
+    def times(self, versions: Ints) -> Ints:
+        """Their event times; -1 where there is no version."""
+        return self._times[versions]
+
+    def save(self) -> None:
+        """Stage each key's last change."""
+        rows = self._rows
+        last = last_of_each(rows.code, rows.side == self._side)
+        if len(last):
+            values = pc.if_else(pa.array(rows.deleted[last]), None, self._codec.encode(rows.payload(self._side, last)))
+            self._store.put(rows.keys.take(rows.code[last]), values)
+
+
+@dataclass(frozen=True)
+class StreamTableJoin:
+    """Each stream row (left) meets the table's row (right) as it is at that point in the order. Store: `store`."""
+
+    left: pa.Schema
+    right: pa.Schema
+    store: str
+    keeps_left: bool = False
+
+    @property
+    def schema(self) -> pa.Schema:
+        return with_head(self.left, self.right)
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        rows = Merged(inputs, (self.left, self.right))
+        if not len(rows):
+            return
+        table = TableSide(rows, RIGHT, self.right, context.store(self.store))
+        table.save()
+        shown = np.flatnonzero((rows.side == LEFT) & (self.keeps_left | (table.now >= 0)))
+        own = columns_of(rows.payload(LEFT, shown), self.left)
+        yield pa.record_batch([*rows.heads(shown), *own, *table.columns(table.now[shown])], schema=self.schema)
+
+
+@dataclass(frozen=True)
+class TableTableJoin:
+    """Two tables with the same primary key. A result that no longer exists is deleted. Stores: `stores`, left first.
+
+    With `every_change` each change has a result; otherwise each changed key has one per batch.
+    """
+
+    left: pa.Schema
+    right: pa.Schema
+    stores: tuple[str, str]
+    keeps_left: bool = False
+    keeps_right: bool = False
+    every_change: bool = False
+
+    @property
+    def schema(self) -> pa.Schema:
+        return with_head(self.left, self.right)
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        rows = Merged(inputs, (self.left, self.right))
+        if not len(rows):
+            return
+        left = TableSide(rows, LEFT, self.left, context.store(self.stores[LEFT]))
+        right = TableSide(rows, RIGHT, self.right, context.store(self.stores[RIGHT]))
+        left.save()
+        right.save()
+        exists = self._exists(left.now, right.now)
+        if self.every_change:
+            shown = np.flatnonzero(exists | self._exists(left.before, right.before))
+        else:
+            last = last_of_each(rows.code, np.ones(len(rows), np.bool_))
+            shown = last[(exists | self._exists(left.stored, right.stored))[last]]
+        ours, theirs = (np.where(exists, table.now, -1)[shown] for table in (left, right))
+        times = np.maximum.reduce([rows.time[shown], left.times(left.now[shown]), right.times(right.now[shown])])
+        heads = rows.heads(shown, time=times, deleted=~exists[shown])
+        yield pa.record_batch([*heads, *left.columns(ours), *right.columns(theirs)], schema=self.schema)
+
+    def _exists(self, left: Ints, right: Ints) -> Bools:
+        return ((left >= 0) & (self.keeps_left | (right >= 0))) | ((right >= 0) & self.keeps_right)

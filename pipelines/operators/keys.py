@@ -1,0 +1,47 @@
+"""Store keys that sort as their parts do, built a column at a time."""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+Ints = npt.NDArray[np.int64]
+_SIGN = np.uint64(1 << 63)
+
+
+def _fixed_width(numbers: npt.NDArray[np.generic]) -> pa.BinaryArray:
+    ends = np.arange(len(numbers) + 1, dtype=np.int32) * numbers.dtype.itemsize
+    return pa.Array.from_buffers(pa.binary(), len(numbers), [None, pa.py_buffer(ends), pa.py_buffer(numbers.tobytes())])
+
+
+def sortable(numbers: Ints) -> pa.BinaryArray:
+    """Eight bytes each, whose order is that of the signed numbers."""
+    return _fixed_width((numbers.astype(np.int64).view(np.uint64) ^ _SIGN).astype(">u8"))
+
+
+def number_at(keys: pa.BinaryArray, from_end: int) -> Ints:
+    """The `sortable` number that begins so many bytes before the end of each key."""
+    if not len(keys):
+        return np.zeros(0, np.int64)
+    _, ends, data = keys.buffers()
+    starts = np.frombuffer(ends, np.int32)[keys.offset + 1 : keys.offset + len(keys) + 1] - from_end
+    raw = np.frombuffer(data, np.uint8)[starts[:, None] + np.arange(8)]
+    return (raw.view(">u8").ravel().astype(np.uint64) ^ _SIGN).view(np.int64)
+
+
+def delimited(keys: pa.BinaryArray) -> pa.BinaryArray:
+    """Each key behind its length in four bytes, so that none is a prefix of another."""
+    return joined(_fixed_width(pc.binary_length(keys).fill_null(0).to_numpy().astype(">u4")), keys)
+
+
+def joined(*parts: pa.BinaryArray | bytes) -> pa.BinaryArray:
+    """The parts of each row, one after the other; null if one is null."""
+    return pc.binary_join_element_wise(*parts, b"")
+
+
+def codes_of(keys: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
+    """The distinct keys, and each row's position among them; -1 for a null key."""
+    encoded = keys.dictionary_encode()
+    return encoded.indices.fill_null(-1).to_numpy().astype(np.int64), encoded.dictionary

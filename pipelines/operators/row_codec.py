@@ -1,0 +1,81 @@
+"""Whole rows of any Arrow schema as store values, a column at a time.
+
+A value is a state of codec 1 without its timestamp. A struct is stored as a presence flag followed by its fields, and
+dates and times inside arrays and maps as integers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.aggregate.state_codec import StateCodec
+from statestore.layouts import timestamped
+
+
+class RowCodec:
+    """For rows of `schema`, which may have no columns."""
+
+    def __init__(self, schema: pa.Schema) -> None:
+        self.schema = schema
+        self._types = [leaf for field in schema for leaf in _leaf_types(field.type)]
+        self._codec = StateCodec(self._types)
+
+    def encode(self, rows: pa.Table | pa.RecordBatch) -> pa.BinaryArray:
+        """One value per row. `rows` has the schema's columns, by name, and may have others."""
+        leaves = [leaf for name in self.schema.names for leaf in _leaves(flat(rows.column(name)))]
+        columns = [leaf.cast(kind) for leaf, kind in zip(leaves, self._types, strict=True)]
+        states = self._codec.encode(pa.repeat(pa.scalar(0, pa.int64()), rows.num_rows), columns)
+        return pc.binary_replace_slice(states, 0, timestamped.SIZE, b"")
+
+    def decode(self, values: pa.BinaryArray | pa.ChunkedArray) -> list[pa.Array]:
+        """The schema's columns. A null value is null in all of them."""
+        _, columns = self._codec.decode(pc.binary_replace_slice(flat(values), 0, 0, bytes(timestamped.SIZE)))
+        leaves = iter(columns)
+        return [_joined(field.type, leaves) for field in self.schema]
+
+
+def flat(column: pa.Array | pa.ChunkedArray) -> pa.Array:
+    """The column in one piece."""
+    if not isinstance(column, pa.ChunkedArray):
+        return column
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+
+
+def nullable(fields: Sequence[pa.Field] | pa.Schema) -> pa.Schema:
+    """A schema of these fields in which each may be null."""
+    return pa.schema([field.with_nullable(True) for field in fields])
+
+
+def _physical(kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_temporal(kind):
+        return pa.int32() if kind.bit_width == 32 else pa.int64()
+    if pa.types.is_map(kind):
+        return pa.map_(_physical(kind.key_type), _physical(kind.item_type))
+    if pa.types.is_list(kind):
+        return pa.list_(_physical(kind.value_type))
+    if pa.types.is_struct(kind):
+        return pa.struct([(field.name, _physical(field.type)) for field in kind])
+    return pa.bool_() if pa.types.is_null(kind) else kind
+
+
+def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:
+    if pa.types.is_struct(kind):
+        return [pa.bool_(), *(leaf for field in kind for leaf in _leaf_types(field.type))]
+    return [_physical(kind)]
+
+
+def _leaves(column: pa.Array) -> list[pa.Array]:
+    if pa.types.is_struct(column.type):
+        return [column.is_valid(), *(leaf for child in column.flatten() for leaf in _leaves(child))]
+    return [column]
+
+
+def _joined(kind: pa.DataType, leaves: Iterator[pa.Array]) -> pa.Array:
+    first = next(leaves)
+    if pa.types.is_struct(kind):
+        children = [_joined(field.type, leaves) for field in kind]
+        return pa.StructArray.from_arrays(children, fields=list(kind), mask=pc.invert(first.fill_null(False)))
+    return pa.nulls(len(first)) if pa.types.is_null(kind) else first.cast(kind)
