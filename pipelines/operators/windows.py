@@ -17,6 +17,7 @@ from statestore.windows import MAX_TIME_MS
 
 _Ints = npt.NDArray[np.int64]
 _SUFFIX = np.dtype([("start", ">i8"), ("sequence", ">i4")])
+SUFFIX_BYTES = _SUFFIX.itemsize
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,7 @@ from pipelines.formats.json.row_writer import dump
 from pipelines.formats.key_encoder import key_bytes_of
 from pipelines.formats.records import GivenRecords
 from pipelines.formats.spark_encoder import value_bytes
+from pipelines.operators.aggregate.functions.sums import listed_sum
 from pipelines.operators.aggregate.ordered import NO_TIME, RecordOrder
 from pipelines.operators.aggregate.spark_sql import DROPPED, MERGED, STREAM_TIME, MergeSql, key_bytes, state_parts
 from pipelines.operators.aggregate.state_codec import StateCodec
@@ -39,7 +40,6 @@ from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.functions.registry import AGGREGATES, Value
 from pipelines.sql.parser.expression import read_expression
 from pipelines.sql.parser.tokens import read_statements
-from pipelines.sql.planner.aggregation import listed_sum
 from pipelines.sql.planner.formats import KAFKA_KEYS
 from pipelines.sql.types import array_of, parse_type
 from pipelines.testing.session import SMALL

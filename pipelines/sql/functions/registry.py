@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from pipelines.operators.aggregate.registry import AGGREGATES as AGGREGATES
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.casting import cast_text
@@ -28,26 +29,6 @@ from pipelines.sql.types import (
     decimal,
 )
 
-# Aggregates that see their rows one after the other: they need the records' order or more than one value of state.
-ORDERED_CALLS = (
-    "ATTR",
-    "COLLECT_LIST",
-    "COLLECT_MAP",
-    "COLLECT_SET",
-    "COUNT_DISTINCT",
-    "EARLIEST_BY_OFFSET",
-    "HISTOGRAM",
-    "LATEST_BY_OFFSET",
-    "STDDEV_SAMP",
-    "STDDEV_SAMPLE",
-    "TOPK",
-    "TOPKDISTINCT",
-)
-# Those that are computed from sums of their own.
-SUMMED_CALLS = ("CORRELATION", "SUM_LIST")
-AGGREGATES = ("COUNT", "SUM", "MIN", "MAX", "AVG", *SUMMED_CALLS, *ORDERED_CALLS)
-# Those that can take a value back, as the aggregation of a table needs it.
-UNDOABLE = ("ATTR", "AVG", "COLLECT_LIST", "COUNT", "HISTOGRAM", "STDDEV_SAMP", "STDDEV_SAMPLE", "SUM", *SUMMED_CALLS)
 NOT_DETERMINISTIC = frozenset(
     [
         "CURRENT_DATE",

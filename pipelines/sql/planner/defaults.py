@@ -14,13 +14,12 @@ from pipelines.sql.parser.nodes import Call, Number, Text
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import CreateAs, CreateSource, Properties, Property
 from pipelines.sql.planner.formats import BARE_IF_SINGLE
-from pipelines.sql.planner.ordered_aggregates import LIMITED
 
 FORMATS = {
     "ksql.persistence.default.format.key": "KEY_FORMAT",
     "ksql.persistence.default.format.value": "VALUE_FORMAT",
 }
-LIMITS = {f"ksql.functions.{name.lower()}.limit": name for name in LIMITED}
+LIMITS = {f"ksql.functions.{name.lower()}.limit": name for name in ("COLLECT_LIST", "COLLECT_SET")}
 PREFIX = "ksql.output.topic.name.prefix"
 WRAPPING = "ksql.persistence.wrap.single.values"
 

@@ -1,0 +1,175 @@
+"""The aggregate interface: state schema, add, merge, retract and result, each over many groups at once.
+
+A state is a list of Arrow columns with one row per group. All its columns are null for a group that has none yet.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.operators.aggregate.groups import Bools, Groups, Ints
+from pipelines.plan import Aggregate, Output
+
+if TYPE_CHECKING:
+    from pipelines.operators.aggregate.elements import Elements
+    from pipelines.sql.functions.registry import Value
+    from pipelines.sql.planner.aggregate_call import AggregateCall
+
+State = list[pa.Array]
+# An aggregator raises one of these to reject a record. The operator finds the record and makes it a dead letter.
+RECORD_ERRORS = (ArithmeticError, ValueError)
+
+
+@dataclass(frozen=True)
+class Rows:
+    """The input of one aggregator, in record order.
+
+    values: from `Aggregator.prepare`; nulls if the call has no argument.
+    existing: whether each group has a state; None if none has.
+    undone: the rows to retract; None if there are none.
+    unseen: rows after which nobody reads the state. Their rows of `Aggregator.running` may hold anything.
+    sequence: two numbers, at least 0, that order a row among all rows whose states may be merged later.
+    elements: storage outside the state, for aggregators that name a `store`.
+    """
+
+    groups: Groups
+    values: pa.Array
+    existing: Bools | None = None
+    undone: Bools | None = None
+    unseen: Bools | None = None
+    sequence: tuple[Ints, Ints] | None = None
+    elements: Elements | None = None
+
+
+class Aggregator(ABC):
+    """One aggregate call of a plan. It keeps nothing between calls, and is pickled to the workers.
+
+    A subclass implements `plan`, `add`, `merge` and `result`, and `retract` if it can aggregate tables. The other
+    methods have defaults that follow from those; override them for speed.
+    """
+
+    # Whether it implements `retract`.
+    retracts: ClassVar[bool] = False
+    # The named store of its `Rows.elements`, if it uses any.
+    store: ClassVar[str] = ""
+
+    def __init__(self, call: Aggregate) -> None:
+        self.call = call
+        self.type = arrow_type(call.type)
+
+    @classmethod
+    @abstractmethod
+    def plan(cls, call: AggregateCall) -> Value:
+        """Check a call in SQL, and return its value from `call.state(...)`."""
+
+    @property
+    def state_types(self) -> list[pa.DataType]:
+        """The types of the state's columns. They are stored, so they never change."""
+        return [self.type]
+
+    @property
+    def result_type(self) -> pa.DataType:
+        """The type of `result`."""
+        return self.type
+
+    @property
+    def value_type(self) -> pa.DataType:
+        """The type of `prepare`. The aggregation of a table stores these values."""
+        return self.type
+
+    @property
+    def commutative(self) -> bool:
+        """Whether merging states of `for_merging` in any order equals adding their rows in record order."""
+        return False
+
+    def argument(self, name: str) -> Output | None:
+        """The expression to evaluate for each source row, as the column `name`."""
+        return None if self.call.argument is None else Output(name, self.call.argument)
+
+    def prepare(self, argument: pa.Array) -> pa.Array:
+        """The evaluated argument as `Rows.values`."""
+        return argument if argument.type == self.value_type else argument.cast(self.value_type)
+
+    @abstractmethod
+    def add(self, state: State, rows: Rows) -> State:
+        """The state of each group after its rows."""
+
+    def retract(self, state: State, rows: Rows) -> State:
+        """The state of each group without these rows, which were added before."""
+        raise NotImplementedError(f"{self.call.function} cannot retract")
+
+    @abstractmethod
+    def merge(self, states: State, groups: Groups) -> State:
+        """One state per group from several, oldest first. Call it on the aggregator that `for_merging` gives."""
+
+    @abstractmethod
+    def result(self, state: State) -> pa.Array:
+        """The value that each state stands for."""
+
+    def for_merging(self) -> Aggregator:
+        """The aggregator to use where states get merged. Its state may have more columns after those of this one."""
+        return self
+
+    def widen(self, state: State, existing: Bools) -> State:
+        """On an aggregator from `for_merging`: the plain one's state as its own, older than any row."""
+        return state
+
+    def empty(self, count: int) -> State:
+        """The state of groups that have none."""
+        return [pa.nulls(count, kind) for kind in self.state_types]
+
+    def update(self, state: State, rows: Rows) -> State:
+        """The state of each group after its rows, of which those of `Rows.undone` are retracted."""
+        if rows.undone is None:
+            return self.add(state, rows)
+        return taken(self.running(state, rows), rows.groups.lasts)
+
+    def running(self, state: State, rows: Rows) -> State:
+        """As `update`, but the state after each row. This default takes the n-th rows of all groups at a time."""
+        runs, ids = rows.groups.runs, rows.groups.ids
+        undone = np.zeros(len(ids), np.bool_) if rows.undone is None else rows.undone
+        rounds = 2 * (runs.slots - runs.heads[ids]) + undone
+        order = np.argsort(rounds, kind="stable")
+        existing = np.zeros(runs.count, np.bool_) if rows.existing is None else rows.existing.copy()
+        pieces = []
+        for at in np.split(order, np.flatnonzero(np.diff(rounds[order])) + 1):
+            sequence = rows.sequence and (rows.sequence[0][at], rows.sequence[1][at])
+            some = Rows(Groups.singles(len(at)), rows.values.take(at), existing[ids[at]], sequence=sequence)
+            pieces.append((self.retract if undone[at].any() else self.add)(taken(state, ids[at]), some))
+            newest = np.arange(runs.count)
+            newest[ids[at]], existing[ids[at]] = runs.count + np.arange(len(at)), True
+            state = taken(joined(state, pieces[-1]), newest)
+        return taken(joined(*pieces), np.argsort(order))
+
+
+class Updating(Aggregator):
+    """An aggregator that adds and retracts in one pass."""
+
+    retracts: ClassVar[bool] = True
+
+    @abstractmethod
+    def update(self, state: State, rows: Rows) -> State: ...
+
+    def add(self, state: State, rows: Rows) -> State:
+        return self.update(state, rows)
+
+    def retract(self, state: State, rows: Rows) -> State:
+        if not self.retracts:
+            return super().retract(state, rows)
+        return self.update(state, replace(rows, undone=np.ones(len(rows.groups), np.bool_)))
+
+
+def taken(state: State, rows: Ints) -> State:
+    """Some rows of a state."""
+    return [column.take(rows) for column in state]
+
+
+def joined(*states: State) -> State:
+    """The rows of several states, one after the other."""
+    return [pa.concat_arrays(columns) for columns in zip(*states, strict=True)]

@@ -1,0 +1,166 @@
+"""LATEST_BY_OFFSET and EARLIEST_BY_OFFSET, of one value or of the last or first n.
+
+Their stored states hold values only. The forms `for_merging` also keep each value's `Rows.sequence`.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from typing import Any, ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.operators.aggregate.base import Aggregator, Rows, State, joined
+from pipelines.operators.aggregate.functions.texts import NULL, Collection
+from pipelines.operators.aggregate.groups import Bools, Groups, Ints, filled, masked, valid
+from pipelines.plan import Aggregate
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.functions.registry import Value, wrong_count
+from pipelines.sql.parser.nodes import Number, Truth, unwrapped
+from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
+from pipelines.sql.types import array_of
+
+_SEQUENCE_DIGITS = 32
+_HIGHEST = np.iinfo(np.int64).max
+
+
+class Latest(Aggregator):
+    """The last value. Nulls are skipped unless the call says `false`."""
+
+    commutative = True
+    _latest: ClassVar[bool] = True
+
+    def __init__(self, call: Aggregate, *, sequenced: bool = False) -> None:
+        super().__init__(call)
+        self._sequenced = sequenced
+
+    @classmethod
+    def plan(cls, call: AggregateCall) -> Value:
+        argument = require_typed(call.name, call.values()[0])
+        options = [unwrapped(option) for option in call.nodes[1:]]
+        most, nulls = None, False
+        if options and isinstance(options[0], Number):
+            most, options = call.count(1), options[1:]
+        if options:
+            flag = options.pop(0)
+            if not isinstance(flag, Truth):
+                message = f"argument {len(call.nodes) - len(options)} of {call.name} must be a literal"
+                hint = "after the value come an optional count, then true or false"
+                raise reject(Code.INVALID_ARGUMENT, flag.at, message, hint)
+            nulls = not flag.value
+        if options:
+            raise wrong_count(call.name, options[0].at, wanted="at most 3", given=len(call.nodes))
+        if most is None:
+            return call.state(argument.text, argument.type, argument.type, nulls=nulls)
+        function = "latest_n" if cls._latest else "earliest_n"
+        return call.state(argument.text, argument.type, array_of(argument.type), function, most=most, nulls=nulls)
+
+    @property
+    def state_types(self) -> list[pa.DataType]:
+        return [self.type, pa.int64(), pa.int64()] if self._sequenced else [self.type]
+
+    def for_merging(self) -> Aggregator:
+        return type(self)(self.call, sequenced=True)
+
+    def widen(self, state: State, existing: Bools) -> State:
+        oldest = masked(np.full(len(existing), -1), existing if self.call.nulls else valid(state[0]))
+        return [state[0], oldest, oldest]
+
+    def add(self, state: State, rows: Rows) -> State:
+        both, before, counts = self._candidates(state, rows)
+        count = rows.groups.count
+        ufunc, none = (np.maximum, -1) if self._latest else (np.minimum, _HIGHEST)
+        places = np.where(counts, np.arange(count, count + len(counts)), none)
+        chosen = rows.groups.reduce(ufunc, places, np.where(before, np.arange(count), none))
+        return _chosen(both, chosen, chosen != none)
+
+    def running(self, state: State, rows: Rows) -> State:
+        both, before, counts = self._candidates(state, rows)
+        runs = rows.groups.runs
+        wanted = runs.spread(before, counts)
+        if not self._latest:
+            wanted &= runs.sums(wanted.astype(np.int64)) == 1
+        slots = runs.newest(wanted)[runs.slots]
+        return _chosen(both, runs.sources[slots], slots >= 0)
+
+    def merge(self, states: State, groups: Groups) -> State:
+        ufunc, none = (np.maximum, -2) if self._latest else (np.minimum, _HIGHEST)
+        best = valid(states[1])
+        for numbers in (filled(states[1], 0), filled(states[2], 0), np.arange(len(groups))):
+            chosen = groups.reduce(ufunc, np.where(best, numbers, none), none)
+            best = best & (numbers == chosen[groups.ids])
+        return _chosen(states, chosen, chosen != none)
+
+    def result(self, state: State) -> pa.Array:
+        return state[0]
+
+    def _candidates(self, state: State, rows: Rows) -> tuple[State, Bools, Bools]:
+        """The states followed by the rows as states, and which of each hold a value that counts."""
+        counts = np.ones(len(rows.values), np.bool_) if self.call.nulls else valid(rows.values)
+        if self._sequenced:
+            assert rows.sequence is not None
+            return joined(state, [rows.values, *map(pa.array, rows.sequence)]), valid(state[1]), counts
+        before = rows.existing if self.call.nulls and rows.existing is not None else valid(state[0])
+        return joined(state, [rows.values]), before, counts
+
+
+class Earliest(Latest):
+    """The first value. Nulls are skipped unless the call says `false`."""
+
+    _latest = False
+
+
+class LatestN(Collection):
+    """The last n values, oldest first. If it is `sequenced`, each text begins with its sequence in hex."""
+
+    def __init__(self, call: Aggregate, *, sequenced: bool = False) -> None:
+        super().__init__(call)
+        self._skipped = _SEQUENCE_DIGITS if sequenced else 0
+
+    @classmethod
+    def plan(cls, call: AggregateCall) -> Value:
+        return Latest.plan(call)
+
+    def for_merging(self) -> Aggregator:
+        return type(self)(self.call, sequenced=True)
+
+    def texts(self, rows: Rows) -> list[str]:
+        texts = super().texts(rows)
+        if not self._skipped:
+            return texts
+        assert rows.sequence is not None
+        majors, minors = (numbers.tolist() for numbers in rows.sequence)
+        return [f"{major:016x}{minor:016x}{text}" for major, minor, text in zip(majors, minors, texts, strict=True)]
+
+    def put(self, kept: Any, text: str) -> None:
+        if not self.call.nulls and text[self._skipped :] == NULL:
+            return
+        if self._skipped:
+            insort(kept, text)
+        else:
+            kept.append(text)
+        self._trim(kept, self.call.most or 0)
+
+    def shown(self, stored: Any) -> Any:
+        return self.parsed(text[self._skipped :] for text in stored)
+
+    def _trim(self, kept: list[str], most: int) -> None:
+        del kept[:-most]
+
+
+class EarliestN(LatestN):
+    """The first n values, oldest first."""
+
+    @classmethod
+    def plan(cls, call: AggregateCall) -> Value:
+        return Earliest.plan(call)
+
+    def _trim(self, kept: list[str], most: int) -> None:
+        del kept[most:]
+
+
+def _chosen(states: State, rows: Ints, known: Bools) -> State:
+    places = masked(np.where(known, rows, 0), known)
+    return [column.take(places) for column in states]
