@@ -6,10 +6,12 @@ Topics are created here and nowhere else. Everything is safe to do twice: a depl
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from pipelines import names
-from pipelines.plan import Query, query_from_json, query_to_json
+from pipelines.plan import Query
+from pipelines.plan.stage import Stage, stage_from_json, stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
 from pipelines.settings import Settings
@@ -27,50 +29,90 @@ BATCHES_SETTINGS = {
 }
 CHANGELOG_SETTINGS = compacted()
 DEAD_LETTER_SETTINGS = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+# The driver trims an internal topic, which frees whole segments. A row is never split over records.
+INTERNAL_SETTINGS = {**DEAD_LETTER_SETTINGS, "segment.bytes": str(128 * 1024 * 1024)}
+_INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 
 
 @dataclass(frozen=True)
 class DeployedQuery:
-    """A query with the ids of the topics that hold its truth. `origin` is the pipeline that its own is a copy of."""
+    """One stage of a query, with the ids of its batches topic and changelog. `origin` is the pipeline it was cloned from."""
 
     pipeline: str
-    query: Query
+    plan: Query | Stage
     batches_topic_id: str
     changelog_topic_id: str
     origin: str = ""
 
+    @cached_property
+    def stage(self) -> Stage:
+        """The plan as a stage."""
+        return stage_of(self.plan)
+
+    @property
+    def sql(self) -> Query | None:
+        """The plan of a single-stage SQL query; None for any other stage."""
+        definition = self.stage.definition
+        return definition if isinstance(definition, Query) else None
+
+    @property
+    def query(self) -> Query:
+        """`sql`, for what works with no other stage. Raises `InvalidInput`."""
+        if self.sql is None:
+            raise InvalidInput(
+                "this works only for a SQL query with one source and one stage",
+                pipeline=self.pipeline,
+                query=self.stage.query,
+            )
+        return self.sql
+
     @property
     def batches_topic(self) -> str:
         """Its plans and positions."""
-        return names.batches_topic(self.pipeline, self.query.name)
+        return names.batches_topic(self.pipeline, self.stage.name)
+
+    @property
+    def changelog_topic(self) -> str:
+        """The changes of all its stores."""
+        return names.changelog_topic(self.pipeline, self.stage.name)
 
     def task_specs(self, states: Path) -> list[TaskSpec]:
         """Its tasks, by number."""
-        changelog, window = names.changelog_topic(self.pipeline, self.query.store), self.query.window
-        retention_ms = None if window is None else window.retention_ms
-        store = StoreSpec(self.query.store, changelog, self.changelog_topic_id, retention_ms)
+        stage = self.stage
+        mechanisms = tuple((each.name, each.mechanism) for each in stage.stores)
+        store = StoreSpec(
+            stage.name, self.changelog_topic, self.changelog_topic_id, stage.retention_ms, mechanisms=mechanisms
+        )
         return [
             TaskSpec(
                 pipeline=self.pipeline,
-                query=self.query.name,
+                query=stage.name,
                 number=number,
-                tasks=self.query.tasks,
+                tasks=stage.tasks,
                 batches_topic=self.batches_topic,
-                output_topic=self.query.output_topic,
+                output_topic=stage.output.topic,
                 dead_letter_topic=names.dead_letter_topic(self.pipeline),
                 store=store,
-                folder=names.task_folder(states, self.pipeline, self.query.name, number),
+                folder=names.task_folder(states, self.pipeline, stage.name, number),
             )
-            for number in range(self.query.tasks)
+            for number in range(stage.tasks)
         ]
 
 
 def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
-    """The queries of a definition."""
+    """All stages of a definition's queries."""
     return [
-        DeployedQuery(row.name, query_from_json(q["plan"]), q["batches_topic_id"], q["changelog_topic_id"], row.origin)
+        DeployedQuery(row.name, stage_from_json(q["plan"]), q["batches_topic_id"], q["changelog_topic_id"], row.origin)
         for q in row.queries
     ]
+
+
+def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedQuery]]:
+    """The stages of each query, by the query's name. A definition lists a query's stages in their order."""
+    chains: dict[str, list[DeployedQuery]] = {}
+    for deployed in deployed_queries(row):
+        chains.setdefault(deployed.stage.query, []).append(deployed)
+    return chains
 
 
 class KafkaWorld:
@@ -112,30 +154,54 @@ class KafkaWorld:
         found = self._admin.describe([topic]).get(topic)
         return "" if found is None else found.topic_id
 
-    def create_topics(self, pipeline: str, query: Query) -> dict[str, str]:
-        """Make the query's topics; gives its plan and their ids. Raises `InvalidInput` for another pipeline's state."""
-        changelog = names.changelog_topic(pipeline, query.store)
-        batches = names.batches_topic(pipeline, query.name)
+    def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
+        """Make a stage's topics; gives its plan and their ids. Raises `InvalidInput` for another pipeline's state.
+
+        The stage's inputs must exist, so call it for the stages of a query in their order.
+        """
+        stage = stage_of(plan)
+        changelog = names.changelog_topic(pipeline, stage.name)
+        batches = names.batches_topic(pipeline, stage.name)
         self._require_unused([changelog, batches], pipeline)
-        query = resolved(query, self._admin)
+        if isinstance(stage.definition, Query):
+            stage = stage_of(resolved(stage.definition, self._admin))
         dead_letters = names.dead_letter_topic(pipeline)
-        size = record_size(query, self._admin)
+        size = record_size([each.topic for each in stage.inputs], self._admin)
         wanted = {
             dead_letters: (1, {**DEAD_LETTER_SETTINGS, **size}),
-            query.output_topic: (query.output_partitions, {**result_settings(query, self._admin), **size}),
-            changelog: (query.tasks, {**CHANGELOG_SETTINGS, **size}),
+            **self._output_topic(pipeline, stage, size),
+            changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **size}),
             # One partition a task, and one for the driver.
-            batches: (query.tasks + 1, BATCHES_SETTINGS),
+            batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
         made = self._admin.create_all(wanted, replication=self._replication)
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline made it, whose records are smaller.
             self._admin.configure(dead_letters, size)
         return {
-            "plan": query_to_json(query),
+            "plan": stage.text,
             "batches_topic_id": made[batches].topic_id,
             "changelog_topic_id": made[changelog].topic_id,
         }
+
+    def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
+        """The partitions and settings of the stage's output topic, if it is to be created."""
+        output = stage.output
+        if isinstance(stage.definition, Query):
+            return {output.topic: (output.partitions, {**result_settings(stage.definition, self._admin), **size})}
+        if output.internal:
+            if self._holds_records(output.topic):
+                raise _left_behind(output.topic, pipeline)
+            most = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
+            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(most)})}
+        if not output.topic or self._admin.describe([output.topic]):
+            return {}
+        policy = {"cleanup.policy": "compact"} if output.compacted else {}
+        return {output.topic: (output.partitions or stage.tasks, {**EVENT_TIMES, **policy, **size})}
+
+    def _holds_records(self, name: str) -> bool:
+        topic = self._admin.describe([name]).get(name)
+        return topic is not None and any(self._admin.ends(name, partitions=topic.partitions).values())
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
         """Delete the topics that still have the given ids, and the groups; gives the names of what was deleted."""
@@ -152,13 +218,17 @@ class KafkaWorld:
         """Topics that are there already: a new pipeline must not take the state of one that had its name for its own."""
         for topic in self._admin.describe(topics).values():
             _require_compacted(self._admin, topic.name)
-            if any(self._admin.ends(topic.name, partitions=topic.partitions).values()):
-                raise InvalidInput(
-                    "topic holds the state of an earlier pipeline of this name",
-                    topic=topic.name,
-                    pipeline=pipeline,
-                    hint="use another name, or delete the topic if nothing needs it",
-                )
+            if self._holds_records(topic.name):
+                raise _left_behind(topic.name, pipeline)
+
+
+def _left_behind(topic: str, pipeline: str) -> InvalidInput:
+    return InvalidInput(
+        "topic holds the state of an earlier pipeline of this name",
+        topic=topic,
+        pipeline=pipeline,
+        hint="use another name, or delete the topic if nothing needs it",
+    )
 
 
 def _require_compacted(admin: Admin, topic: str) -> None:
@@ -174,8 +244,10 @@ def _require_compacted(admin: Admin, topic: str) -> None:
 
 def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
     """Refuse a batches topic or changelog that is missing or was created anew since the deploy."""
-    store_topic = names.changelog_topic(deployed.pipeline, deployed.query.store)
-    expected = {deployed.batches_topic: deployed.batches_topic_id, store_topic: deployed.changelog_topic_id}
+    expected = {
+        deployed.batches_topic: deployed.batches_topic_id,
+        deployed.changelog_topic: deployed.changelog_topic_id,
+    }
     found = admin.describe(list(expected))
     for topic, topic_id in expected.items():
         if topic not in found or found[topic].topic_id != topic_id:

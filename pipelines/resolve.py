@@ -61,7 +61,7 @@ def result_settings(query: Query, admin: Admin) -> dict[str, str]:
     return {**settings, "cleanup.policy": "compact,delete", "retention.ms": retention}
 
 
-def record_size(query: Query, admin: Admin) -> dict[str, str]:
-    """Topic settings for records as large as the source's; none where brokers take them anyway."""
-    most = admin.configs(query.source.topic).get(MAX_BYTES, "0")
-    return {MAX_BYTES: most} if int(most) > _MAX_BYTES_OF_BROKERS else {}
+def record_size(sources: list[str], admin: Admin) -> dict[str, str]:
+    """Topic settings for records as large as those of the source topics; none where brokers take them anyway."""
+    most = max(int(admin.configs(topic).get(MAX_BYTES, "0")) for topic in sources)
+    return {MAX_BYTES: str(most)} if most > _MAX_BYTES_OF_BROKERS else {}

@@ -44,7 +44,9 @@ DRIVER_POINTS = (
     "driver.before-done-commit",
     "driver.done",
 )
-# Before each of a pipeline's queries is owned.
+# Met only by a query of several stages.
+CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
+# Before each of a pipeline's stages is owned.
 START_POINTS = ("driver.before-own",)
 # Of a Spark worker: the server has the whole attempt, and Spark does not know it yet.
 WORKER_POINTS = ("worker.staged",)
@@ -174,6 +176,7 @@ ALL_POINTS = (
     *ARCHIVE_POINTS,
     *SERVER_POINTS,
     *DRIVER_POINTS,
+    *CHAIN_POINTS,
     *START_POINTS,
     *WORKER_POINTS,
     *STORE_POINTS,

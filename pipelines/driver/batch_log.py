@@ -1,4 +1,4 @@
-"""What one query's driver writes into the batches topic, and by whose right: steps 1, 2 and 6 of the protocol.
+"""What one stage's driver writes into the batches topic, and by whose right: steps 1, 2 and 6 of the protocol.
 
 Every entry is one transaction of the driver's id. Entries are the same when they are written twice, so one whose
 outcome is unknown is written again, after it has been made sure that no newer driver exists.
@@ -13,7 +13,6 @@ import structlog
 
 from pipelines import names
 from pipelines.deploy import DeployedQuery
-from pipelines.plan import plan_hash, query_to_json
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.failpoints import reach
@@ -26,6 +25,7 @@ from statestore.log.batch_log import (
     PLAN_PREFIX,
     PLANNED,
     BatchesLog,
+    Done,
     DriverLog,
     Planned,
     encode,
@@ -41,17 +41,17 @@ class Journal:
 
     def __init__(self, deployed: DeployedQuery, kafka: KafkaConfig, *, attempts: int) -> None:
         self.epoch = -1
-        self.hash = plan_hash(deployed.query)
-        self._query = deployed.query
+        self.hash = deployed.stage.fingerprint
+        self._stage = deployed.stage
         self._origin = deployed.origin
         self._topic = deployed.batches_topic
-        self._group = names.group(deployed.pipeline, self._query.name)
-        self._driver_id = names.driver_id(deployed.pipeline, self._query.name)
+        self._group = names.group(deployed.pipeline, self._stage.name)
+        self._driver_id = names.driver_id(deployed.pipeline, self._stage.name)
         self._kafka = kafka
         self._attempts = attempts
-        self._reader = BatchesLog(Reader(kafka), self._topic, tasks=self._query.tasks)
+        self._reader = BatchesLog(Reader(kafka), self._topic, tasks=self._stage.tasks)
         self._producer: TransactionalProducer | None = None
-        self._log = log.bind(pipeline=deployed.pipeline, query=self._query.name)
+        self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
     def own(self) -> DriverLog:
         """1 Own: become the query's newest driver; gives what the drivers before have left.
@@ -63,7 +63,7 @@ class Journal:
         started: list[int] = []
         self._producer.begin()
         self._put(DRIVER, encode_fields(started_at=time.time(), plan=self.hash), on_offset=started.append)
-        self._put(PLAN_PREFIX + self.hash.encode(), query_to_json(self._query).encode())
+        self._put(PLAN_PREFIX + self.hash.encode(), self._stage.text.encode())
         self._producer.flush()
         self._producer.commit()
         self.epoch = started[0]
@@ -90,7 +90,7 @@ class Journal:
         if origin and found.origin.get("state") != COPIED:
             raise InvalidConfig(
                 "clone is incomplete: its stores have not been copied",
-                query=self._query.name,
+                query=self._stage.name,
                 origin=origin,
                 hint="run `rollforward clone` again, or drop the clone",
             )
@@ -101,12 +101,14 @@ class Journal:
         self._in_transaction(lambda _: self._put(PLANNED, encode(planned)))
         reach("driver.planned")
 
-    def finish(self, planned: Planned) -> None:
+    def finish(self, planned: Planned, done: Done) -> None:
         """6 Finish, together with the source offsets of the consumer group."""
+        # A topic may be several inputs. The group shows the one that is furthest behind.
+        offsets = {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}
 
         def finish(producer: TransactionalProducer) -> None:
-            self._put(DONE, encode_fields(batch=planned.batch))
-            producer.send_offsets(self._group, {(r.topic, r.partition): r.end for r in planned.ranges})
+            self._put(DONE, encode(done))
+            producer.send_offsets(self._group, offsets)
             reach("driver.before-done-commit")
 
         self._in_transaction(finish)
@@ -114,7 +116,7 @@ class Journal:
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver has started."""
-        require_newest(self._reader, self.epoch, self._query.name)
+        require_newest(self._reader, self.epoch, self._stage.name)
 
     def _put(self, key: bytes, value: bytes, on_offset: Callable[[int], None] | None = None) -> None:
         assert self._producer is not None
@@ -136,11 +138,11 @@ class Journal:
             except (ProducerFatal, Unavailable) as error:
                 self._log.warning("driver's Kafka producer failed", attempt=attempt, error=str(error))
                 self._producer.close()
-                require_newest_at_once(self._reader, self.epoch, self._query.name)
+                require_newest_at_once(self._reader, self.epoch, self._stage.name)
                 self._producer = TransactionalProducer(self._kafka, self._driver_id)
                 self._producer.init()
                 self.require_newest()
-        raise Unavailable("driver could not commit to the batches topic", query=self._query.name)
+        raise Unavailable("driver could not commit to the batches topic", query=self._stage.name)
 
     def close(self) -> None:
         """Forget the producer."""

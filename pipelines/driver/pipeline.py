@@ -22,11 +22,12 @@ import structlog
 from pyspark.sql import SparkSession
 
 from pipelines import names
-from pipelines.deploy import deployed_queries, require_unchanged
+from pipelines.deploy import deployed_chains, deployed_queries, require_unchanged
 from pipelines.driver.backfills import Requests
+from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.heartbeat import Heart
-from pipelines.driver.query import BatchDone, QueryDriver
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.watchdog import Watch
 from pipelines.engine import jit_warmup
@@ -43,7 +44,6 @@ from pipelines.spark.background import beside, early
 from pipelines.spark.session import SparkStart, start_session, start_workers
 from pipelines.traces import traces_of
 from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
-from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 
 log = structlog.get_logger()
@@ -96,7 +96,7 @@ class PipelineDriver:
         self._begun: list[Future[None]] = []
         self.signals = StopSignals(self.request_stop)
         self._heart = Heart(pipeline.name, registry, self._look, self._stop_if_wanted, deployed_at=pipeline.deployed_at)
-        self._drivers: list[QueryDriver] = []
+        self._drivers: list[Chain] = []
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers(
             pipeline.name,
@@ -106,6 +106,7 @@ class PipelineDriver:
             transactions=settings.transactions,
             log_file=in_home(settings.home, "logs") / f"{pipeline.name}-servers.log",
             snapshots=settings.snapshot_config(),
+            uncommitted=settings.uncommitted_config(),
             answer_timeout_s=settings.answer_timeout_s,
             addresses=tuple(settings.store_server_addresses),
         )
@@ -168,37 +169,32 @@ class PipelineDriver:
         settings = self._settings
         self._servers.launch()
         early("JIT compilation", jit_warmup.ready)
-        deployed = deployed_queries(self._row)
+        chains = deployed_chains(self._row)
         admin = Admin(settings.kafka_config())
         admin.check()
-        for query in deployed:
-            require_unchanged(query, admin)
+        # Before any query is taken from an earlier driver.
+        for deployed in deployed_queries(self._row):
+            require_unchanged(deployed, admin)
         self._servers.sweep()
         remove_left(self._work.parent, f"{self.name}-")
         self._watcher.start()
         # Spark takes longest to start, and owning, recovering and small batches do not need it.
         if settings.spark_start == AT_ONCE:
             self._spark.ask()
-        for query in deployed:
-            is_waiting = partial(self._heart.is_requested, query.query.name)
-            rows, since = Recomputes(self._registry.engine), self._row.deployed_at
-            requests = Requests(rows, self.name, query.query.name, is_waiting, since)
-            driver = QueryDriver(query, settings, self._servers, self._spark, self._done, requests, self._traces)
-            reach("driver.before-own")
-            if self._drivers:
-                # Who has slept since must not take this one from a newer driver: each would have fenced the other.
-                self._drivers[0].require_newest()
+        services = Services(settings, self._servers, self._spark, self._traces)
+        for name, stages in chains.items():
+            is_waiting = partial(self._heart.is_requested, name)
+            requests = Requests(Recomputes(self._registry.engine), self.name, name, is_waiting, self._row.deployed_at)
+            driver = Chain([(deployed, None) for deployed in stages], services, self._done, requests)
+            witness = self._drivers[0] if self._drivers else None
             self._drivers.append(driver)
-            if driver.needs_spark:
-                self._spark.ask()
-            driver.own()
-            self._servers.assign(query.task_specs(settings.states), driver.epoch)
+            driver.own(witness)
         self._state = "recovering"
         self._heart.beat_now()
         if not self._are_open():
             return
         for driver in self._drivers:
-            self._begun.append(beside(f"start of {driver.query.name}", partial(self._begin, driver)))
+            self._begun.append(beside(f"start of {driver.name}", partial(self._begin, driver)))
         log.info("all tasks are open", pipeline=self.name)
 
     def _are_open(self) -> bool:
@@ -227,7 +223,7 @@ class PipelineDriver:
         remove_left(self._work.parent, f"{self.name}-")
         log.info("spark is up", pipeline=self.name)
         for driver in self._drivers:
-            early(f"warm-up of {driver.query.name}", driver.warm_up)
+            early(f"warm-up of {driver.name}", driver.warm_up)
 
     def _start_spark(self) -> SparkSession:
         jvm.launch(self._settings, self._work).result()
@@ -237,11 +233,11 @@ class PipelineDriver:
         start_workers(session)
         return session
 
-    def _begin(self, driver: QueryDriver) -> None:
+    def _begin(self, driver: Chain) -> None:
         """Small batches need no Spark, and others wait for it. What is planned stays so if the stop comes first."""
         if self._stop.is_set():
             return
-        driver.finish_planned()
+        driver.resume()
         driver.start(until_end=self._until_end)
 
     def _watch(self) -> bool:
@@ -317,8 +313,8 @@ class PipelineDriver:
     def _open_ones(self) -> list[str]:
         """Queries that are at work, and what is starting, which cannot be taken back."""
         begun = zip(self._drivers, self._begun, strict=False)
-        starting = [f"start of {driver.query.name}" for driver, each in begun if not each.done()]
-        return starting + [driver.query.name for driver in self._drivers if driver.following]
+        starting = [f"start of {driver.name}" for driver, each in begun if not each.done()]
+        return starting + [driver.name for driver in self._drivers if driver.following]
 
     def _last_snapshot(self) -> None:
         """Before a planned stop, so that the next start may be on an empty machine. Given up when the stop is."""

@@ -23,7 +23,7 @@ import structlog
 
 from pipelines.engine.record_size import ResultTooLarge
 from statestore.errors import InvalidInput, RollforwardError, text_of
-from statestore.log.batch_log import Planned, Range, Refused, count_offsets
+from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slot_label
 
 log = structlog.get_logger()
 _FAILED = "expression failed: "
@@ -109,12 +109,12 @@ def without_refused(
         alone = stateless or period is not None
         most_found = most if period is None else most + 1
         found, known = find_refused(read, _trial(failure, planned), most=most_found, alone=alone)
-        again = {(r.partition, r.offset) for r in planned.refused} & {(r.partition, r.offset) for r in found}
+        again = {(r.slot, r.offset) for r in planned.refused} & {(r.slot, r.offset) for r in found}
         if again:
-            partition, offset = min(again)
+            slot, offset = min(again)
             raise InvalidInput(
                 "batch still fails after the poison record was excluded",
-                partition=partition,
+                partition=slot_label(slot),
                 offset=offset,
                 error=found[0].reason,
                 hint="the failure is not caused by a record; check the error. Nothing in the batch was committed",
@@ -137,10 +137,10 @@ def without_refused(
             known = shorter if count_offsets(shorter) < count_offsets(read) else known
         # What is left is tried once more, for it may fail together. What lies behind it now is another batch's, and what
         # was refused behind a record that is found only now may have failed because of that one.
-        ends = {r.partition: r.end for r in known}
-        found = tuple(r for r in found if r.offset < ends[r.partition])
-        ends |= {r.partition: r.offset for r in reversed(found)}
-        refused = tuple(r for r in planned.refused if r.offset < ends[r.partition]) + found
+        ends = {r.slot: r.end for r in known}
+        found = tuple(r for r in found if r.offset < ends[r.slot])
+        ends |= {r.slot: r.offset for r in reversed(found)}
+        refused = tuple(r for r in planned.refused if r.offset < ends[r.slot]) + found
         planned = replace(planned, refused=refused, ranges=planned.ranges if period else known)
 
 
@@ -162,13 +162,13 @@ def find_refused(
     """
     found: list[Refused] = []
     # Before which every offset of a partition has been searched.
-    ends = {r.partition: r.start for r in ranges}
+    ends = {r.slot: r.start for r in ranges}
     pending: list[tuple[Range, ...] | _Together] = [ranges]
     while pending:
         part = pending.pop()
         if isinstance(part, _Together):
             if len(found) == part.found_before:
-                return tuple(found), _up_to(ranges, {**ends, **{r.partition: r.start for r in part.second}})
+                return tuple(found), _up_to(ranges, {**ends, **{r.slot: r.start for r in part.second}})
             continue
         reason = failure(part, ())
         if reason is not None and count_offsets(part) > 1:
@@ -176,7 +176,7 @@ def find_refused(
             # The first half lies on top, so the records of a partition are found in the order of their offsets.
             pending += [_Together(second, len(found)), second, first]
             continue
-        before, ends = ends, ends | {r.partition: r.end for r in part}
+        before, ends = ends, ends | {r.slot: r.end for r in part}
         if reason is not None and failure(part if alone else _up_to(ranges, ends), tuple(found)) is None:
             if not alone:
                 front = _up_to(ranges, before)
@@ -184,8 +184,10 @@ def find_refused(
                 return tuple(found), front if count_offsets(front) else _up_to(ranges, ends)
         elif reason is not None:
             (only,) = [r for r in part if r.offsets]
-            found.append(Refused(only.partition, only.start, reason))
-            log.warning("found a poison record", partition=only.partition, offset=only.start, reason=reason)
+            found.append(Refused(only.partition, only.start, reason, only.input))
+            log.warning(
+                "found a poison record", topic=only.topic, partition=only.partition, offset=only.start, reason=reason
+            )
         if len(found) == most:
             break
     return tuple(found), _up_to(ranges, ends)
@@ -200,7 +202,7 @@ class _Together:
 
 
 def _up_to(ranges: tuple[Range, ...], ends: Mapping[int, int]) -> tuple[Range, ...]:
-    return tuple(_between(r, r.start, ends[r.partition]) for r in ranges)
+    return tuple(_between(r, r.start, ends[r.slot]) for r in ranges)
 
 
 def _halves(ranges: tuple[Range, ...]) -> list[tuple[Range, ...]]:
@@ -215,7 +217,7 @@ def _halves(ranges: tuple[Range, ...]) -> list[tuple[Range, ...]]:
 
 
 def _between(whole: Range, start: int, end: int) -> Range:
-    return Range(whole.topic, whole.topic_id, whole.partition, start, end)
+    return replace(whole, start=start, end=end)
 
 
 def by_place(refused: tuple[Refused, ...]) -> dict[tuple[int, int], str]:

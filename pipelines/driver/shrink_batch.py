@@ -31,10 +31,10 @@ def shortened(planned: Planned, cut: Cut | None = None) -> Planned:
     """The batch over the first eighth of its offsets: as `cut` has them, or else of each partition."""
     most = max(1, count_offsets(planned.ranges) // _PARTS)
     ranges = (cut or _in_proportion)(planned.ranges, most)
-    ends = {r.partition: r.end for r in ranges}
-    return replace(planned, ranges=ranges, refused=tuple(r for r in planned.refused if r.offset < ends[r.partition]))
+    ends = {r.slot: r.end for r in ranges}
+    return replace(planned, ranges=ranges, refused=tuple(r for r in planned.refused if r.offset < ends[r.slot]))
 
 
 def _in_proportion(ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
-    taken = shares({r.partition: r.offsets for r in ranges}, most)
-    return tuple(replace(r, end=r.start + taken[r.partition]) for r in ranges)
+    taken = shares({r.slot: r.offsets for r in ranges}, most)
+    return tuple(replace(r, end=r.start + taken[r.slot]) for r in ranges)

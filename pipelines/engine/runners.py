@@ -11,10 +11,12 @@ from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
+from pipelines.engine.job_runner import JobRunner
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.program import Program
 from pipelines.engine.small import At, TooLarge
 from pipelines.engine.spark_job import SparkJob
+from pipelines.plan import Query
 from pipelines.plan.stage import Stage
 from statestore.errors import FormatUnsupported
 
@@ -26,7 +28,7 @@ _KINDS: dict[str, str] = {}
 
 
 class Runner(Protocol):
-    """Stages the batches of one stage. `is_local`: small batches can run without Spark."""
+    """Stages the batches of one stage. `is_local`: small batches can run without Spark. See also `SinkRunner`."""
 
     @property
     def clock(self) -> Clock: ...
@@ -54,10 +56,13 @@ class ProgramRunner:
     def __init__(self, stage: Stage, program: Program) -> None:
         self.clock = program.clock
         self.is_local = not program.spark_segments
+        self._every_task = program.every_task
         self._job = SparkJob(program, stage.tasks, stage.output.topic)
         self._local = LocalExecutor(program, stage.tasks, stage.output.topic)
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        if not (batch.parts or self._every_task or attempts.trial):
+            return StagedBatch(0, 0, (), by_spark=False)
         return self._job.run(session, batch, attempts)
 
     def run_locally(
@@ -91,4 +96,6 @@ def program_of(stage: Stage) -> Program:
 
 def runner_of(stage: Stage) -> Runner:
     """The runner of a stage whose definition is complete."""
+    if isinstance(stage.definition, Query):
+        return JobRunner(stage.definition)
     return ProgramRunner(stage, program_of(stage))

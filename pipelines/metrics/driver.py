@@ -18,7 +18,7 @@ import psutil
 import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
-from pipelines.driver.query import BatchDone, QueryDriver
+from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.metrics import catalogue as names
 from pipelines.metrics.catalogue import METRICS, Metric
@@ -26,6 +26,7 @@ from pipelines.metrics.endpoint import Endpoint
 from pipelines.metrics.snapshot_loss import SnapshotLoss
 from pipelines.settings import Settings
 from statestore.errors import RollforwardError
+from statestore.log.batch_log import slot_label
 
 log = structlog.get_logger()
 GATHER_EVERY_S = 10.0
@@ -40,7 +41,7 @@ class DriverMetrics:
         name: str,
         settings: Settings,
         servers: StoreServers,
-        drivers: Sequence[QueryDriver],
+        drivers: Sequence[Chain],
         state: Callable[[], str],
     ) -> None:
         self._name = name
@@ -124,8 +125,8 @@ class DriverMetrics:
         self._servers_and_tasks()
         self._set(names.GATHERED, time.time())
 
-    def _query(self, driver: QueryDriver) -> None:
-        query = driver.query.name
+    def _query(self, driver: Chain) -> None:
+        query = driver.name
         self._set(names.EPOCH, driver.epoch, query)
         self._set(names.RECOMPUTE_RUNNING, float(driver.is_recomputing), query)
         # A query that never got to a batch must show from when on it had the chance.
@@ -135,8 +136,8 @@ class DriverMetrics:
         except RollforwardError as error:
             log.warning("cannot read the source lag", pipeline=self._name, query=query, error=str(error))
             return
-        for partition, lag in lags.items():
-            self._set(names.LAG, lag, query, str(partition))
+        for slot, lag in lags.items():
+            self._set(names.LAG, lag, query, slot_label(slot))
 
     def _servers_and_tasks(self) -> None:
         seen = self._servers.observe()

@@ -86,6 +86,11 @@ class Stage:
     interval_s: float | None = None
 
     @property
+    def stateless(self) -> bool:
+        """Whether the stage stores nothing."""
+        return not self.state_schema and not self.stores
+
+    @property
     def text(self) -> str:
         """The canonical JSON of the plan. A SQL query keeps its own text, and so its hash."""
         if isinstance(self.definition, Query):

@@ -28,6 +28,11 @@ from dataclasses import dataclass
 from heapq import nlargest
 from statistics import linear_regression, mean
 
+from pipelines.operators.aggregate.spark_sql import has_fixed_states
+from pipelines.plan import Query
+from pipelines.plan.stage import Stage
+from pipelines.settings import Settings
+
 _FIRST_RECORDS = 50_000
 _LEAST_RECORDS = 1_000
 _FACTOR = 2.0
@@ -65,6 +70,7 @@ class Pace:
     """
 
     def __init__(self, bounds: Bounds, rows: int = 1, *, fixed_states: bool = True) -> None:
+        self.rows = rows
         self._bounds = bounds
         self._least = max(1, _LEAST_RECORDS // rows)
         first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._least
@@ -141,6 +147,16 @@ class Pace:
         record_s: float = (mean(times) - self._fixed_s) / mean(sizes)
         records_s = max(goal_s - self._fixed_s, _LEAST_PART * self._bounds.seconds)
         return records_s / max(record_s, 1e-9)
+
+
+def pace_of(stage: Stage, settings: Settings) -> Pace:
+    """The pace of a stage's batches."""
+    records = min(settings.max_records_per_batch, stage.max_records or settings.max_records_per_batch)
+    bounds = Bounds(records, settings.max_bytes_per_batch, settings.target_batch_s, settings.catch_up_batch_s)
+    query = stage.definition
+    if not isinstance(query, Query):
+        return Pace(bounds)
+    return Pace(bounds, 1 if query.window is None else query.window.overlap, fixed_states=has_fixed_states(query))
 
 
 def shares(backlog: dict[int, int], most: int) -> dict[int, int]:

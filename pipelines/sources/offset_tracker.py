@@ -1,12 +1,12 @@
-"""Where a query stands in its source topic, and what its next batch takes from there."""
+"""Where a stage stands in its inputs, by slot, and what its next batch takes from there."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from pipelines.sources.batch_sizer import Pace, shares
+from pipelines.sources.inputs import StageSources
 from pipelines.sources.time_alignment import TimeCut
-from pipelines.sources.topic import SourceTopic
 from statestore.log.batch_log import Planned, Range, count_offsets
 
 
@@ -17,7 +17,7 @@ class Intake:
     `by_time` a batch ends at one time in all partitions, else it takes a part of each backlog.
     """
 
-    def __init__(self, source: SourceTopic, pace: Pace, by_time: TimeCut | None = None) -> None:
+    def __init__(self, source: StageSources, pace: Pace, by_time: TimeCut | None = None) -> None:
         self.lost: tuple[Range, ...] = ()
         self.is_cut = False
         self._source = source
@@ -27,24 +27,25 @@ class Intake:
 
     def stands(self, planned: Planned) -> None:
         """Stand behind this batch, which an earlier driver has planned, or this one now."""
-        self._ends = {r.partition: r.end for r in planned.ranges}
+        self._ends = {r.slot: r.end for r in planned.ranges}
         self.lost, self.is_cut = (), False
 
-    def take_in(self, begins: Mapping[int, int], *, first: bool) -> None:
+    def take_in(self, begins: Mapping[int, int], *, first: bool, starts: Mapping[int, int] | None = None) -> None:
         """Stand somewhere in every partition: a new one is read from its beginning. Tells of records that are gone.
 
-        Before the `first` batch a partition's beginning may be past 0, and nothing of ours is lost by that.
+        Before the `first` batch a partition's beginning may be past 0, and nothing of ours is lost by that. That batch
+        begins at `starts` in the partitions that it names.
         """
         for partition, begin in begins.items():
-            self._ends.setdefault(partition, begin if first else 0)
+            self._ends.setdefault(partition, (starts or {}).get(partition, begin) if first else 0)
         gone = self._source.deleted(self._ends, dict(begins))
-        self._ends |= {each.partition: each.end for each in gone}
+        self._ends |= {each.slot: each.end for each in gone}
         self.lost += gone
 
     def require_whole(self, ends: Mapping[int, int]) -> bool:
         """Stand where the log ends now in every partition that has lost records of planned batches; tells whether one has."""
         cut = self._source.cut_off(self._ends, ends)
-        self._ends |= {each.partition: each.start for each in cut}
+        self._ends |= {each.slot: each.start for each in cut}
         self.lost += cut
         self.is_cut |= bool(cut)
         return bool(cut)
@@ -86,6 +87,10 @@ class Intake:
     def next_whole(self, ends: Mapping[int, int]) -> tuple[Range, ...] | None:
         """The same, if it is as much as the pace allows."""
         return self.next(ends) if self.left(ends) >= self._pace.offsets else None
+
+    def up_to(self, ends: Mapping[int, int]) -> tuple[Range, ...]:
+        """Everything before `ends`, whatever the pace allows."""
+        return tuple(self._source.range(slot, self._ends.get(slot, 0), end) for slot, end in sorted(ends.items()))
 
     def nothing(self) -> tuple[Range, ...]:
         """Where the stream stands, as ranges of a batch that takes nothing."""

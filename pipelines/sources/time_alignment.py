@@ -48,9 +48,9 @@ class TimeCut:
 
     def shortened(self, ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
         """The first so many offsets of these; perhaps some more, of each partition one at the least."""
-        at, backlog = {r.partition: r.start for r in ranges}, {r.partition: r.offsets for r in ranges if r.offsets}
+        at, backlog = {r.slot: r.start for r in ranges}, {r.slot: r.offsets for r in ranges if r.offsets}
         taken = self.taken(at, backlog, most)
-        return tuple(replace(r, end=r.start + taken.get(r.partition, 0)) for r in ranges)
+        return tuple(replace(r, end=r.start + taken.get(r.slot, 0)) for r in ranges)
 
     def taken(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
         """How many offsets of each partition's backlog, which begins `at`, a batch takes that may take so many."""

@@ -1,4 +1,4 @@
-"""The source topic of one query, read by explicit offsets: what there is, what is gone, and the input of given ranges.
+"""One source topic of a stage, read by explicit offsets: what there is, what is gone, and the input of given ranges.
 
 A batch ends at the last stable offset of each partition, as `read_committed` sees it: no batch waits for a transaction
 of a producer, and none takes a part of one that a single producer writes to a partition.
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 import structlog
 
 from pipelines.engine.input import Input, KafkaPart, Part, PartsInTurn
-from pipelines.plan import Query
 from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
 from pipelines.sources.timestamp_search import RecordTimes
 from statestore.config import KafkaConfig, ObjectsConfig
@@ -45,12 +44,21 @@ _CLOCKS_APART_MS = 5 * 60_000
 
 
 class SourceTopic:
-    """Follows the topic of `query`. `look` has to be called before the rest."""
+    """The topic `name`, which is a stage's input `number`. `look` has to be called before the rest."""
 
     def __init__(
-        self, query: Query, kafka: KafkaConfig, *, accept_loss: bool, archive: ObjectsConfig | None = None
+        self,
+        name: str,
+        kafka: KafkaConfig,
+        *,
+        accept_loss: bool,
+        archive: ObjectsConfig | None = None,
+        number: int = 0,
+        headers: bool = False,
     ) -> None:
-        self._query = query
+        self.name = name
+        self._number = number
+        self._headers = headers
         self._kafka = kafka
         self._admin = Admin(kafka)
         self._accept_loss = accept_loss
@@ -67,7 +75,7 @@ class SourceTopic:
 
     def look(self) -> None:
         """See the topic and its partitions anew. Raises `InvalidConfig` or `Unrecoverable` if it cannot be read."""
-        name = self._query.source.topic
+        name = self.name
         found = self._admin.describe([name]).get(name)
         if found is None:
             raise InvalidConfig(
@@ -80,7 +88,8 @@ class SourceTopic:
     def require_same(self, planned: Planned) -> None:
         """Raise `Unrecoverable` if the batch was planned over another topic of this name."""
         for planned_range in planned.ranges:
-            self._require_same(self.topic, planned_range.topic_id)
+            if planned_range.input == self._number:
+                self._require_same(self.topic, planned_range.topic_id)
 
     def _require_same(self, found: Topic, recorded: str) -> None:
         if found.topic_id != recorded:
@@ -167,7 +176,7 @@ class SourceTopic:
 
     def range(self, partition: int, start: int, end: int) -> Range:
         """Offsets of one partition of the topic."""
-        return Range(self.topic.name, self.topic.topic_id, partition, start, end)
+        return Range(self.topic.name, self.topic.topic_id, partition, start, end, self._number)
 
     def value_bytes(self, ranges: tuple[Range, ...]) -> float | None:
         """An estimate of the value bytes for each offset of these ranges; None if only the archive has them.
@@ -199,7 +208,7 @@ class SourceTopic:
                 hint="restore the records and increase the topic's retention, or start with --accept-loss to skip them",
             )
         for gone in lost:
-            log.error("skipping deleted source records (--accept-loss)", query=self._query.name, lost=asdict(gone))
+            log.error("skipping deleted source records (--accept-loss)", lost=asdict(gone))
         return lost
 
     def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
@@ -231,7 +240,6 @@ class SourceTopic:
         for gone in cut:
             log.error(
                 "source topic was truncated; resuming at the log end (--accept-loss)",
-                query=self._query.name,
                 lost=asdict(gone),
             )
         return cut
@@ -245,29 +253,21 @@ class SourceTopic:
         return Input(session, self.parts(ranges))
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
-        """The same, as one part for each partition that has records.
-
-        A stateless task stages its rows from one Spark task, so partitions that share a task are one part.
-        """
+        """The same, as one part for each range that is not empty."""
         begins = {} if self._archive is None else self.begins()
-        parts: dict[int, list[Part]] = {}
-        for r in ranges:
-            if r.offsets:
-                owner = r.partition % self._query.tasks if self._query.stateless else r.partition
-                parts.setdefault(owner, []).append(self._part(r, begins.get(r.partition, 0)))
-        return tuple(some[0] if len(some) == 1 else PartsInTurn(tuple(some)) for some in parts.values())
+        return tuple(self._part(r, begins.get(r.partition, 0)) for r in ranges if r.offsets)
 
     def _part(self, wanted: Range, begin: int) -> Part:
         """One range: one task reads a partition, so that its records stay in their order."""
         if wanted.start >= begin:
-            return KafkaPart(self._kafka, wanted)
+            return KafkaPart(self._kafka, wanted, self._headers)
         assert self._archive is not None
         # Imports Parquet's reader, which few queries need.
         from pipelines.sources.archive_reader import archived_part
 
         gone = replace(wanted, end=min(wanted.end, begin))
         archived = archived_part(self._archive, open_archive(self._archive, self.topic), gone)
-        return PartsInTurn((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end))))
+        return PartsInTurn((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end), self._headers)))
 
 
 def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
@@ -291,12 +291,12 @@ def without_lost(planned: Planned, deleted: tuple[Range, ...], cut: tuple[Range,
 
     A task that had committed it before has recorded the end that is lost, so that only the next batch's positions are sure.
     """
-    begins = {gone.partition: gone.end for gone in deleted}
-    ends = {gone.partition: gone.start for gone in cut}
+    begins = {gone.slot: gone.end for gone in deleted}
+    ends = {gone.slot: gone.start for gone in cut}
     ranges = []
     for r in planned.ranges:
-        begin = max(r.start, begins.get(r.partition, 0))
-        end = ends.get(r.partition, max(r.end, begin))
+        begin = max(r.start, begins.get(r.slot, 0))
+        end = ends.get(r.slot, max(r.end, begin))
         ranges.append(replace(r, start=min(begin, end), end=end))
     left = replace(planned, ranges=tuple(ranges), lost=deleted + cut)
     return replace(left, floor=planned.batch, cut=planned.batch + 1) if cut else left

@@ -5,8 +5,8 @@ One compacted topic of N + 1 partitions for N tasks, JSON values, a few keys eac
     partition n   position          the newest batch that task n committed, with its stores' changelog offsets
     partition N   driver            a driver started; the record's offset is that driver's epoch
                   plan-<hash>       the text of a plan, kept as long as a batch may have to run under it
-                  planned           the newest planned batch: number, plan hash, source ranges
-                  done              the newest finished batch
+                  planned           the newest planned batch: number, plan hash, source ranges, time
+                  done              the newest finished batch, the clock's progress, the internal topic's end offsets
                   origin            of a clone: whose version it was given, and whether all of it is there
 
 The driver has a partition of its own because a `read_committed` reader waits for the transactions open on a partition:
@@ -14,6 +14,8 @@ shared with a task, a server killed in a commit would hide the newest driver unt
 
 The driver writes its keys in transactions of its own; each position is written by the task's server inside the
 transaction that commits the batch, so it is there exactly when the batch's records are.
+
+Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 1 records are read with defaults.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ from statestore.errors import FormatUnsupported
 from statestore.kafka.reader import Reader, Record
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
 
-VERSION = 1
+VERSION = 2
+_READABLE = (1, VERSION)
+_SLOTS_PER_INPUT = 2**20
 DRIVER = b"driver"
 PLANNED = b"planned"
 DONE = b"done"
@@ -40,15 +44,37 @@ OFFSETS_A_COMMIT = 2
 COPYING, COPIED = "copying", "copied"
 
 
+def slot_of(number: int, partition: int) -> int:
+    """One integer for a partition of a stage's input `number`. For the first input it is the partition itself."""
+    return number * _SLOTS_PER_INPUT + partition
+
+
+def split_slot(slot: int) -> tuple[int, int]:
+    """The input number and the partition of a slot."""
+    return divmod(slot, _SLOTS_PER_INPUT)
+
+
+def slot_label(slot: int) -> str:
+    """A slot for people: the partition, preceded by the input number and a colon unless it is the first input."""
+    number, partition = split_slot(slot)
+    return f"{number}:{partition}" if number else str(partition)
+
+
 @dataclass(frozen=True)
 class Range:
-    """Source offsets of one partition in a batch: `start` included, `end` not."""
+    """Source offsets of one partition in a batch: `start` included, `end` not. `input` is as in `Refused`."""
 
     topic: str
     topic_id: str
     partition: int
     start: int
     end: int
+    input: int = 0
+
+    @property
+    def slot(self) -> int:
+        """Identifies the partition among those of all inputs."""
+        return slot_of(self.input, self.partition)
 
     @property
     def offsets(self) -> int:
@@ -72,6 +98,11 @@ class Refused:
     offset: int
     reason: str
     input: int = 0
+
+    @property
+    def slot(self) -> int:
+        """Identifies the partition among those of all inputs."""
+        return slot_of(self.input, self.partition)
 
 
 @dataclass(frozen=True)
@@ -98,6 +129,9 @@ class Planned:
     an older one write again: a reset, a period before this batch that was computed again, or a batch whose `lost` names
     records that were read. The query cannot be brought back to what was before it. Positions of batches before `cut` may
     lie among such records, whose offsets others have now: nothing may read on from there.
+
+    `processing_ms` and `marks` are the batch's time. `text_routing`: version 1 planned the batch, so its dead letters go to
+    the task that their text hashes to.
     """
 
     batch: int
@@ -109,11 +143,27 @@ class Planned:
     restarts: int = 0
     floor: int = 0
     cut: int = 0
+    processing_ms: int = 0
+    marks: dict[str, int] = field(default_factory=dict)
+    text_routing: bool = False
 
     @property
     def floor_behind(self) -> int:
         """The `floor` of the batches that follow. A period that is given up is no batch of its kind any more."""
         return self.floor if self.recompute is None else self.batch
+
+
+@dataclass(frozen=True)
+class Done:
+    """A finished batch, -1 for none, with what the next batch and the next stage need of it.
+
+    progress: what the stage's clock keeps from one batch to the next.
+    ends: the end offsets of the stage's internal topic, by partition; empty if it has none.
+    """
+
+    batch: int = -1
+    progress: dict[str, int] = field(default_factory=dict)
+    ends: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -128,7 +178,7 @@ class Order:
 class Position:
     """The newest batch that a task has committed. `stores` gives each changelog's next offset after it.
 
-    `ends` says where the input stood: source partition (as text) and the offset after the batch's last record of it.
+    `ends` says where the input stood: the slot (as text) and the offset after the batch's last record of it.
     `order` is there for tasks that take their records one after the other. `digest` is the store's after the batch; None
     where the version that it was made from had none. `notes` are the named integers that the task's operators keep.
     """
@@ -176,7 +226,7 @@ class Recorded:
 class DriverLog:
     """What the driver's partition says. `epoch` is -1 and the rest empty before the first driver.
 
-    `origin` is empty but for a clone: `state`, `pipeline`, `batch`, `keys`.
+    `origin` is empty but for a clone: `state`, `pipeline`, `batch`, `keys`. `finished` is the whole record of batch `done`.
     """
 
     epoch: int
@@ -184,6 +234,7 @@ class DriverLog:
     done: int
     plans: dict[str, str]
     origin: dict[str, Any] = field(default_factory=dict)
+    finished: Done = field(default_factory=Done)
 
 
 def encode(value: object) -> bytes:
@@ -198,13 +249,31 @@ def encode_fields(**fields: object) -> bytes:
 
 
 def _fields(record: Record, topic: str) -> dict[str, Any]:
+    return _versioned(record, topic)[1]
+
+
+def _versioned(record: Record, topic: str) -> tuple[int, dict[str, Any]]:
     fields: dict[str, Any] = json.loads(record.value or b"{}")
     version = fields.pop("version", None)
-    if version != VERSION:
+    if version not in _READABLE:
         raise FormatUnsupported(
             "batches topic has records in an unsupported format version", topic=topic, found=version, supported=VERSION
         )
-    return fields
+    return version, fields
+
+
+def _planned(record: Record, topic: str) -> Planned:
+    version, fields = _versioned(record, topic)
+    for name in ("ranges", "lost"):
+        fields[name] = tuple(Range(**r) for r in fields.get(name, ()))
+    fields["refused"] = tuple(Refused(**r) for r in fields.get("refused", ()))
+    fields["recompute"] = _recompute(fields.get("recompute"))
+    return Planned(**{"text_routing": version == 1, **fields})
+
+
+def _done(record: Record, topic: str) -> Done:
+    fields = _fields(record, topic)
+    return Done(fields["batch"], fields.get("progress", {}), tuple(fields.get("ends", ())))
 
 
 def _recompute(fields: dict[str, Any] | None) -> Recompute | None:
@@ -297,18 +366,12 @@ class BatchesLog:
         With `uncommitted` also what an owner has left open or given up: for those who only look and must not wait.
         """
         newest = self._newest(self.driver_partition, uncommitted=uncommitted)
-        planned = None
-        if PLANNED in newest:
-            fields = _fields(newest[PLANNED], self.topic)
-            ranges, lost = (tuple(Range(**r) for r in fields.get(name, ())) for name in ("ranges", "lost"))
-            refused = tuple(Refused(**r) for r in fields.get("refused", ()))
-            recompute = _recompute(fields.get("recompute"))
-            counts = (fields.get("restarts", 0), fields.get("floor", 0), fields.get("cut", 0))
-            planned = Planned(fields["batch"], fields["plan"], ranges, lost, refused, recompute, *counts)
+        finished = _done(newest[DONE], self.topic) if DONE in newest else Done()
         return DriverLog(
             epoch=newest[DRIVER].offset if DRIVER in newest else -1,
-            planned=planned,
-            done=self._done_in(newest),
+            planned=_planned(newest[PLANNED], self.topic) if PLANNED in newest else None,
+            done=finished.batch,
+            finished=finished,
             plans={
                 key[len(PLAN_PREFIX) :].decode(): (record.value or b"").decode()
                 for key, record in newest.items()

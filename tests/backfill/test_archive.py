@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import confluent_kafka as ck
@@ -145,8 +144,7 @@ def test_what_only_aborted_transactions_have_written_is_archived_as_nothing(
     admin.trim(topic, 0, before=202)
     transaction(kafka, topic, 1, commit=True)
     assert (0, 204, 1) == archive(archiving, topic)[0]
-    query: Any = SimpleNamespace(name="q", stateless=False, source=SimpleNamespace(topic=topic))
-    source = SourceTopic(query, archiving.kafka_config(), accept_loss=False, archive=archiving.archive_config())
+    source = SourceTopic(topic, archiving.kafka_config(), accept_loss=False, archive=archiving.archive_config())
     source.look()
     assert () == source.deleted({0: 50, 1: 0}, source.begins())
     # What Kafka has no more comes first in time, too.

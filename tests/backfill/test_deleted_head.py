@@ -47,7 +47,7 @@ class Head:
         """Where reading of partition 0 begins for the period of the day, or of so many days later."""
         query = self._query(group)
         kafka, archive_config = self._settings.kafka_config(), self._settings.archive_config()
-        source = SourceTopic(query, kafka, accept_loss=False, archive=archive_config)
+        source = SourceTopic(query.source.topic, kafka, accept_loss=False, archive=archive_config)
         source.look()
         from_ms = self.day_ms + days * DAY_MS
         row = RecomputeRow(id="r", pipeline="p", query="q", from_ms=from_ms, to_ms=from_ms + DAY_MS, dry_run=True)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from ops import backfill
 from pipelines.database import open_database
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.deploy import deployed_queries
 from pipelines.driver.backfills import Requests
-from pipelines.driver.query import QueryDriver, _BatchAborted
-from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.driver.chain import Chain
+from pipelines.driver.stage import BatchAborted
 from pipelines.metastore.command import put
 from pipelines.metastore.validate import PIPELINE
 from pipelines.metrics.catalogue import RECOMPUTE_RUNNING
@@ -21,9 +22,9 @@ from pipelines.metrics.driver import DriverMetrics
 from pipelines.recomputes import ASKED, FAILED, RUNNING, WITHDRAWN, RecomputeRow, Recomputes
 from pipelines.registry import Registry
 from pipelines.settings import Settings
-from pipelines.spark.session import SparkNotStarted, SparkStart
-from pipelines.sql import parse_pipeline
+from pipelines.spark.session import SparkNotStarted
 from tests.ops.dagster_world import SQL, World, world
+from tests.support.chains import idle_chain
 from tests.support.present import present
 from tests.support.refusing import refusing_address
 
@@ -113,24 +114,14 @@ def test_a_dry_run_can_be_withdrawn_at_any_time_and_a_correction_before_it_begin
     assert ASKED == state(rows, ask(rows))
 
 
-def driver_of(rows: Recomputes, tmp_path: Path) -> tuple[QueryDriver, DriverMetrics]:
+def driver_of(rows: Recomputes, tmp_path: Path) -> tuple[Chain, DriverMetrics]:
     """A driver that is not started, and its figures."""
     settings = Settings(home=tmp_path, bootstrap_servers=refusing_address(), metrics=False)
-    [query] = parse_pipeline(SQL.format(topic="events", table="cities"), pipeline="sales").queries
-    kafka, log_file = settings.kafka_config(), tmp_path / "servers.log"
-    servers = StoreServers("sales", 1, tmp_path, kafka, transactions=settings.transactions, log_file=log_file)
-    driver = QueryDriver(
-        DeployedQuery("sales", query, "b", "c"),
-        settings,
-        servers,
-        SparkStart(lambda: pytest.fail("nothing needs Spark")),
-        lambda _done: None,
-        requests_of(rows),
-    )
-    return driver, DriverMetrics("sales", settings, servers, [driver], lambda: "running")
+    chain = idle_chain(settings, SQL.format(topic="events", table="cities"), requests=requests_of(rows))
+    return chain, DriverMetrics("sales", settings, chain.stages[0].services.servers, [chain], lambda: "running")
 
 
-@pytest.mark.parametrize("stopped", [_BatchAborted(), SparkNotStarted("the driver ends")])
+@pytest.mark.parametrize("stopped", [BatchAborted(), SparkNotStarted("the driver ends")])
 def test_drivers_that_stop_in_order_do_not_count_among_those_that_ended_with_a_request(
     rows: Recomputes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped: Exception
 ) -> None:
@@ -142,15 +133,15 @@ def test_drivers_that_stop_in_order_do_not_count_among_those_that_ended_with_a_r
 
     for _stop in range(3):
         driver, _ = driver_of(rows, tmp_path)
-        monkeypatch.setattr(driver, "_answer", answer)
-        driver._follow({})
+        monkeypatch.setattr(driver._backfills, "_answer", answer)
+        driver._work(partial(driver._follow, {}))
         assert (RUNNING, 0) == (state(rows, request), present(rows.get(request)).taken)
     assert [request] * 3 == answered
     # One that crashed is still one.
     assert request == present(requests_of(rows).next()).id
     driver, _ = driver_of(rows, tmp_path)
-    monkeypatch.setattr(driver, "_answer", answer)
-    driver._follow({})
+    monkeypatch.setattr(driver._backfills, "_answer", answer)
+    driver._work(partial(driver._follow, {}))
     assert 1 == present(rows.get(request)).taken
 
 
@@ -178,7 +169,7 @@ def test_a_driver_shows_that_it_computes_a_period_again(
         driver.stopping.set()
 
     ask(rows)
-    monkeypatch.setattr(driver, "_answer", answer)
-    driver._follow({})
+    monkeypatch.setattr(driver._backfills, "_answer", answer)
+    driver._work(partial(driver._follow, {}))
     look()
     assert [1.0, 0.0] == seen

@@ -27,8 +27,7 @@ class Brokers(Log):
     def __init__(self, whole: Log, begins: dict[int, int], archive: ObjectsConfig | None = None) -> None:
         super().__init__(*whole.partitions)
         self.begins, self.reads = begins, 0
-        query: Any = SimpleNamespace(name="q", stateless=False, source=SimpleNamespace(topic="t"))
-        self.source = SourceTopic(query, KafkaConfig("nowhere:1"), accept_loss=False, archive=archive)
+        self.source = SourceTopic("t", KafkaConfig("nowhere:1"), accept_loss=False, archive=archive)
         admin: Any = SimpleNamespace(
             describe=lambda names: {"t": TOPIC},
             begins=lambda name, partitions: dict(self.begins),

@@ -49,7 +49,7 @@ def send(kafka, topic, count):
 def test_every_batch_ends_before_the_times_of_the_next(kafka, unique):
     times = send(kafka, unique, 30_000)
     (query,) = parse_pipeline(SQL.format(topic=unique), pipeline=unique, default_tasks=4).queries
-    topic = SourceTopic(query, KafkaConfig(kafka), accept_loss=False)
+    topic = SourceTopic(query.source.topic, KafkaConfig(kafka), accept_loss=False)
     topic.look()
     cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
     intake = Intake(topic, Pace(Bounds(4_000, 10**12, 1.0)), cut)

@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import confluent_kafka as ck
 import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from infra.stack import Stack
-from pipelines.driver.query import QueryDriver
+from pipelines.driver.chain import Chain
 from pipelines.settings import Settings
 from pipelines.sources import topic as source_module
 from pipelines.sources.batch_sizer import Bounds, Pace
@@ -26,6 +24,7 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog, Planned, Range
 from statestore.runtime.clock import now_ms
+from tests.support.chains import idle_chain
 from tests.support.feed import SQL, create_topic
 from tests.support.own_broker import lose_end, own_broker
 from tests.support.pipeline import PipelineUnderTest, settings_for
@@ -41,8 +40,7 @@ def send(kafka: str, topic: str, count: int) -> None:
 
 def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> tuple[SourceTopic, Intake]:
     """One that stands at this offset of partition 0, and at the beginning of partition 1."""
-    query: Any = SimpleNamespace(name="q", stateless=False, source=SimpleNamespace(topic=topic))
-    source = SourceTopic(query, KafkaConfig(kafka), accept_loss=accept_loss)
+    source = SourceTopic(topic, KafkaConfig(kafka), accept_loss=accept_loss)
     source.look()
     intake = Intake(source, Pace(Bounds(1_000, 10**9, 1.0)))
     intake.stands(Planned(5, "h", (source.range(0, 0, at), source.range(1, 0, 0))))
@@ -92,39 +90,41 @@ def test_a_topic_that_was_made_again_has_not_lost_its_end(kafka: str, topic: str
     assert ({0: 10, 1: 0}, (), False) == (intake.ends, intake.lost, intake.is_cut)
 
 
-def driver_of(source: SourceTopic, intake: Intake) -> QueryDriver:
-    """One that has batch 5 behind it, and nothing to run another with."""
-    driver = object.__new__(QueryDriver)
-    ahead: Any = SimpleNamespace(drop=lambda: None)
-    journal: Any = SimpleNamespace(hash="h")
-    driver._source, driver._intake, driver._ahead, driver._journal = source, intake, ahead, journal
-    driver._stand(Planned(5, "h", intake.nothing(), floor=2))
-    return driver
+def chain_at(kafka: str, topic: str, at: int, home: Path) -> Chain:
+    """One that has batch 5 behind it, and accepts losses."""
+    chain = idle_chain(Settings(home=home, bootstrap_servers=kafka, accept_loss=True), SQL.format(topic=topic))
+    (driver,) = chain.stages
+    driver.sources.look()
+    driver._stand(Planned(5, "h", (driver.sources.range(0, 0, at), driver.sources.range(1, 0, 0)), floor=2))
+    return chain
 
 
-def test_the_plan_that_tells_of_a_lost_end_is_as_far_as_one_can_go_back(kafka: str, topic: str) -> None:
-    source, intake = intake_at(kafka, topic, 12, accept_loss=True)
-    driver = driver_of(source, intake)
-    before = driver._planned(intake.nothing())
+def test_the_plan_that_tells_of_a_lost_end_is_as_far_as_one_can_go_back(kafka: str, topic: str, tmp_path: Path) -> None:
+    chain = chain_at(kafka, topic, 12, tmp_path)
+    (driver,) = chain.stages
+    source, intake = driver.sources, driver.intake
+    before = driver.next_plan(intake.nothing())
     assert (6, 2, 0) == (before.batch, before.floor, before.cut)
-    ends = driver._stable_ends()
-    telling = driver._planned(intake.next(ends) or ())
+    ends = chain._stable_ends()
+    telling = driver.next_plan(intake.next(ends) or ())
     assert (6, 6, 6) == (telling.batch, telling.floor, telling.cut)
     assert (source.range(0, 10, 12),) == telling.lost
     driver._stand(telling)
-    behind = driver._planned(intake.nothing())
+    behind = driver.next_plan(intake.nothing())
     assert (7, 6, 6, ()) == (behind.batch, behind.floor, behind.cut, behind.lost)
 
 
-def test_partitions_that_are_seen_beside_a_lost_end_are_read(kafka: str, topic: str) -> None:
-    source, intake = intake_at(kafka, topic, 12, accept_loss=True)
-    driver = driver_of(source, intake)
+def test_partitions_that_are_seen_beside_a_lost_end_are_read(kafka: str, topic: str, tmp_path: Path) -> None:
+    chain = chain_at(kafka, topic, 12, tmp_path)
+    (driver,) = chain.stages
+    source, intake = driver.sources, driver.intake
     client = AdminClient({"bootstrap.servers": kafka})
     client.create_partitions([NewPartitions(topic, 3)])[topic].result()
     await_("the new partition", lambda: Admin(KafkaConfig(kafka)).describe([topic])[topic].partitions == 3)
     assert intake.require_whole(source.stable_ends())
-    assert 3 == source.topic.partitions
-    driver._look_again()
+    assert 3 == source.partitions
+    driver.tasks.running = lambda _cause: []
+    chain._upkeep()
     assert {0: 10, 1: 0, 2: 0} == intake.ends
 
 
@@ -135,8 +135,7 @@ def test_a_batch_by_time_ends_where_brokers_find_the_first_record_of_its_time(ka
         for time_ms in times:
             producer.produce(unique, b"{}", None, partition, None, None, time_ms)
     assert producer.flush(60) == 0
-    query: Any = SimpleNamespace(name="q", stateless=False, source=SimpleNamespace(topic=unique))
-    source = SourceTopic(query, KafkaConfig(kafka), accept_loss=False)
+    source = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
     source.look()
     # The one of 2,000 lies behind one of 9,000.
     assert [{0: 1, 1: 0}, {0: 3, 1: 2}, {0: 4, 1: 3}] == [source.at_time(at) for at in (2_000, 9_001, 12_001)]

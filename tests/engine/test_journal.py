@@ -14,7 +14,7 @@ from pipelines.registry import Registry
 from pipelines.settings import Settings
 from statestore.errors import Unavailable
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
-from statestore.log.batch_log import Planned, Range
+from statestore.log.batch_log import Done, Planned, Range
 from tests.support.feed import SQL, create_topic
 
 
@@ -49,7 +49,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
         sends(producer, *about, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(TransactionalProducer, "send_offsets", once)
-    journal.finish(planned)
+    journal.finish(planned, Done(0))
     assert lost
     assert 0 == journal._past().done
 
@@ -72,5 +72,5 @@ def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
         with pytest.raises(Unavailable, match="no answer"):
             journal.plan(planned)
     journal.plan(planned)
-    journal.finish(planned)
+    journal.finish(planned, Done(0))
     assert 0 == journal._past().done

@@ -1,13 +1,10 @@
 """Offsets without records, as compaction and aborted transactions leave them, are passed in large batches."""
 
-from dataclasses import replace
-
 import confluent_kafka as ck
 
 from pipelines.sources.batch_sizer import Bounds, Pace
 from pipelines.sources.offset_tracker import Intake
 from pipelines.sources.topic import SourceTopic
-from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
 from statestore.log.batch_log import Planned, count_offsets
 from tests.support.feed import create_topic
@@ -31,8 +28,7 @@ def test_a_few_records_over_many_offsets_take_few_batches(kafka, unique):
             producer.produce(unique, b'{"n":1}')
         producer.flush(60)
         end(60)
-    (query,) = parse_pipeline(SQL.format(topic=unique), pipeline=unique, default_tasks=1).queries
-    topic = SourceTopic(replace(query, tasks=1), KafkaConfig(kafka), accept_loss=False)
+    topic = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
     topic.look()
     pace = Pace(Bounds(4_000_000, 512 * 2**20, 1.0))
     intake = Intake(topic, pace)

@@ -121,9 +121,16 @@ class StoreServers:
             self._standby.keep(len(self._servers))
 
     def assign(self, specs: list[TaskSpec], epoch: int) -> None:
-        """Take the tasks of one query in; They are opened by `ensure`, with the query's `epoch`."""
-        for spec in specs:
-            self._assigned[spec.name] = _Assigned(spec, epoch, next(self._turn) % len(self._servers))
+        """Add the tasks of one stage, also while others run. `ensure` opens them, with the stage's `epoch`."""
+        with self._lock:
+            # A copy: other threads iterate over the assignments without the lock.
+            assigned = dict(self._assigned)
+            for spec in specs:
+                # A query that starts again stays on the servers that hold its folders.
+                before = assigned.get(spec.name)
+                server = next(self._turn) % len(self._servers) if before is None else before.server
+                assigned[spec.name] = _Assigned(spec, epoch, server)
+            self._assigned = assigned
 
     def ensure(self, cause: str, *, only: str | None = None) -> None:
         """Make every server run and every task (of query `only`) stand open. Raises `Fenced` if a server met a newer driver.

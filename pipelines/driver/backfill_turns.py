@@ -1,0 +1,111 @@
+"""Runs the slices of a SQL query's backfills as batches between the live ones. See `driver/backfills.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+
+from pipelines.driver.backfill_slices import Slices
+from pipelines.driver.backfills import TAKINGS_MAX, Requests, given_up_of
+from pipelines.driver.poison_records import cause_of
+from pipelines.driver.resume import counted
+from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.recomputes import RecomputeRow
+from pipelines.spark.session import SparkNotStarted
+from statestore.errors import DataCorrupted, Fenced, InvalidInput, RollforwardError, Unavailable, Unrecoverable
+from statestore.log.batch_log import Planned
+
+
+class BackfillTurns:
+    """`limit` is the number of offsets that one turn should read. `is_running` is true during a turn."""
+
+    def __init__(self, driver: StageDriver, requests: Requests, *, limit: int) -> None:
+        self.is_running = False
+        self.requests = requests
+        self._driver = driver
+        self._slices = Slices(driver.deployed.query, driver.sources.topics[0], driver.stager.extents, limit=limit)
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        self.is_running = True
+        try:
+            yield
+        finally:
+            self.is_running = False
+
+    def turn(self, asked: RecomputeRow) -> StageRun | None:
+        """Take the request's next step; gives the batch if that step was one."""
+        try:
+            with self._running():
+                return self._answer(asked)
+        except (BatchAborted, SparkNotStarted):
+            # The request did not cause this, so it does not count as one of its attempts.
+            self.requests.put_back(asked)
+            raise
+
+    def _answer(self, asked: RecomputeRow) -> StageRun | None:
+        """A failure before the plan record fails the request and leaves the stream as it is."""
+        driver = self._driver
+        try:
+            recompute = self._slices.next(asked, driver.intake.ends)
+            if recompute is None:
+                self.requests.put_back(asked)
+                return None
+            planned = driver.next_plan(driver.intake.nothing(), recompute=recompute)
+            if asked.dry_run:
+                driver.stager.period(planned, recompute, dry_run=True)
+                self.requests.done(recompute, None, driver.stager.compared)
+                return None
+        except (Fenced, SparkNotStarted):
+            # The request stays for the next driver.
+            raise
+        except (RollforwardError, PySparkException, Py4JJavaError) as error:
+            if driver.aborted.is_set():
+                raise BatchAborted from error
+            driver.log.warning("backfill failed", request=asked.id, error=cause_of(error))
+            self.requests.failed(asked.id, cause_of(error))
+            return None
+        with driver.traced(planned):
+            driver.plan(planned)
+            return self._run(planned)
+
+    def resume(self, planned: Planned) -> StageRun:
+        """Finish a slice that an earlier driver planned. It is cancelled if it keeps crashing drivers."""
+        driver = self._driver
+        with driver.traced(planned), self._running():
+            if planned.restarts >= TAKINGS_MAX and not driver.tasks.may_have_committed(
+                planned, "needs to be cancelled"
+            ):
+                return self._cancel(planned, given_up_of(planned.restarts))
+            with counted(driver, planned) as again:
+                return self._run(again)
+
+    def _run(self, planned: Planned) -> StageRun:
+        """A slice that cannot be computed is cancelled, unless a part of it may be committed."""
+        assert planned.recompute is not None
+        try:
+            run = self._driver.run(planned)
+        except SparkNotStarted:
+            raise
+        except (Unavailable, InvalidInput, Unrecoverable, DataCorrupted) as error:
+            # The last two come from the archive, which the stream does not need. A store's own are met again below.
+            if self._driver.tasks.may_have_committed(planned, f"failed: {error}"):
+                raise
+            return self._cancel(planned, str(error))
+        self.requests.done(planned.recompute, planned.batch, self._driver.stager.compared)
+        return run
+
+    def _cancel(self, planned: Planned, reason: str) -> StageRun:
+        """Finish the batch as an empty one."""
+        assert planned.recompute is not None
+        request = planned.recompute.request
+        self._driver.log.error("backfill cancelled", batch=planned.batch, request=request, error=reason)
+        nothing = replace(planned, recompute=None, refused=(), restarts=0)
+        self._driver.plan(nothing)
+        run = self._driver.run(nothing)
+        self.requests.failed(request, reason)
+        return run

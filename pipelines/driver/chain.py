@@ -1,0 +1,357 @@
+"""Runs one query, a chain of one or more stages, in a thread of its own.
+
+    chain = Chain([(deployed, runner), ...], services, on_done)
+    chain.launch()              # or step by step: own, open the tasks, resume, start
+    chain.await_available()
+    chain.stop(); chain.join(); chain.close()
+
+Each batch takes what has arrived, as much as the pace allows. The next one begins at once while there is more, and
+otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import structlog
+
+from pipelines.deploy import DeployedQuery, require_unchanged
+from pipelines.driver.backfill_turns import BackfillTurns
+from pipelines.driver.backfills import Requests
+from pipelines.driver.lockstep import Lockstep
+from pipelines.driver.services import Services
+from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.engine.runners import Runner
+from pipelines.engine.sink_runner import SinkRunner
+from statestore.errors import Unavailable, text_of
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.log.batch_log import slot_label
+from statestore.runtime.clock import now_ms
+
+log = structlog.get_logger()
+# How often the sources are checked for new partitions, stopped tasks are reopened and internal topics are trimmed.
+_UPKEEP_S = 30.0
+
+
+@dataclass(frozen=True)
+class BatchDone:
+    """Figures of one batch that all stages of a query have finished.
+
+    `late_records` counts a record once for each window that it came too late for. `offsets` are keyed by `slot_label`.
+    """
+
+    query: str
+    batch: int
+    records: int
+    dead_letters: int
+    late_records: int
+    changed_keys: int
+    seconds: float
+    commit_seconds: float
+    lag: int
+    state_keys: int
+    state_bytes: int
+    offsets: dict[str, Any]
+
+
+class Chain:
+    """One run of a query. To run it again after a stop, close this chain and make a new one.
+
+    stages: in their order. A runner of None means `runner_of(stage)`.
+    on_done: called in the query's thread after each batch.
+    requests: the query's backfill requests; only a SQL query with one stage takes them.
+    """
+
+    def __init__(
+        self,
+        stages: Sequence[tuple[DeployedQuery, Runner | None]],
+        services: Services,
+        on_done: Callable[[BatchDone], None] = lambda _done: None,
+        requests: Requests | None = None,
+    ) -> None:
+        self.error: BaseException | None = None
+        self.stopping, self._aborted = threading.Event(), threading.Event()
+        self.stages = [
+            StageDriver(deployed, runner or services.runner_of(deployed.stage), services, self.stopping, self._aborted)
+            for deployed, runner in stages
+        ]
+        self._first = first = self.stages[0]
+        self.name = first.stage.query
+        self._services, self._settings, self._on_done = services, services.settings, on_done
+        self._admin = Admin(self._settings.kafka_config())
+        self._lockstep = Lockstep(self.stages, self._admin)
+        self._backfills: BackfillTurns | None = None
+        if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:
+            self._backfills = BackfillTurns(first, requests, limit=self._settings.max_records_per_batch)
+        self._lag = 0
+        self._thread: threading.Thread | None = None
+        # When the newest round began that left nothing to do, by the monotonic clock.
+        self._caught_up_at = -1.0
+        self._has_ended = False
+        self._changed = threading.Condition()
+        self._log = log.bind(pipeline=first.deployed.pipeline, query=self.name)
+
+    # Starting.
+
+    def launch(self, *, until_end: bool = False, once: bool = False) -> None:
+        """Own, open, resume and start the query, all in its thread. `error` holds what any of it fails with.
+
+        once: run at most one new batch, over all records that exist now.
+        """
+
+        def work() -> None:
+            for driver in self.stages:
+                require_unchanged(driver.deployed, self._admin)
+            self.own()
+            for driver in self.stages:
+                driver.tasks.open("start")
+            self._resume()
+            if once:
+                self._first.take_in()
+                started, ends = time.monotonic(), self._stable_ends()
+                self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=False, whole=True), started)
+                self._lockstep.trim()
+            else:
+                self._follow(self._goal(until_end))
+
+        self._spawn(work)
+
+    def own(self, witness: Chain | None = None) -> None:
+        """Become the newest driver of every stage. `witness` is a query that this process owned earlier."""
+        if self.needs_spark:
+            self._services.spark.ask()
+        for driver in self.stages:
+            reach("driver.before-own")
+            if witness is not None:
+                # A process that was suspended must not take a stage from a newer driver: each would fence the other.
+                witness.require_newest()
+            driver.own()
+            witness = witness or self
+
+    def require_newest(self) -> None:
+        """Raise `Fenced` if a newer driver owns the query."""
+        self._first.journal.require_newest()
+
+    def resume(self) -> None:
+        """Finish the batch that an earlier driver left unfinished. The tasks must be open."""
+        try:
+            self._resume()
+        except BatchAborted:
+            self._log.info("batch aborted", batch=self._first.batch)
+
+    def _resume(self) -> None:
+        started = time.monotonic()
+        self._report(self._lockstep.resume(self._backfills), started)
+
+    def start(self, *, until_end: bool) -> None:
+        """Run batches in the query's thread: for ever, or with `until_end` over the records that exist now."""
+        self._spawn(partial(self._follow, self._goal(until_end)))
+
+    def _goal(self, until_end: bool) -> dict[int, int] | None:
+        self._first.take_in()
+        ends = self._stable_ends()
+        return ends if until_end else None
+
+    def _spawn(self, work: Callable[[], None]) -> None:
+        self._thread = threading.Thread(target=self._work, args=(work,), name=f"query-{self.name}", daemon=True)
+        self._thread.start()
+
+    def _work(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except BaseException as error:
+            if isinstance(error, BatchAborted) or self._aborted.is_set():
+                self._log.info("batch aborted", batch=self._first.batch)
+            else:
+                self._log.error("query failed", batch=self._first.batch, error=text_of(error)[:500])
+                self.error = error
+                self.stopping.set()
+        finally:
+            with self._changed:
+                self._has_ended = True
+                self._changed.notify_all()
+            self._first.ahead.drop()
+
+    # The stream.
+
+    def _follow(self, goal: dict[int, int] | None) -> None:
+        first, trigger_s = self._first, self._first.stage.interval_s if goal is None else None
+        kept_up = time.monotonic()
+        behind, live_until = False, 0.0
+        # Timers that are set after the goal is reached do not keep the query running.
+        reached_ms: int | None = None
+        while not self.stopping.is_set():
+            started = time.monotonic()
+            if started - kept_up > _UPKEEP_S:
+                self._upkeep()
+                kept_up = started
+            # After a backfill's turn, a stream that is behind gets as much time as that turn took.
+            if not (behind and started < live_until) and self._backfill(started):
+                answered = time.monotonic()
+                live_until, started = answered + (answered - started), answered
+            ends, due_ms = goal if goal is not None else self._stable_ends(), reached_ms or now_ms()
+            runs = self._lockstep.run_next(ends, due_ms=due_ms, prefetch=not trigger_s)
+            self._report(runs, started)
+            has_input = first.intake.left(ends) > 0
+            behind = (has_input and bool(runs)) or self._lockstep.has_pending
+            if not has_input and not self._lockstep.is_due(due_ms):
+                with self._changed:
+                    self._caught_up_at = started
+                    self._changed.notify_all()
+                if goal is not None:
+                    break
+            elif goal is not None and not has_input:
+                reached_ms = due_ms
+                continue
+            interval_s = trigger_s if trigger_s and runs else 0.0 if behind else self._settings.batch_interval_s
+            self.stopping.wait(max(0.0, started + interval_s - time.monotonic()))
+        if not self._aborted.is_set():
+            self._lockstep.trim()
+
+    def _stable_ends(self) -> dict[int, int]:
+        """Up to where the sources can be read. Checks that they have lost nothing that was read."""
+        ends = self._first.sources.stable_ends()
+        if self._first.intake.require_whole(ends):
+            self._first.ahead.drop()
+        return ends
+
+    def _upkeep(self) -> None:
+        first = self._first
+        first.sources.look()
+        # Compared with what is being read, because a truncated source is looked at again as well.
+        if first.sources.partitions != len(first.intake.ends):
+            first.ahead.drop()
+            first.take_in()
+        for driver in self.stages:
+            # A read may have met damage and stopped its task, which no batch notices while there is no input.
+            driver.tasks.running("a task was not running")
+        self._lockstep.trim()
+
+    def _backfill(self, started: float) -> bool:
+        """Give a waiting backfill its turn; False if none waits."""
+        asked = None if self._backfills is None else self._backfills.requests.next()
+        if self._backfills is None or asked is None:
+            return False
+        self._first.ahead.drop()
+        run = self._backfills.turn(asked)
+        self._report([] if run is None else [run], started)
+        return True
+
+    def _report(self, runs: list[StageRun], started: float) -> None:
+        """`runs` are of the last stages: after a restart, the first ones may have finished the batch already."""
+        if not runs:
+            return
+        seconds, last, is_whole = time.monotonic() - started, runs[-1], len(runs) == len(self.stages)
+        planned = self._first.newest or last.planned
+        try:
+            self._lag = sum(self.lags().values())
+        except Unavailable as error:
+            self._log.warning("could not determine the lag", batch=planned.batch, error=str(error))
+        written = sum(result.rows for result in last.staged.results)
+        done = BatchDone(
+            query=self.name,
+            batch=planned.batch,
+            records=runs[0].staged.records if is_whole else 0,
+            dead_letters=sum(run.dead_letters for run in runs),
+            late_records=sum(result.dropped for run in runs for result in run.staged.results),
+            changed_keys=last.staged.records if self.stages[-1].stager.is_sink else written,
+            seconds=seconds,
+            commit_seconds=sum(run.commit_seconds for run in runs),
+            lag=self._lag,
+            state_keys=sum(task.get("keys", 0) for run in runs for task in run.figures),
+            state_bytes=sum(task.get("bytes", 0) for run in runs for task in run.figures),
+            offsets={slot_label(r.slot): [r.start, r.end] for r in planned.ranges},
+        )
+        self._first.log.info(
+            "batch done", batch=done.batch, records=done.records, bad=done.dead_letters, seconds=round(seconds, 3)
+        )
+        self._on_done(done)
+
+    # What others see.
+
+    @property
+    def epoch(self) -> int:
+        """The first stage's; -1 before it is owned."""
+        return self._first.journal.epoch
+
+    @property
+    def following(self) -> bool:
+        """Whether the query's thread is running; `error` says why it is not, if it should be."""
+        return self._thread is not None and self._thread.is_alive()
+
+    @property
+    def is_recomputing(self) -> bool:
+        """Whether a backfill has its turn."""
+        return self._backfills is not None and self._backfills.is_running
+
+    @property
+    def waiting_for(self) -> str:
+        """Why a sink cannot take the open batch; empty otherwise."""
+        return next(filter(None, (driver.waiting_for for driver in self.stages)), "")
+
+    @property
+    def needs_spark(self) -> bool:
+        """Whether every batch needs it."""
+        return not all(driver.stager.may_be_small for driver in self.stages)
+
+    def lags(self) -> dict[int, int]:
+        """Source records that no planned batch holds, by slot; empty before the query is owned."""
+        return self._first.intake.lags()
+
+    def await_available(self, timeout_s: float | None = None) -> bool:
+        """Wait until all records that exist now have passed all stages. False after the timeout, or if the query ends first."""
+        asked = time.monotonic()
+        with self._changed:
+            self._changed.wait_for(lambda: self._caught_up_at >= asked or self._has_ended, timeout_s)
+            return self._caught_up_at >= asked
+
+    def join(self, timeout_s: float | None = None) -> bool:
+        """Wait for the query's thread to end; False after the timeout."""
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+        return not self.following
+
+    def warm_up(self) -> None:
+        """Let Spark compile the stages' jobs before the first batch that is not small."""
+        for driver in self.stages:
+            driver.stager.warm_up()
+
+    # Stopping.
+
+    def stop(self) -> None:
+        """End after the open batch. Returns at once."""
+        self.stopping.set()
+
+    def abort(self) -> None:
+        """Give the open batch up, unless it is being committed, which is short.
+
+        Also call `cancel_job`, again and again while `following`: the job may not have begun yet.
+        """
+        self.stopping.set()
+        self._aborted.set()
+
+    def cancel_job(self) -> None:
+        """Cancel the running Spark job or sink write, if there is one. Its batch fails and is tried again."""
+        for driver in self.stages:
+            if isinstance(driver.stager.runner, SinkRunner):
+                driver.stager.runner.cancel()
+            driver.stager.cancel()
+
+    def cancel_job_at(self, address: str) -> None:
+        """Cancel a Spark job that waits for the store server at this address."""
+        for driver in self.stages:
+            driver.stager.cancel_at(address)
+
+    def close(self) -> None:
+        """Write nothing more. The tasks stay open on their servers."""
+        for driver in self.stages:
+            driver.close()
+        for driver in self.stages:
+            if isinstance(driver.stager.runner, SinkRunner):
+                driver.stager.runner.close()

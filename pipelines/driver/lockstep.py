@@ -1,0 +1,142 @@
+"""Takes one batch through all stages of a query.
+
+Batch b of a later stage is exactly what the stage before it committed in b, with the same processing time. Every stage
+finishes b before the first plans b+1, so a "done" record is never replaced before the next stage has used it. Behind a
+backlog the first stage computes b+1 meanwhile (`driver/prefetch.py`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+
+from pipelines.driver.backfill_turns import BackfillTurns
+from pipelines.driver.resume import run_again, unfinished
+from pipelines.driver.stage import StageDriver, StageRun
+from pipelines.engine.clock import Clock
+from pipelines.engine.job import StagedBatch
+from pipelines.operators.base import PENDING
+from statestore.errors import InvariantBroken, Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.log.batch_log import count_offsets
+
+
+class Lockstep:
+    """The stages of one query, in their order."""
+
+    def __init__(self, stages: Sequence[StageDriver], admin: Admin) -> None:
+        self._stages, self._first, self._admin = stages, stages[0], admin
+        self._trimmed: dict[tuple[str, int], int] = {}
+
+    def is_due(self, now_ms: int) -> bool:
+        """Whether a stage needs a batch even without input."""
+        return any(each.stager.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether a task has work left over from the last batch."""
+        return any(PENDING in each.done.progress for each in self._stages)
+
+    def resume(self, backfills: BackfillTurns | None) -> list[StageRun]:
+        """Bring every stage to the end of the newest batch that the first one planned."""
+        runs = []
+        for before, driver in pairwise([None, *self._stages]):
+            assert driver is not None
+            planned = unfinished(driver)
+            if planned is not None and planned.recompute is not None and backfills is not None:
+                runs.append(backfills.resume(planned))
+            elif planned is not None:
+                runs.append(run_again(driver, planned))
+            if before is not None and driver.done.batch != before.done.batch:
+                runs.append(self._follow(before, driver))
+        return runs
+
+    def run_next(self, ends: Mapping[int, int], *, due_ms: int, prefetch: bool, whole: bool = False) -> list[StageRun]:
+        """Run a batch of what lies before `ends`. Without input, run one only if a stage is due at `due_ms`.
+
+        whole: take all of it, whatever the pace allows.
+        """
+        first, started = self._first, time.monotonic()
+        planned = first.ahead.planned
+        if planned is None:
+            first.stager.expect(first.intake.left(ends))
+            ranges = first.intake.next(ends, first.stager.most)
+            if ranges is None and not self.is_due(due_ms):
+                return []
+            if whole:
+                ranges = first.intake.up_to(ends)
+            planned = first.next_plan(ranges or first.intake.nothing())
+        prefetch = prefetch and not first.stager.is_sink
+        # A clock with watermarks needs this batch's result for the next one's time.
+        is_timeless = type(first.stager.runner.clock).marks is Clock.marks
+
+        def before_commit(staged: StagedBatch) -> None:
+            if prefetch and is_timeless:
+                self._prefetch(ends, {result.task for result in staged.results})
+
+        with first.traced(planned):
+            first.plan(planned)
+            runs = [first.run(planned, before_commit)]
+        if prefetch and not is_timeless and len(self._stages) > 1:
+            self._prefetch(ends, set())
+        runs += [self._follow(before, driver) for before, driver in pairwise(self._stages)]
+        staged = runs[0].staged
+        first.pace.took(
+            offsets=count_offsets(runs[0].planned.ranges),
+            values=staged.values,
+            read_bytes=staged.read_bytes,
+            # The time of a search for poison records says nothing about other batches.
+            seconds=time.monotonic() - started - runs[0].searched_s,
+            left=first.intake.left(ends),
+            by_spark=any(run.staged.by_spark for run in runs),
+        )
+        return runs
+
+    def _follow(self, before: StageDriver, driver: StageDriver) -> StageRun:
+        """Run the batch that the stage before has just finished."""
+        if before.newest is None or driver.batch + 1 != before.done.batch:
+            raise InvariantBroken(
+                "the stages of a query are out of step",
+                query=driver.stage.query,
+                batches=f"{before.stage.name}: {before.done.batch}, {driver.stage.name}: {driver.batch}",
+                hint="if a reset, rewind or clone was interrupted, run it again",
+            )
+        reach("chain.between-stages")
+        ranges = driver.intake.up_to(dict(enumerate(before.done.ends)))
+        planned = driver.next_plan(ranges, processing_ms=before.newest.processing_ms, upstream=before.done.progress)
+        with driver.traced(planned):
+            driver.plan(planned)
+            reach("chain.planned")
+            return driver.run(planned)
+
+    def _prefetch(self, ends: Mapping[int, int], committing: set[int]) -> None:
+        """Begin to stage the first stage's next batch, if a whole one is left. `committing` tasks are read after their commit."""
+        first = self._first
+        try:
+            ranges = None if first.stager.most else first.intake.next_whole(ends)
+        except Unavailable as error:
+            # The open batch needs none of what was asked.
+            first.log.warning("could not prefetch the next batch", batch=first.batch, error=str(error))
+            return
+        if ranges is None or first.stopping.is_set():
+            return
+        planned = first.next_plan(ranges)
+        after = tuple(first.batch if task in committing else -1 for task in range(first.stage.tasks))
+        first.ahead.begin(planned, lambda: first.stager.stage(planned, after))
+        reach("driver.ahead")
+
+    def trim(self) -> None:
+        """Delete the rows of internal topics that their readers have finished."""
+        for driver in self._stages[1:]:
+            if driver.newest is None or driver.batch != driver.done.batch:
+                continue
+            try:
+                for r in driver.newest.ranges:
+                    if r.end > self._trimmed.get((r.topic, r.partition), 0):
+                        self._admin.trim(r.topic, r.partition, before=r.end)
+                        self._trimmed[r.topic, r.partition] = r.end
+                        reach("chain.trimmed")
+            except Unavailable as error:
+                driver.log.warning("could not trim the internal topic; will retry", error=str(error))

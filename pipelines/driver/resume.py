@@ -1,0 +1,107 @@
+"""Finishes the batch that an earlier driver planned and left unfinished.
+
+It runs over the same offsets and with the same time, unless records were lost since, or it keeps crashing drivers and no
+task has committed it (`driver/shrink_batch.py`). If the plan has changed since, a batch that no task committed runs under
+the new plan, and any other under its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from pipelines.driver.poison_records import data_error
+from pipelines.driver.shrink_batch import is_suspect, shortened
+from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.engine.runners import Runner
+from pipelines.plan.stage import stage_from_json
+from pipelines.sources.topic import without_lost
+from pipelines.spark.session import SparkNotStarted
+from statestore.errors import FormatUnsupported, Unavailable, Unrecoverable
+from statestore.log.batch_log import Planned, count_offsets
+from statestore.runtime.clock import now_ms
+
+
+def unfinished(driver: StageDriver) -> Planned | None:
+    """The batch that has to run again, over what is left of its input; None if there is none."""
+    planned, sources = driver.newest, driver.sources
+    if planned is None or planned.batch <= driver.done.batch:
+        return None
+    starts, begins = {r.slot: r.start for r in planned.ranges}, sources.begins()
+    gone = any(start < begins.get(slot, 0) for slot, start in starts.items())
+    if gone and planned.recompute is None and driver.tasks.have_all_committed(planned):
+        driver.log.info("input of a committed batch was deleted; marking the batch as done", batch=planned.batch)
+        driver.finish(planned)
+        return None
+    deleted = sources.deleted(starts, begins)
+    cut = sources.cut_off({r.slot: r.end for r in planned.ranges}, sources.stable_ends())
+    if deleted or cut:
+        planned = without_lost(planned, deleted, cut)
+        driver.plan(planned)
+    driver.log.info("resuming unfinished batch", batch=planned.batch)
+    # Version 1 recorded no processing time.
+    return replace(planned, processing_ms=planned.processing_ms or now_ms())
+
+
+def run_again(driver: StageDriver, planned: Planned) -> StageRun:
+    """Run an unfinished batch that is not a backfill."""
+    current = driver.stager.runner
+    if planned.plan != driver.journal.hash:
+        if driver.tasks.may_have_committed(planned, "was planned by an earlier version of the query"):
+            driver.stager.runner = _earlier_runner(driver, planned)
+        else:
+            planned = replace(planned, plan=driver.journal.hash, refused=(), restarts=0)
+    may_be_too_large = driver.may_shorten and is_suspect(planned, driver.pace.rows)
+    if may_be_too_large and not driver.tasks.may_have_committed(planned, "needs to be shrunk"):
+        planned = shortened(planned, driver.cut)
+        offsets = count_offsets(planned.ranges)
+        driver.pace.begin_with(offsets)
+        driver.log.warning("shrinking a batch that repeatedly crashed the driver", batch=planned.batch, offsets=offsets)
+    try:
+        with counted(driver, planned) as again, driver.traced(again):
+            return driver.run(again)
+    finally:
+        driver.stager.runner = current
+
+
+def _earlier_runner(driver: StageDriver, planned: Planned) -> Runner:
+    text = driver.past.plans.get(planned.plan)
+    if text is None:
+        raise Unrecoverable("plan of an unfinished batch is missing", plan=planned.plan, batch=planned.batch)
+    try:
+        return driver.services.runner_of(stage_from_json(text))
+    except FormatUnsupported as error:
+        raise Unrecoverable(
+            "a partly committed batch must be finished by the version of the query that began it",
+            query=driver.stage.query,
+            batch=planned.batch,
+            hint="deploy the previous version, run it until the batch is done, then deploy this one again",
+        ) from error
+
+
+@contextmanager
+def counted(driver: StageDriver, planned: Planned) -> Iterator[Planned]:
+    """The batch with one more restart, recorded before it runs, since it may kill this process too.
+
+    The restart does not count if the driver stops in order, has no Spark, or stops for a known error of a record.
+    """
+    again = replace(planned, restarts=planned.restarts + 1)
+    driver.plan(again)
+    try:
+        yield again
+    except (BatchAborted, Unavailable) as error:
+        if isinstance(error, BatchAborted | SparkNotStarted) or data_error(error.__cause__ or error):
+            _uncount(driver)
+        raise
+
+
+def _uncount(driver: StageDriver) -> None:
+    newest = driver.newest
+    # A cancelled backfill starts again at 0.
+    if newest is None or not newest.restarts:
+        return
+    try:
+        driver.plan(replace(newest, restarts=newest.restarts - 1))
+    except Unavailable as error:
+        driver.log.warning("could not reset the batch's restart count", batch=newest.batch, error=str(error))

@@ -1,0 +1,26 @@
+"""What all queries of one driver process share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.engine.runners import Runner, runner_of
+from pipelines.plan.stage import Stage
+from pipelines.settings import Settings
+from pipelines.spark.session import SparkStart
+from pipelines.traces import NO_TRACES, Traces
+
+
+@dataclass(frozen=True)
+class Services:
+    """The settings, store servers, Spark and tracer of a driver."""
+
+    settings: Settings
+    servers: StoreServers
+    spark: SparkStart
+    traces: Traces = NO_TRACES
+
+    def runner_of(self, stage: Stage) -> Runner:
+        """The stage's runner, with the `on_error` setting where the plan leaves it open."""
+        return runner_of(replace(stage, on_error=stage.on_error or self.settings.on_error))

@@ -1,0 +1,308 @@
+"""Drives one stage through the steps of a batch (docs/architecture.md). `driver/chain.py` decides when they are taken.
+
+    1 own      "driver started": the record's offset is the epoch
+    2 plan     "planned b": fixes the batch's source offsets and time under the plan's hash
+    3 stage    the runner computes the batch and stages it on the store servers (`driver/batch_runner.py`)
+    4 commit   each task that has rows commits in one Kafka transaction; 5 apply is the server's
+    6 finish   "done b", together with the source offsets of the consumer group
+
+The batches topic holds everything that a later driver needs.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import asdict, dataclass
+
+import structlog
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+
+from pipelines.deploy import DeployedQuery
+from pipelines.driver.batch_log import Journal
+from pipelines.driver.batch_runner import Stager
+from pipelines.driver.poison_records import cause_of, data_error, without_refused
+from pipelines.driver.prefetch import Ahead
+from pipelines.driver.services import Services
+from pipelines.driver.tasks import Figures, StageTasks
+from pipelines.engine.clock import Progress
+from pipelines.engine.job import StagedBatch
+from pipelines.engine.record_size import ResultLimit
+from pipelines.engine.runners import Runner
+from pipelines.engine.sink_runner import RetryLater
+from pipelines.engine.small import NotComputed
+from pipelines.sources.batch_sizer import pace_of
+from pipelines.sources.inputs import StageSources
+from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.time_alignment import TimeCut
+from pipelines.spark.session import SparkNotStarted
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.log.batch_log import Done, DriverLog, Planned, Range, Recompute, count_offsets
+from statestore.runtime.clock import now_ms
+
+log = structlog.get_logger()
+# The pause between retries of a sink that is unavailable doubles from the first to the longest.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
+
+
+class BatchAborted(Exception):
+    """The open batch was given up, since the driver stops. It stays planned, and the next driver runs it."""
+
+
+@dataclass(frozen=True)
+class StageRun:
+    """One finished batch of one stage. `searched_s` is the time spent searching for poison records."""
+
+    planned: Planned
+    staged: StagedBatch
+    figures: Figures
+    dead_letters: int = 0
+    commit_seconds: float = 0.0
+    searched_s: float = 0.0
+
+
+class StageDriver:
+    """The driver of one stage. Its query sets `stopping` to end after the open batch, and `aborted` to give that up."""
+
+    def __init__(
+        self,
+        deployed: DeployedQuery,
+        runner: Runner,
+        services: Services,
+        stopping: threading.Event,
+        aborted: threading.Event,
+    ) -> None:
+        self.deployed, self.stage = deployed, deployed.stage
+        self.stopping, self.aborted = stopping, aborted
+        # What earlier drivers left, the newest planned batch and the newest finished one.
+        self.past = DriverLog(-1, None, -1, {})
+        self.newest: Planned | None = None
+        self.done = Done()
+        # Why a sink cannot take the open batch; empty otherwise.
+        self.waiting_for = ""
+        self.services, self._settings, self._traces = services, services.settings, services.traces
+        self._kafka = self._settings.kafka_config()
+        self._admin = Admin(self._kafka)
+        self.journal = Journal(deployed, self._kafka, attempts=self._settings.batch_attempts)
+        self.sources = StageSources(self.stage, self._settings)
+        self.pace = pace_of(self.stage, self._settings)
+        by_time = TimeCut(self.sources.first_at, now_ms()) if self.stage.aligns_time else None
+        self.cut = None if by_time is None else by_time.shortened
+        self.intake = Intake(self.sources, self.pace, by_time)
+        self.stager = Stager(deployed, runner, self.sources, services)
+        self.tasks = StageTasks(self.stage.name, self.stage.tasks, services.servers, self._traces)
+        self.ahead = Ahead(self.stage.name, self.stager.cancel)
+        self.log = log.bind(pipeline=deployed.pipeline, query=self.stage.name)
+
+    @property
+    def batch(self) -> int:
+        """The newest planned batch; -1 if there is none."""
+        return -1 if self.newest is None else self.newest.batch
+
+    @property
+    def may_shorten(self) -> bool:
+        """Whether a batch may be planned again over fewer records. A later stage takes all that its upstream committed."""
+        return not self.stage.upstream and not self.stager.is_sink
+
+    def own(self) -> None:
+        """1 Own: become the stage's newest driver, and assign its tasks to the store servers."""
+        self.sources.look()
+        self._look_at_results()
+        self.past = self.journal.own()
+        epoch = self.stager.epoch = self.tasks.epoch = self.journal.epoch
+        self.log = self.log.bind(epoch=epoch)
+        self.done = self.past.finished
+        if self.past.planned is not None:
+            self._stand(self.past.planned)
+            self.sources.require_same(self.past.planned)
+        self.log.info("took ownership of the query", newest_batch=self.batch, done=self.past.done)
+        self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
+
+    def take_in(self) -> None:
+        """Get a position in every partition of the inputs, new ones included."""
+        self.intake.take_in(self.sources.begins(), first=self.newest is None, starts=self.sources.starts)
+
+    def traced(self, planned: Planned) -> AbstractContextManager[object]:
+        """The span of a batch."""
+        at = {"pipeline": self.deployed.pipeline, "query": self.stage.name}
+        return self._traces.span("batch", **at, batch=planned.batch, epoch=self.journal.epoch)
+
+    def next_plan(
+        self,
+        ranges: tuple[Range, ...],
+        *,
+        recompute: Recompute | None = None,
+        processing_ms: int | None = None,
+        upstream: Progress | None = None,
+    ) -> Planned:
+        """The batch after the newest one. Its processing time is now unless it is given, and never goes back."""
+        newest = self.newest or Planned(-1, "", ())
+        batch, floor, cut = newest.batch + 1, newest.floor_behind, newest.cut
+        if self.intake.is_cut:
+            # A rewind to an earlier batch would read on past the log's end, and skip what is written there.
+            floor = cut = batch
+        return Planned(
+            batch,
+            self.journal.hash,
+            ranges,
+            self.intake.lost,
+            recompute=recompute,
+            floor=floor,
+            cut=cut,
+            processing_ms=max(now_ms(), newest.processing_ms) if processing_ms is None else processing_ms,
+            marks=self.stager.runner.clock.marks(self.done.progress, upstream),
+        )
+
+    def plan(self, planned: Planned) -> None:
+        """2 Plan."""
+        with self._traces.span("plan", batch=planned.batch):
+            self.journal.plan(planned)
+        self._stand(planned)
+
+    def _stand(self, planned: Planned) -> None:
+        self.newest = planned
+        self.intake.stands(planned)
+
+    def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
+        """3 to 6, again until the batch is done or the attempts are used up."""
+        attempts = self._settings.batch_attempts
+        poisoned, searched_s = False, 0.0
+        small = self.pace.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
+        small = small and self.stager.is_small(planned)
+        # A small batch gets an extra attempt, so that Spark has as many as ever.
+        first_attempt = 0 if small else 1
+        for attempt in range(first_attempt, attempts + 1):
+            if self.aborted.is_set():
+                raise BatchAborted
+            try:
+                if poisoned:
+                    search_started = time.monotonic()
+                    planned, poisoned = self._refuse(planned), False
+                    searched_s += time.monotonic() - search_started
+                with self._traces.span("stage", batch=planned.batch, attempt=attempt):
+                    begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
+                    staged = begun or self._stage(planned)
+                before_commit(staged)
+                commit_started = time.monotonic()
+                self.tasks.commit(planned, staged)
+                commit_seconds = time.monotonic() - commit_started
+                break
+            except SparkNotStarted as error:
+                # Another attempt would meet the same.
+                if self.aborted.is_set():
+                    raise BatchAborted from error
+                raise
+            except (PySparkException, Py4JJavaError, Unavailable) as error:
+                reason = self._failed(planned, error, attempt)
+                # Until Spark is warm, a failure of a server or broker is no reason to wait for it. The last attempt is Spark's.
+                small &= attempt + 1 < attempts and self.stager.most is not None
+                small &= reason is None and not isinstance(error, NotComputed)
+                # A search that has itself failed, as when a server is gone, is repeated.
+                poisoned |= reason is not None and self._searches_poison
+        figures = self.finish(planned)
+        letters = staged.letters(is_retry=planned.restarts > 0 or attempt > first_attempt)
+        return StageRun(planned, staged, figures, letters, commit_seconds, searched_s)
+
+    @property
+    def _searches_poison(self) -> bool:
+        return self.may_shorten and (self.stage.on_error or self._settings.on_error) == "dead-letter"
+
+    def _stage(self, planned: Planned) -> StagedBatch:
+        """Stage the batch, and wait for as long as a sink is unavailable."""
+        pause_s = _FIRST_PAUSE_S
+        try:
+            while True:
+                try:
+                    return self.stager.stage(planned)
+                except RetryLater as error:
+                    self.waiting_for = str(error)
+                    self.log.warning("sink is unavailable; retrying", batch=planned.batch, error=str(error))
+                    if self.stopping.wait(pause_s):
+                        raise BatchAborted from error
+                    self.journal.require_newest()
+                    pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        finally:
+            self.waiting_for = ""
+
+    def _failed(self, planned: Planned, error: Exception, attempt: int) -> str | None:
+        """Prepare the next attempt, or raise if there is none. Gives the reason if a record caused the failure."""
+        self.ahead.drop()
+        if self.aborted.is_set():
+            raise BatchAborted from error
+        self.journal.require_newest()
+        if self.stager.is_sink and not isinstance(error, Unavailable):
+            raise error
+        cause, reason = cause_of(error), data_error(error)
+        self.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt, error=cause)
+        if attempt == self._settings.batch_attempts:
+            raise Unavailable(
+                "batch failed",
+                query=self.stage.name,
+                batch=planned.batch,
+                attempts=attempt,
+                error=reason or cause,
+                hint=self.tasks.hint(planned),
+            ) from error
+        if reason is not None:
+            # It may be a result that was too large for its topic, whose limit may have been raised since.
+            self._look_at_results()
+        self.tasks.open(f"batch {planned.batch} failed: {cause}")
+        return reason
+
+    def _refuse(self, planned: Planned) -> Planned:
+        """Find the records that make the batch fail, and plan it again without them, under the same number."""
+        self.tasks.require_uncommitted(planned)
+        # Retention may have deleted records since, and a search would blame those that are left.
+        self.sources.deleted({r.slot: r.start for r in planned.ranges}, self.sources.begins())
+        most = self._settings.poisoned_records_max
+        left = without_refused(planned, self.stager.failure, most=most, stateless=self.stage.stateless, cut=self.cut)
+        if left == planned:
+            self.log.warning("batch did not fail again during the search for poison records", batch=planned.batch)
+            # An earlier search's plan may be in the log though its answer was lost.
+            self.plan(planned)
+            return planned
+        self.log.error(
+            "sending poison records to the dead-letter topic",
+            batch=left.batch,
+            records=len(left.refused),
+            offsets=count_offsets(left.ranges),
+            first=asdict(left.refused[0]) if left.refused else None,
+        )
+        self.plan(left)
+        reach("driver.refused")
+        return left
+
+    def finish(self, planned: Planned) -> Figures:
+        """6 Finish a batch that every task with rows has committed. Gives the tasks' figures."""
+        with self._traces.span("finish", batch=planned.batch):
+            # The servers also know the notes of tasks that committed in an earlier attempt.
+            figures = self.tasks.running(f"batch {planned.batch} was not applied")
+            notes = [task.get("notes", {}) for task in figures]
+            progress = self.stager.runner.clock.progress(self.done.progress, planned.marks, notes)
+            done = Done(planned.batch, progress, self._internal_ends())
+            self.journal.finish(planned, done)
+        self.done = done
+        return figures
+
+    def _internal_ends(self) -> tuple[int, ...]:
+        if not self.stage.output.internal:
+            return ()
+        # Not the stable ends: brokers write a transaction's markers after its commit has returned.
+        ends = self._admin.ends(self.stage.output.topic, partitions=self.stage.tasks)
+        return tuple(ends[task] for task in range(self.stage.tasks))
+
+    def _look_at_results(self) -> None:
+        """Learn how large a record the output topic takes now."""
+        if self.stage.output.topic:
+            self.stager.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)
+
+    def close(self) -> None:
+        """Write nothing more."""
+        self.ahead.close()
+        self.tasks.close()
+        self.journal.close()

@@ -1,0 +1,119 @@
+"""The tasks of one stage as its driver sees them: it commits them, and asks their servers where they stand."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextvars import copy_context
+from typing import Any
+
+import structlog
+
+from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.engine.job import StagedBatch, TaskResult
+from pipelines.traces import Traces
+from statestore.errors import Fenced, InvariantBroken, Unavailable
+from statestore.failpoints import reach
+from statestore.log.batch_log import Planned
+
+log = structlog.get_logger()
+Figures = list[dict[str, Any]]
+_FIGURES_ATTEMPTS = 3
+
+
+class StageTasks:
+    """The `count` tasks of the stage `name`. `epoch` is the driver's, once it owns the stage."""
+
+    def __init__(self, name: str, count: int, servers: StoreServers, traces: Traces) -> None:
+        self.epoch = -1
+        self._name, self._count = name, count
+        self._servers, self._traces = servers, traces
+        self._commits = ThreadPoolExecutor(max_workers=count, thread_name_prefix=f"commit-{name}")
+
+    def commit(self, planned: Planned, staged: StagedBatch) -> None:
+        """Commit every task that staged something, in parallel. A task that committed the batch before says so."""
+        # The thread's context holds the batch's trace.
+        waiting = [self._commits.submit(copy_context().run, self._commit, planned, each) for each in staged.results]
+        failures: list[BaseException] = []
+        for number, future in enumerate(as_completed(waiting)):
+            error = future.exception()
+            if error is not None:
+                failures.append(error)
+            elif number == 0:
+                reach("driver.some-committed")
+        fenced = [error for error in failures if isinstance(error, Fenced)]
+        if failures:
+            raise (fenced or failures)[0]
+        reach("driver.all-committed")
+
+    def _commit(self, planned: Planned, result: TaskResult) -> None:
+        task = f"{self._name}-{result.task}"
+        with self._traces.span("commit", batch=planned.batch, task=task):
+            ends = {str(r.slot): r.end for r in planned.ranges}
+            answer = self._servers.commit(
+                task, batch=planned.batch, attempt=result.attempt, plan=planned.plan, ends=ends
+            )
+            if answer["committed_now"]:
+                self._traces.past("apply", answer.get("apply_s", 0.0), batch=planned.batch, task=task)
+
+    def open(self, cause: str) -> None:
+        """Open the tasks that are not running."""
+        self._servers.ensure(cause, only=self._name)
+
+    def running(self, cause: str) -> Figures:
+        """The figures of all tasks, by number. Tasks that have stopped are opened first. Raises `Unavailable`."""
+        figures = self._known()
+        for _ in range(_FIGURES_ATTEMPTS):
+            if not self._all_run(figures):
+                self.open(cause)
+                figures = self._known()
+        if not self._all_run(figures):
+            raise Unavailable("tasks keep stopping", query=self._name, hint="see the store servers' log")
+        return sorted(figures, key=lambda task: int(task["task"].rpartition("-")[2]))
+
+    def _known(self) -> Figures:
+        """The figures that can be had. A remote server may still report a task of an earlier driver."""
+        try:
+            return [task for task in self._servers.figures(self._name) if task["epoch"] == self.epoch]
+        except Unavailable as error:
+            log.warning("could not collect metrics from every task", query=self._name, error=str(error))
+            return []
+
+    def _all_run(self, figures: Figures) -> bool:
+        return len(figures) >= self._count and all(task["state"] == "running" for task in figures)
+
+    def have_all_committed(self, planned: Planned) -> bool:
+        """Whether every task has committed the batch. A task that had no rows in it has not."""
+        return len({task["task"] for task in self._known() if task["batch"] >= planned.batch}) == self._count
+
+    def may_have_committed(self, planned: Planned, why: str) -> bool:
+        """Whether any task may have committed the batch. For a task whose server is gone, only reopening it tells."""
+        self.open(f"batch {planned.batch} {why}")
+        tasks = self._known()
+        is_complete = len({task["task"] for task in tasks}) >= self._count
+        return not is_complete or any(task["batch"] >= planned.batch for task in tasks)
+
+    def require_uncommitted(self, planned: Planned) -> None:
+        """Raise unless records can still be left out of the batch."""
+        tasks = self._known()
+        if not self._all_run(tasks):
+            raise Unavailable(
+                "cannot search for poison records while a task is down: the batch may be partly committed"
+            )
+        if any(task["batch"] >= planned.batch for task in tasks):
+            # A committed task has counted every record: leaving one out now would make it a dead letter as well.
+            raise InvariantBroken("a partly committed batch failed on its data", batch=planned.batch)
+
+    def hint(self, planned: Planned) -> str:
+        """What is known of a batch that failed for good, and what to do."""
+        figures = self._known()
+        if any(task["batch"] >= planned.batch for task in figures):
+            known = "some tasks have committed the batch, and the rest will commit it after a restart"
+        elif self._all_run(figures):
+            known = "nothing in the batch was committed"
+        else:
+            known = "some tasks may have committed the batch; if so, the rest will commit it after a restart"
+        return f"{known}; fix the cause and start the pipeline again"
+
+    def close(self) -> None:
+        """Commit nothing more."""
+        self._commits.shutdown(wait=False)

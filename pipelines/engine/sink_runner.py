@@ -1,0 +1,48 @@
+"""The base of runners that write to something other than Kafka."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING
+
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch
+from pipelines.engine.clock import Clock
+from pipelines.engine.job import StagedBatch
+from pipelines.engine.small import At
+from statestore.errors import InvariantBroken, Unavailable
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+
+class RetryLater(Unavailable):
+    """The sink is unavailable. The driver retries the batch without limit, and shows this error as the cause of the lag."""
+
+
+class SinkRunner(ABC):
+    """A `Runner` whose `run` has side effects and may take long.
+
+    The driver calls it for every batch, empty ones included, and never for a trial, a warm-up or a prefetch. The batch
+    number is `attempts.exchange.batch`. After a crash the last batch may come again. `Unavailable` is retried a few
+    times and `RetryLater` without limit; any other error stops the query with its own message.
+    """
+
+    is_local = False
+    clock = Clock()
+
+    @abstractmethod
+    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        """Write the batch. What it stages through `attempts` is committed afterwards."""
+
+    def run_locally(
+        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+    ) -> StagedBatch:
+        """Replaces `run` for every batch of a sink that `is_local`."""
+        raise InvariantBroken("this sink needs Spark")
+
+    def cancel(self) -> None:  # noqa: B027 - optional
+        """Make a `run` in another thread end soon. Spark jobs of that thread are cancelled anyway."""
+
+    def close(self) -> None:  # noqa: B027 - optional
+        """Release what the runner holds. No batch follows."""
