@@ -209,6 +209,11 @@ class Settings(BaseSettings):
     transactions: bool = Field(
         True, description="Commit with Kafka transactions. `false` gives up exactly-once and is only for benchmarks."
     )
+    exactly_once_writes: bool = Field(
+        True,
+        description="Make each JDBC, Delta, Kafka and file append inside `foreachBatch` take effect once. `false` leaves "
+        "these writes to Spark, so a replayed batch repeats them.",
+    )
     request_timeout_s: Annotated[float, Field(gt=0, le=3600)] = Field(
         60.0, description="Timeout of one Kafka request, retries included."
     )

@@ -168,7 +168,13 @@ PROGRAM_POINTS = (
     "program.in-apply",
     "program.applied",
 )
+# Of a delivery stage; "claimed" only where it writes to Spark's file sink.
+DELIVERY_POINTS = ("delivery.before-write", "delivery.claimed", "delivery.written")
+# Of a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is JDBC's, and "in-publish" that of files.
+WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
 ALL_POINTS = (
+    *DELIVERY_POINTS,
+    *WRITE_POINTS,
     *PART_POINTS,
     *SMALL_POINTS,
     *REFUSE_POINTS,

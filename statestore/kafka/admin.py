@@ -109,6 +109,12 @@ class Admin(Asking):
         """Create the topic unless it exists. Raises `InvalidConfig` if it exists with other partitions."""
         return self.create_all({name: (partitions, settings)}, replication=replication)[name]
 
+    def create_with_defaults(self, name: str) -> None:
+        """Create the topic with the broker's default partitions and replication, unless it exists."""
+        if not self.describe([name]):
+            self._create([NewTopic(name, -1, replication_factor=-1)])
+            self._await([name])
+
     def create_all(
         self, wanted: Mapping[str, tuple[int, Mapping[str, str]]], *, replication: int = -1
     ) -> dict[str, Topic]:
