@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pipelines.formats.json import field_scanner, template_reader, writer
+from pipelines.formats.json import reader, writer
 from statestore.columnar import murmur3
 from statestore.kafka import messages
 
@@ -10,7 +10,6 @@ from statestore.kafka import messages
 def ready() -> None:
     """Have the machine code of all of them."""
     messages.ready()
-    template_reader.ready()
-    field_scanner.ready()
+    reader.ready()
     writer.ready()
     murmur3.ready()

@@ -1,25 +1,16 @@
-"""Decode: Kafka records to rows, or to rows that say why a record is no row. Runs before the shuffle.
-
-values   `formats/value_decoder.py`, a block at a time; of JSON `json/arrow_reader.py` and `json/template_reader.py`, single ones `values.py`
-         what one decodes to depends on the record alone
-keys     `formats/key_decoder.py`, single ones `values.py`
-times    the record's, or a column's
-"""
+"""Kafka records to rows. A bad record becomes a row whose `__error` says why."""
 
 from __future__ import annotations
 
-import csv
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.key_decoder import key_column
 from pipelines.formats.records import Records, partitions
-from pipelines.formats.row_decoder import Reader, Row, key_reader
-from pipelines.formats.value_decoder import NULL_VALUE, BlockValues
-from pipelines.formats.windowed_keys import split_key
+from pipelines.formats.registry import key_codec
+from pipelines.formats.value_decoder import NULL_VALUE, BlockDecoder, BlockValues
+from pipelines.formats.windowed_keys import split_keys
 from pipelines.plan import Source
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.time_pattern import time_reader
@@ -59,19 +50,30 @@ def bounds_of(source: Source) -> tuple[str, ...]:
 
 
 def decoder(
-    source: Source, raw_if_null: tuple[str, ...] | None, count: Count, refused: Reasons | None = None
+    source: Source,
+    raw_if_null: tuple[str, ...] | None,
+    count: Count,
+    refused: Reasons | None = None,
+    *,
+    version1: bool = False,
+    used: Collection[str] | None = None,
 ) -> Decoder:
     """A function from blocks of records, as `records.py` says, to `decoded_ddl` rows.
 
     `__raw` holds the record as it was read wherever it may have to become a dead letter: on an error, and where one
     of the columns `raw_if_null` is null. With None it is held for every row. `count` is given the records and the bad
     ones of every block. Records of `refused`, by partition and offset, are bad for the reason given there.
+
+    With `version1`, records decode as in release 0.1.0. Value columns that are not `used` may come as nulls; they are
+    still checked, so the same records are bad.
     """
-    value_columns = BlockValues(source)
+    if used is not None:
+        used = frozenset((*used, *(raw_if_null or ()), source.timestamp or ""))
+    value_columns = BlockValues(source, version1=version1, used=used)
     names = [column.name for column in source.columns]
     bounds = bounds_of(source)
     times = row_times(source)
-    read_keys = _key_decoder(source)
+    read_keys = _key_decoder(source, version1)
 
     def decode(blocks: Iterable[Records]) -> Iterator[pa.RecordBatch]:
         for records in blocks:
@@ -156,44 +158,31 @@ def _needs_raw(columns: dict[str, pa.Array], errors: pa.Array, raw_if_null: tupl
 KeyDecoder = Callable[[Records, pa.Array | None, pa.Array], tuple[dict[str, pa.Array], pa.Array]]
 
 
-def _key_decoder(source: Source) -> KeyDecoder:
+def _key_decoder(source: Source, version1: bool) -> KeyDecoder:
     """A function from records, which are kept (None: all) and errors to the KEY columns by name and the errors with theirs."""
     keys = [column for column in source.columns if column.key]
-    types = [arrow_type(column.type) for column in keys]
     if not keys:
         return lambda _records, _kept, errors: ({}, errors)
-    read = _windowed(key_reader(source, keys), source) if source.window_type else key_reader(source, keys)
+    block = BlockDecoder(key_codec(source, version1=version1))
     names = [*(key.name for key in keys), *bounds_of(source)]
-    types += [pa.int64()] * (len(names) - len(keys))
-    nothing = [None] * len(names)
+    context = f"key does not fit column {keys[0].name}: "
 
     def decode(records: Records, kept: pa.Array | None, errors: pa.Array) -> tuple[dict[str, pa.Array], pa.Array]:
         raws = records.keys if kept is None else _only(records.keys, kept)
-        column = key_column(raws, source.key_format, keys[0].type) if len(names) == 1 else None
-        if column is not None:
-            return {names[0]: column}, errors
-        rows, reasons = [], errors.to_pylist()
-        for row, raw in enumerate(raws.to_pylist()):
-            try:
-                rows.append(nothing if raw is None else read(raw))
-            except (ValueError, ArithmeticError, csv.Error) as error:
-                if reasons[row] in (None, NULL_VALUE):
-                    reasons[row] = f"key does not fit column {keys[0].name}: {error}"
-                rows.append(nothing)
-        columns = {name: pa.array([row[i] for row in rows], types[i]) for i, name in enumerate(names)}
-        return columns, pa.array(reasons, pa.string())
+        if source.window_type:
+            bare, bounds, too_short = split_keys(raws, source)
+            columns, reasons = block.decode(bare)
+            reasons = pc.coalesce(too_short, reasons)
+            columns += [_only(bound, reasons.is_null()) for bound in bounds]
+        else:
+            columns, reasons = block.decode(raws)
+        if reasons.null_count < len(reasons):
+            # A bad value is reported before a bad key, and a bad key before a tombstone.
+            of_values = _only(errors, pc.not_equal(errors, NULL_VALUE))
+            errors = pc.coalesce(of_values, pc.binary_join_element_wise(context, reasons, ""), errors)
+        return dict(zip(names, columns, strict=True)), errors
 
     return decode
-
-
-def _windowed(read: Reader, source: Source) -> Reader:
-    """Reads a key that ends with its window's bounds: the columns, then start and end."""
-
-    def parts(raw: bytes) -> Row:
-        key, start, end = split_key(raw, source)
-        return [*read(key), start, end]
-
-    return parts
 
 
 Times = Callable[[pa.Array, dict[str, pa.Array], pa.Array], tuple[pa.Array, pa.Array]]

@@ -12,11 +12,24 @@ See IntegerSerializer, LongSerializer, DoubleSerializer, StringSerializer and By
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from pipelines.sql.types import parse_type
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.base import Codec, Row
+from pipelines.formats.json.row_writer import dump
+from pipelines.formats.row_decoder import exact_json, fitted
+from pipelines.sql.types import STRING, parse_type
+
+if TYPE_CHECKING:
+    from pipelines.formats.base import Block
 
 _WIDTHS = {"int": 4, "bigint": 8}
 _DOUBLE = struct.Struct(">d")
+_NUMBERS = {"int": ">i4", "bigint": ">i8", "double": ">f8"}
 
 Plain = str | bytes | int | float
 
@@ -44,3 +57,61 @@ def decode(raw: bytes, type_: str) -> Plain:
     if len(raw) != _WIDTHS.get(type_):
         raise ValueError(f"{len(raw)} bytes are no {parse_type(type_).sql}")
     return int.from_bytes(raw, "big", signed=True)
+
+
+class KafkaCodec(Codec):
+    """The KAFKA format."""
+
+    @property
+    def _type(self) -> str:
+        return self.layout.columns[0].type if self.layout.columns else "string"
+
+    def read(self, raw: bytes) -> Row:
+        return [decode(raw, self._type)] if self.layout.columns else []
+
+    def read_block(self, raws: pa.BinaryArray) -> Block | None:
+        if not self.layout.columns:
+            return None
+        if self._type not in _NUMBERS:
+            try:
+                return [raws.cast(pa.string()) if self._type == "string" else raws], np.empty(0, np.int64)
+            except pa.ArrowInvalid:
+                return None
+        number = np.dtype(_NUMBERS[self._type])
+        fits = pc.equal(pc.binary_length(raws), number.itemsize)
+        if fits.false_count:
+            raws = pc.if_else(fits, raws, bytes(number.itemsize))
+        _, ends, data = raws.buffers()
+        values = np.frombuffer(data, number, len(raws), np.frombuffer(ends, np.int32)[raws.offset])
+        undecided = np.flatnonzero(~fits.to_numpy(zero_copy_only=False))
+        return [pa.array(values.astype(number.newbyteorder("=")))], undecided
+
+    def write(self, row: Row) -> bytes | None:
+        return None if not row or row[0] is None else encode(row[0], self._type)
+
+    def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        (column,) = columns
+        if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
+            return column.cast(pa.binary())
+        values = column.fill_null(0).to_numpy()
+        if pa.types.is_floating(column.type):
+            # Java writes every NaN with the same bits.
+            values = np.where(np.isnan(values), np.nan, values)
+        swapped = pa.py_buffer(values.astype(values.dtype.newbyteorder(">")).tobytes())
+        written = pa.Array.from_buffers(pa.binary(values.itemsize), len(column), [None, swapped]).cast(pa.binary())
+        return pc.if_else(column.is_valid(), written, pa.scalar(None, pa.binary())) if column.null_count else written
+
+    def spark_expression(self, expressions: Sequence[str]) -> str:
+        expression = expressions[0]
+        if self._type != "double":
+            # Outside ANSI mode, Spark casts an integer to its big-endian bytes.
+            return f"CAST({expression} AS BINARY)"
+        bits = f"java_method('java.lang.Double', 'doubleToLongBits', {expression})"
+        return f"CASE WHEN ({expression}) IS NOT NULL THEN CAST(CAST({bits} AS BIGINT) AS BINARY) END"
+
+    def from_json(self, text: str) -> bytes | None:
+        value = fitted(exact_json(text.encode()), self.types[0] if self.types else STRING)
+        return None if value is None else encode(value, self._type)
+
+    def to_json(self, raw: bytes) -> str:
+        return dump(raw.decode(errors="replace") if self._type == "string" else decode(raw, self._type))

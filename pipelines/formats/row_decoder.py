@@ -1,10 +1,10 @@
-"""Single keys and values as Python objects: what a format's text means for a column's type.
+"""What a JSON value or a CSV field means for a column's type, one value at a time.
 
-This is the slow and complete way, for formats and types that Arrow's JSON reader does not know and for records that it
-does not take. It converts what ksqlDB's readers convert: any JSON value to a string, the text of a number to a number,
-fields in any case. A column that is not there is null. Everything that does not fit raises ValueError.
+Any JSON value converts to a string, and the text of a number to a number. Field names match in any case, and a missing
+field is null. A value that does not fit raises ValueError or ArithmeticError.
 
-The error texts decide which task gets a dead letter, so they must not change. Reword what users see in
+In a batch that release 0.1.0 planned, the error text decides which task gets a dead letter. So these texts must not
+change, and `version1` turns off the conversions that came later. Reword what users see in
 `statestore/server/dead_letter_reasons.py`.
 """
 
@@ -12,23 +12,18 @@ from __future__ import annotations
 
 import base64
 import binascii
-import csv
 import json
 import math
 import re
-import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, NoReturn
 
-from pipelines.formats import kafka as kafka_format
-from pipelines.plan import Column, Source
-from pipelines.sql.types import PRECISION_MAX, SqlType, parse_type
+from pipelines.formats.base import Layout, Row
+from pipelines.sql.types import PRECISION_MAX, SqlType
 
-Row = list[Any]
-Reader = Callable[[bytes], Row]
 # As many digits as a decimal may have; Python's own limit is lower.
 _DIGITS = Context(prec=PRECISION_MAX)
 _BITS = {"int": 31, "date": 31, "time": 31, "bigint": 63, "timestamp": 63}
@@ -43,45 +38,23 @@ _TEXT = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 _LEVEL = re.compile(rb"[\[\]{}]")
 _MINUS_ZERO = re.compile(r"-0(?![0-9.eE])")
 
-# Of a field that is longer than Python's own limit, a result that we have written could not be read again. Of the process.
-csv.field_size_limit(sys.maxsize)
-
 _NOT_FINITE = re.compile(r"[+-]?(NaN|Infinity|.*[0-9].*)")
+_WHOLE = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3})?")
+_CLOCK = r"[0-9]{2}:[0-9]{2}(?::[0-9]{2}(?:[.,][0-9]+)?)?"
+_DAY = r"[0-9]{4}-[0-9]{2}-[0-9]{2}"
+_ISO = {
+    "timestamp": re.compile(rf"{_DAY}(?:[T ]{_CLOCK}(?:Z|[+-][0-9]{{2}}(?::?[0-5][0-9])?)?)?", re.IGNORECASE),
+    "date": re.compile(_DAY),
+    "time": re.compile(_CLOCK),
+}
+_EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 
 
-def value_reader(source: Source, columns: Sequence[Column]) -> Reader:
-    """Reads a record's value as the given columns of the source, in their order."""
-    return _reader(source.value_format, source.value_delimiter, columns, wrapped=source.wrapped)
-
-
-def key_reader(source: Source, columns: Sequence[Column]) -> Reader:
-    """Reads a record's key: a JSON key of one column is the bare value."""
-    return _reader(source.key_format, source.key_delimiter, columns, wrapped=len(columns) > 1)
-
-
-def _reader(form: str, delimiter: str, columns: Sequence[Column], *, wrapped: bool) -> Reader:
-    types = [parse_type(column.type) for column in columns]
-    if form == "delimited":
-        return lambda raw: _delimited(raw.decode(), delimiter, types)
-    if form == "kafka":
-        return lambda raw: [kafka_format.decode(raw, types[0].spark)] if types else []
-    if wrapped:
-        names = [column.field for column in columns]
-        return _with_own_stack(lambda raw: _fields(exact_json(raw), names, types))
-    return _with_own_stack(lambda raw: [fitted(exact_json(raw), types[0])] if types else [])
-
-
-def _with_own_stack(read: Reader) -> Reader:
-    """The reader. Where the caller has left too little of its stack for so deep a value, it reads on a stack of its own."""
-
-    def run(raw: bytes) -> Row:
-        try:
-            return read(raw)
-        except RecursionError:
-            with ThreadPoolExecutor(1) as other:
-                return other.submit(read, raw).result()
-
-    return run
+def row_of(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
+    """The columns of a parsed key or value."""
+    if layout.wrapped:
+        return _fields(value, [column.field for column in layout.columns], types, layout.version1)
+    return [fitted(value, types[0], layout.version1)] if types else []
 
 
 def exact_json(raw: bytes) -> Any:
@@ -133,6 +106,22 @@ class _MinusZero(int):
         return -0.0
 
 
+class _Written(Decimal):
+    """A number with a fraction or an exponent, and its `text` in the record."""
+
+    text: str
+
+
+# The name is part of error texts.
+_Written.__name__ = "Decimal"
+
+
+def _written(text: str) -> Decimal:
+    number = _Written(text)
+    number.text = text
+    return number
+
+
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """A hook of JSON's reader."""
     fields = dict(pairs)
@@ -149,14 +138,14 @@ def _odd_number(text: str) -> int | Decimal:
     return int(text) if len(text.lstrip("-")) <= _INT_DIGITS_MAX else Decimal(text)
 
 
-_JSON = json.JSONDecoder(parse_float=Decimal, parse_constant=_no_constant, object_pairs_hook=_object)
+_JSON = json.JSONDecoder(parse_float=_written, parse_constant=_no_constant, object_pairs_hook=_object)
 # Asked of every whole number it takes its time.
 _OF_ODD_NUMBERS = json.JSONDecoder(
-    parse_float=Decimal, parse_constant=_no_constant, object_pairs_hook=_object, parse_int=_odd_number
+    parse_float=_written, parse_constant=_no_constant, object_pairs_hook=_object, parse_int=_odd_number
 )
 
 
-def _fields(value: Any, names: Sequence[str], types: Sequence[SqlType]) -> Row:
+def _fields(value: Any, names: Sequence[str], types: Sequence[SqlType], version1: bool) -> Row:
     if not isinstance(value, dict):
         raise ValueError("value is not a JSON object")  # noqa: TRY004  # it is data
     spellings: dict[str, list[str]] = {}
@@ -169,7 +158,7 @@ def _fields(value: Any, names: Sequence[str], types: Sequence[SqlType]) -> Row:
     row = []
     for name, type_ in zip(names, types, strict=True):
         try:
-            row.append(fitted(_given(value, name, spellings.get(name.upper(), [])), type_))
+            row.append(fitted(_given(value, name, spellings.get(name.upper(), [])), type_, version1))
         except (ValueError, ArithmeticError) as error:
             raise ValueError(f"{name}: {error}") from error
     return row
@@ -191,45 +180,52 @@ def usual_spellings(name: str) -> list[str]:
     return [each for each in dict.fromkeys([name, name.lower(), name.upper()]) if each.upper() == name.upper()]
 
 
-def _delimited(text: str, delimiter: str, types: Sequence[SqlType]) -> Row:
-    parts = next(csv.reader([text], delimiter=delimiter, strict=True), [""])
-    if len(parts) != len(types):
-        raise ValueError(f"Unexpected field count: expected {len(types)}, found {len(parts)}")
-    return [None if part == "" else fitted(part, type_) for part, type_ in zip(parts, types, strict=True)]
-
-
-def fitted(value: Any, type_: SqlType) -> Any:
+def fitted(value: Any, type_: SqlType, version1: bool = False) -> Any:
     """The JSON value as the type takes it."""
     if value is None:
         return None
     kind = type_.kind
     if kind == "string":
-        return _encodable(value if isinstance(value, str) else _text(value))
+        return _encodable(value if isinstance(value, str) else _rounded_text(value) if version1 else _text(value))
     if kind == "boolean":
-        return _boolean(value)
+        return _boolean(value, version1)
     if kind in _BITS:
-        return _integer(value, kind)
+        return _integer(value, kind) if version1 or not isinstance(value, str) else _integer_text(value, kind)
     if kind == "double":
         return _double(value)
     if kind == "decimal":
         return _whole_decimal(value, type_.precision, type_.scale)
     if kind == "bytes":
         return _bytes(value)
-    return _nested(value, type_)
+    return _nested(value, type_, version1)
 
 
-def _nested(value: Any, type_: SqlType) -> Any:
+def _nested(value: Any, type_: SqlType, version1: bool) -> Any:
     if type_.kind == "array" and isinstance(value, list):
-        return [fitted(item, type_.inner[0]) for item in value]
+        return [fitted(item, type_.inner[0], version1) for item in value]
     if type_.kind == "map" and isinstance(value, dict):
         key, inner = type_.inner
-        return [(fitted(name, key), fitted(item, inner)) for name, item in value.items()]
+        return [(fitted(name, key), fitted(item, inner, version1)) for name, item in value.items()]
     if type_.kind == "struct" and isinstance(value, dict):
-        return dict(zip(type_.names, _fields(value, type_.names, type_.inner), strict=True))
+        return dict(zip(type_.names, _fields(value, type_.names, type_.inner, version1), strict=True))
     raise ValueError(f"{type(value).__name__} is no {type_.sql}")
 
 
 def _text(value: Any) -> str:
+    """Compact JSON in which numbers keep their digits. It uses one stack frame per level."""
+    if isinstance(value, _Written):
+        return value.text
+    if isinstance(value, _MinusZero):
+        return "-0"
+    if not isinstance(value, dict | list):
+        return _rounded_text(value)
+    parts, is_object = [], isinstance(value, dict)
+    for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+        parts.append(f"{_rounded_text(name)}:{_text(item)}" if is_object else _text(item))
+    return ("{%s}" if is_object else "[%s]") % ",".join(parts)
+
+
+def _rounded_text(value: Any) -> str:
     return json.dumps(value, separators=(",", ":"), default=_plain_number, ensure_ascii=False)
 
 
@@ -245,11 +241,11 @@ def _plain_number(value: Decimal) -> float:
     return float(value)
 
 
-def _boolean(value: Any) -> bool:
+def _boolean(value: Any, version1: bool) -> bool:
     if isinstance(value, bool):
         return value
-    if isinstance(value, str) and value.lower() in ("true", "false"):
-        return value.lower() == "true"
+    if isinstance(value, str) and (word := (value if version1 else value.strip()).lower()) in ("true", "false"):
+        return word == "true"
     raise ValueError(f"{value!r} is no BOOLEAN")
 
 
@@ -290,6 +286,30 @@ def _integer(value: Any, kind: str) -> int:
     if not -(2**bits) <= number < 2**bits:
         raise ValueError(f"{number} is too large for {kind}")
     return number
+
+
+def _integer_text(text: str, kind: str) -> int:
+    """A text as an integer or a time. It may be a whole number such as `3.0`, or for a time, ISO 8601."""
+    try:
+        return _integer(text, kind)
+    except ValueError as error:
+        bare = text.strip()
+        try:
+            if _WHOLE.fullmatch(bare):
+                return _integer(Decimal(bare), kind)
+            if kind in _ISO and _ISO[kind].fullmatch(bare):
+                return _iso_time(bare.upper(), kind)
+        except ValueError:
+            raise error from None
+        raise
+
+
+def _iso_time(text: str, kind: str) -> int:
+    """A timestamp without an offset is in UTC. Digits below a millisecond are dropped."""
+    if kind == "date":
+        return (date.fromisoformat(text) - _EPOCH.date()).days
+    moment = datetime.combine(_EPOCH, time.fromisoformat(text)) if kind == "time" else datetime.fromisoformat(text)
+    return ((moment if moment.tzinfo else moment.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
 
 
 def _whole_decimal(value: Any, precision: int, scale: int) -> Decimal:

@@ -16,11 +16,11 @@ import pyarrow.compute as pc
 
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.row_decoder import key_reader
+from pipelines.formats.registry import result_key_codec
 from pipelines.operators.aggregate.results import Value, value_of
 from pipelines.operators.aggregate.spark_sql import state_parts
 from pipelines.operators.aggregate.state_codec import StateCodec
-from pipelines.plan import Aggregate, Column, Query, Source
+from pipelines.plan import Aggregate, Query
 from pipelines.reads.keys import Key, same_key, stored_keys
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
@@ -83,13 +83,11 @@ def decode_key(query: Query, raw: bytes) -> dict[str, Any]:
         raw, start_ms, _ = window.unpack(raw)
         bounds = zip(WINDOW_BOUNDS, (start_ms, window_end(start_ms, query.window.size_ms)), strict=True)
         return decode_key(replace(query, window=None), raw) | dict(bounds)
-    columns = tuple(Column(key.name, key.name, key.type, key=True) for key in query.group_by)
-    source = Source(query.name, "", "json", columns, query.key_format, query.key_delimiter)
-    values = key_reader(source, columns)(raw)
+    values = result_key_codec(query).read_stored(raw)
     # No group is of null: where DELIMITED has the same for null and an empty value, it is that.
     return {
         column.name: _EMPTY.get(column.type) if value is None else value
-        for column, value in zip(columns, values, strict=True)
+        for column, value in zip(query.group_by, values, strict=True)
     }
 
 

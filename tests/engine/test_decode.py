@@ -18,10 +18,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipelines.formats.decode import decoder
-from pipelines.formats.json.field_names import Names
 from pipelines.formats.records import GivenRecords
-from pipelines.formats.row_decoder import DEPTH_MAX, value_reader
-from pipelines.formats.value_decoder import NULL_VALUE, BlockValues
+from pipelines.formats.registry import value_codec
+from pipelines.formats.row_decoder import DEPTH_MAX
+from pipelines.formats.value_decoder import NULL_VALUE, BlockDecoder
 from pipelines.formats.windowed_keys import join_key
 from pipelines.plan import Column, Source
 
@@ -184,12 +184,6 @@ def test_a_constant_is_found_wherever_it_may_stand(constant: str, white: str) ->
     assert [False, *[True] * len(bad), False] == [row["__error"] is not None for row in rows]
 
 
-def test_texts_that_begin_as_a_constant_does_are_not_looked_at_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pipelines.formats.json.arrow_reader._WITH_CONSTANT", "takes every one|")
-    rows = decode([b'{"a":1,"theName":"Info","x":1.5}', b'{"a":2,"theName":"NaNo, myInfo", "x": 2.5}'])
-    assert [(1, "Info", 1.5), (2, "NaNo, myInfo", 2.5)] == [(row["A"], row["NAME"], row["X"]) for row in rows]
-
-
 @pytest.mark.parametrize("bad", BAD)
 def test_a_bad_record_is_told_from_its_neighbours(bad: bytes | None) -> None:
     rows = decode([b'{"a":1}', bad, b'{"a":3}'])
@@ -284,7 +278,7 @@ def objects(draw: st.DrawFn) -> bytes:
 
 def read_alone(source: Source, values: list[bytes]) -> list[tuple[str | None, str | None]]:
     """Of each value the row or the reason, whatever others there are."""
-    read = value_reader(source, [column for column in source.columns if not column.key])
+    read = value_codec(source).read
 
     @cache
     def alone(value: bytes) -> tuple[str | None, str | None]:
@@ -426,38 +420,27 @@ def test_fields_that_are_no_columns_may_have_any_letters_and_no_record_is_read_a
     source: Source, record: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alone: list[int] = []
-    singly = BlockValues._singly
+    singly = BlockDecoder._singly
 
-    def counts(reader: BlockValues, values: pa.BinaryArray, *others: Any) -> None:
+    def counts(reader: BlockDecoder, values: pa.BinaryArray) -> Any:
         alone.append(len(values))
-        singly(reader, values, *others)
+        return singly(reader, values)
 
-    monkeypatch.setattr(BlockValues, "_singly", counts)
+    monkeypatch.setattr(BlockDecoder, "_singly", counts)
     block = [record.encode()] * 700
     assert [read_alone(source, block)] == read_in_blocks(source, [block])
-    assert [] == alone
+    assert 0 == sum(alone)
 
 
-@pytest.mark.parametrize("room", [1, 1_000, 65_536])
-def test_a_block_may_have_more_names_of_any_letters_than_are_kept(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pipelines.formats.json.field_scanner._UNTOLD_MAX", room)
-    asked: list[int] = []
-    columns_of = Names._columns_of
-
-    def asks(names: Names, written: list[bytes], **others: Any) -> list[int]:
-        asked.append(len(written))
-        return columns_of(names, written, **others)
-
-    monkeypatch.setattr(Names, "_columns_of", asks)
+def test_a_block_may_have_more_names_of_any_letters_than_are_kept() -> None:
     fields = [
         '"ä%d":1,"größe":%d',
         '"GRÖßE":1,"ü%d":%d',
         '"k":"%d","GRöSSE":1,"Größe":%d',
         '"länge":%d,"gr\\u00f6ßE":%d',
     ]
-    block = [("{" + fields[row % 4] % (row, row) + "}").encode() for row in range(6_000)]
+    block = [("{" + fields[row % 4] % (row, row) + "}").encode() for row in range(2_000)]
     assert [read_alone(SIZE, block)] == read_in_blocks(SIZE, [block])
-    assert min(room, 3_000) <= max(asked) <= room
 
 
 def test_a_field_of_two_columns_is_read_as_alone() -> None:

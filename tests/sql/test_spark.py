@@ -574,7 +574,7 @@ def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
     texts = [None if raw is None else b64encode(raw) for raw in raws]
     assert [b'""', *texts[1:3], None] == [None if key is None else bytes(key) for key, _ in written]
     assert [b'""', *texts[1:3], b""] == [bytes(value) for _, value in written]
-    assert [b'""', *texts[1:3], b""] == key_bytes_of(query)([columns]).to_pylist()
+    assert [b'""', *texts[1:3], None] == key_bytes_of(query)([columns]).to_pylist()
     assert [{"B": raw} for raw in raws[:3]] == [decode_key(query, bytes(key)) for key, _ in written[:3]]
     # A plan of before goes on under the keys that it has written.
     before = replace(query, base64_keys=False)

@@ -8,8 +8,13 @@ from __future__ import annotations
 import json
 import math
 from base64 import b64encode
+from collections.abc import Sequence
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pipelines.formats.base import Layout, Row
+    from pipelines.sql.types import SqlType
 
 
 def dump(value: Any) -> str:
@@ -28,3 +33,22 @@ def dump(value: Any) -> str:
         case list() | tuple():
             return "[" + ",".join(map(dump, value)) + "]"
     return json.dumps(value, ensure_ascii=False, allow_nan=False)
+
+
+def document_of(row: Row, layout: Layout, types: Sequence[SqlType]) -> Any:
+    """A row as `dump` takes it: an object of its columns, or the only column if the layout is not wrapped."""
+    values = [_with_objects(value, type_) for value, type_ in zip(row, types, strict=True)]
+    if not layout.wrapped:
+        return values[0] if values else None
+    return {column.field: value for column, value in zip(layout.columns, values, strict=True)}
+
+
+def _with_objects(value: Any, type_: SqlType) -> Any:
+    """The value with its maps as dictionaries."""
+    if value is None or not type_.is_nested:
+        return value
+    if type_.kind == "array":
+        return [_with_objects(item, type_.inner[0]) for item in value]
+    if type_.kind == "map":
+        return {key: _with_objects(item, type_.inner[1]) for key, item in value}
+    return {name: _with_objects(value[name], inner) for name, inner in zip(type_.names, type_.inner, strict=True)}

@@ -1,8 +1,7 @@
-"""JSON texts of columns, byte for byte as Spark's `to_json` writes them: of whole numbers, text and booleans."""
+"""JSON texts of columns, byte for byte as Spark's `to_json` writes them."""
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,9 +11,12 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from pipelines.formats.texts import base64_texts, double_texts
 from statestore.columnar.buffers import Bools, Ends, Field, column_of, held, nulls_of
 from statestore.columnar.jit import compiled, fixed, inlined, memcpy
 from statestore.errors import InvariantBroken
+
+__all__ = ["base64_texts", "json_objects", "json_texts", "ready"]
 
 Bytes = npt.NDArray[np.uint8]
 Places = npt.NDArray[np.int64]
@@ -158,19 +160,42 @@ def _write_texts(before: Bytes, texts: Field, places: Places, text: Bytes) -> No
         places[row] = at + size
 
 
-def base64_texts(column: pa.BinaryArray) -> pa.StringArray:
-    """Bytes in base64, without line breaks; null where they are null."""
-    return pa.array([None if each is None else b64encode(each).decode() for each in column.to_pylist()], pa.string())
-
-
 def json_texts(column: pa.Array) -> pa.StringArray:
     """The text of every value; null for null."""
-    if not pa.types.is_string(column.type):
+    kind = column.type
+    if pa.types.is_string(kind) or pa.types.is_large_string(kind):
+        column = column.cast(pa.string())
+        return _between('"', _escaped(column) if pc.match_substring_regex(column, _SPECIAL).true_count else column, '"')
+    if pa.types.is_binary(kind) or pa.types.is_large_binary(kind):
+        return _between('"', base64_texts(column), '"')
+    if pa.types.is_floating(kind):
+        texts, finite = double_texts(column), pc.is_finite(column)
+        return pc.if_else(finite, texts, _between('"', texts, '"')) if finite.false_count else texts
+    if not pa.types.is_nested(kind):
         return column.cast(pa.string())
-    special = pc.match_substring_regex(column, _SPECIAL)
-    if special.true_count:
-        column = _escaped(column)
-    return pc.binary_join_element_wise('"', column, '"', "")
+    texts = _objects(column) if pa.types.is_struct(kind) else _collections(column)
+    return pc.if_else(column.is_valid(), texts, pa.scalar(None, pa.string())) if column.null_count else texts
+
+
+def _between(before: str, texts: pa.StringArray, after: str) -> pa.StringArray:
+    return pc.binary_join_element_wise(before, texts, after, "")
+
+
+def _objects(column: pa.StructArray) -> pa.StringArray:
+    fields = [(field.name, child) for field, child in zip(column.type, column.flatten(), strict=True)]
+    return json_objects(fields).view(pa.string()) if fields else pa.repeat("{}", len(column))
+
+
+def _collections(column: pa.ListArray) -> pa.StringArray:
+    """Arrays or maps."""
+    if not len(column):
+        return pa.array([], pa.string())
+    ends = column.offsets.to_numpy()
+    items, is_map = column.values.slice(ends[0], ends[-1] - ends[0]), pa.types.is_map(column.type)
+    parts = [json_texts(part).fill_null("null") for part in (items.flatten() if is_map else [items])]
+    texts = pc.binary_join_element_wise(*parts, ":") if is_map else parts[0]
+    joined = pc.binary_join(pa.ListArray.from_arrays(pa.array(ends - ends[0], pa.int32()), texts), ",")
+    return _between("{", joined, "}") if is_map else _between("[", joined, "]")
 
 
 def _escaped(column: pa.StringArray) -> pa.StringArray:

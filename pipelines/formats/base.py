@@ -1,0 +1,174 @@
+"""The format interface. A `Format` tells the SQL planner what it can hold; its `Codec` converts bytes and rows.
+
+The planner runs in processes that do not load Arrow, so this module and the registry import it only when a codec runs.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from pipelines.plan import Column
+from pipelines.sql.types import SqlType, parse_type
+
+if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
+    import pyarrow as pa
+
+    Positions = npt.NDArray[np.int64]
+    # Columns with one entry per record, and the sorted positions of the records that `Codec.read` must decide.
+    Block = tuple[list[pa.Array], Positions]
+
+# One value per column. Times are integers, a STRUCT is a dict, and a MAP is a list of pairs.
+Row = list[Any]
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The columns of one side of a topic's records, key or value, and the options they are serialized with.
+
+    wrapped: the columns are the fields of an object. Otherwise the only column is the whole key or value.
+    base64: BYTES in a text format are base64. Early plans wrote them raw in keys.
+    version1: accept only what release 0.1.0 accepted, as the retry of a batch that it planned must.
+    used: the names of the columns that are needed, or None for all. A codec may return nulls for the others.
+    """
+
+    columns: tuple[Column, ...]
+    key: bool = False
+    topic: str = ""
+    wrapped: bool = True
+    delimiter: str = ","
+    base64: bool = True
+    version1: bool = False
+    used: frozenset[str] | None = None
+
+
+class Codec:
+    """Converts one layout. A format must implement `read` and `write`; the other methods have defaults.
+
+    A record's row depends on that record alone, never on its neighbours or on what was read before.
+    """
+
+    # Whether a lone null column is written as a null key or value.
+    keeps_null = True
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+
+    def __reduce__(self) -> tuple[type[Codec], tuple[Layout]]:
+        return type(self), (self.layout,)
+
+    @cached_property
+    def types(self) -> list[SqlType]:
+        """The columns' types. A result's layout has them only where `Format.needs_type` asks for them."""
+        return [parse_type(column.type) for column in self.layout.columns]
+
+    def read(self, raw: bytes) -> Row:
+        """Decode one record. Raises ValueError or ArithmeticError if it is bad; any other error fails the batch."""
+        raise NotImplementedError
+
+    def read_block(self, raws: pa.BinaryArray) -> Block | None:
+        """Decode many records, none null, as `read` would. None leaves all of them to `read`."""
+        return None
+
+    def write(self, row: Row) -> bytes | None:
+        """Encode one row, without the header. None stands for a null key or value."""
+        raise NotImplementedError
+
+    def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        """Encode many rows, without the header."""
+        import pyarrow as pa
+
+        rows = zip(*(column.to_pylist() for column in columns), strict=True)
+        return pa.array([self.write(list(row)) for row in rows], pa.binary())
+
+    def header(self) -> bytes:
+        """What precedes each written key or value in Kafka, such as a schema id. Routing and stores never see it."""
+        return b""
+
+    def serialize(self, row: Row) -> bytes | None:
+        """One row as it is written to Kafka."""
+        body = self.write(row)
+        return None if body is None else self.header() + body
+
+    def read_stored(self, body: bytes) -> Row:
+        """Decode what `write` returned."""
+        return self.read(body)
+
+    def spark_expression(self, expressions: Sequence[str]) -> str | None:
+        """Spark SQL that encodes these expressions, one per column; None if the format has none."""
+        return None
+
+    @property
+    def matches_spark(self) -> bool:
+        """Whether `write_block` equals `spark_expression` byte for byte on every Java version."""
+        return True
+
+    def from_json(self, text: str) -> bytes | None:
+        """The record that this JSON in a test file stands for. Raises ValueError if there is none."""
+        from pipelines.formats.row_decoder import exact_json, row_of
+
+        return self.serialize(row_of(exact_json(text.encode()), self.layout, self.types))
+
+    def to_json(self, raw: bytes) -> str:
+        """A record as the JSON that test files and the console show."""
+        from pipelines.formats.json.row_writer import document_of, dump
+
+        return dump(document_of(self.read(raw), self.layout, self.types))
+
+
+def _any_type(_type: SqlType) -> str | None:
+    return None
+
+
+@dataclass(frozen=True)
+class Format:
+    """A value of KEY_FORMAT and VALUE_FORMAT.
+
+    codec: its `Codec` class, as `module:name`.
+    rejects: given a column's type, None if the format can hold it; otherwise the reason, which may be empty.
+    max_columns: how many columns it can hold; None for any number.
+    wraps: columns are the named fields of an object. With `unwraps`, a single column can also stand alone.
+    needs_type: given a result column's type, whether the plan must record it. Changing this changes plan hashes.
+    schema_type: the Schema Registry's name for its schemas; empty if it uses no registry.
+    sql_copies: how often `Codec.spark_expression` repeats a column's expression.
+    """
+
+    name: str
+    codec: str
+    rejects: Callable[[SqlType], str | None] = _any_type
+    max_columns: int | None = None
+    wraps: bool = True
+    unwraps: bool = True
+    takes_delimiter: bool = False
+    bytes_keys: bool = True
+    needs_type: Callable[[str], bool] = bool
+    schema_type: str = ""
+    sql_copies: int = 1
+
+    @property
+    def codec_class(self) -> type[Codec]:
+        """Imports the codec's module."""
+        module, name = self.codec.split(":")
+        found: type[Codec] = getattr(importlib.import_module(module), name)
+        return found
+
+
+class NoneCodec(Codec):
+    """The NONE format: nothing is read and nothing is written."""
+
+    def read(self, raw: bytes) -> Row:
+        from pipelines.formats.row_decoder import exact_json, row_of
+
+        # Since the first release, a value without columns must still be a JSON object.
+        return row_of(exact_json(raw), self.layout, self.types)
+
+    def write(self, row: Row) -> None:
+        return None
+
+    def spark_expression(self, expressions: Sequence[str]) -> str:
+        return "CAST(NULL AS BINARY)"

@@ -1,0 +1,104 @@
+"""Result rows to the keys and values of Kafka records, over Arrow columns.
+
+A key has two forms. The stored key routes a row to its task and names its state. The output key is what Kafka gets: the
+stored key behind the format's header. So a new schema id never moves a key to another task.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.base import Codec
+from pipelines.formats.registry import format_named, key_codec, result_key_codec, result_value_codec
+from pipelines.formats.value_decoder import BlockDecoder
+from pipelines.formats.windowed_keys import bounds_size
+from pipelines.plan import Query, Source
+from statestore.errors import InvalidConfig
+
+
+@dataclass(frozen=True)
+class KeyEncoder:
+    """Encodes keys. A key is null if any part is; with `null_parts`, only if all parts are."""
+
+    codec: Codec
+    null_parts: bool = False
+
+    def stored(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        """The stored keys of at least one column."""
+        keys = self.codec.write_block(columns)
+        if not any(column.null_count for column in columns):
+            return keys
+        known = functools.reduce(pc.or_ if self.null_parts else pc.and_, (column.is_valid() for column in columns))
+        return pc.if_else(known, keys, pa.scalar(None, pa.binary()))
+
+    def output(self, stored: pa.BinaryArray) -> pa.BinaryArray:
+        """The keys to write to Kafka. The stored keys may end with their window."""
+        return _with_header(self.codec, stored)
+
+    @property
+    def exact(self) -> bool:
+        """Whether `stored` gives the keys that Spark gives. If not, existing state needs the expression of `spark`."""
+        return self.codec.matches_spark
+
+    def spark(self, expressions: Sequence[str]) -> str:
+        """The stored key as Spark SQL. Raises `InvalidConfig` if the format has no such form."""
+        key = spark_expression(self.codec, expressions)
+        if not expressions:
+            return key
+        known = (" OR " if self.null_parts else " AND ").join(f"({each}) IS NOT NULL" for each in expressions)
+        return key if len(expressions) == 1 and self.codec.keeps_null else f"CASE WHEN {known} THEN {key} END"
+
+
+@dataclass(frozen=True)
+class ValueEncoder:
+    """Encodes values."""
+
+    codec: Codec
+
+    def encode(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        """The values to write to Kafka."""
+        return _with_header(self.codec, self.codec.write_block(columns))
+
+
+def key_encoder(query: Query) -> KeyEncoder:
+    """The encoder of a query's result keys; it takes the columns of `group_by`."""
+    return KeyEncoder(result_key_codec(query), null_parts=query.stateless)
+
+
+def value_encoder(query: Query) -> ValueEncoder:
+    """The encoder of a query's result values; it takes the columns of `outputs`."""
+    return ValueEncoder(result_value_codec(query))
+
+
+def spark_expression(codec: Codec, expressions: Sequence[str]) -> str:
+    """The codec's Spark SQL. Raises `InvalidConfig` if it has none."""
+    found = codec.spark_expression(expressions)
+    if found is None:
+        raise InvalidConfig("Spark SQL cannot write this format", codec=type(codec).__name__)
+    return found
+
+
+def source_keys(source: Source) -> Callable[[pa.BinaryArray], pa.BinaryArray]:
+    """A function from a source's record keys to bytes that identify its rows, whatever schema version wrote them."""
+    return functools.partial(_source_keys, source)
+
+
+def _source_keys(source: Source, raws: pa.BinaryArray) -> pa.BinaryArray:
+    if not format_named(source.key_format).schema_type or not any(column.key for column in source.columns):
+        return raws
+    codec, size = key_codec(source), bounds_size(source)
+    columns, reasons = BlockDecoder(codec).decode(pc.binary_slice(raws, 0, -size) if size else raws)
+    keys = codec.write_block(columns)
+    if size:
+        keys = pc.binary_join_element_wise(keys, pc.binary_slice(raws, -size, 2**31 - 1), b"")
+    return pc.if_else(pc.or_(reasons.is_valid(), raws.is_null()), raws, keys)
+
+
+def _with_header(codec: Codec, bodies: pa.BinaryArray) -> pa.BinaryArray:
+    header = codec.header() if bodies.null_count < len(bodies) else b""
+    return pc.binary_join_element_wise(header, bodies, b"") if header else bodies

@@ -1,0 +1,83 @@
+"""The formats by name, and the codecs of sources and query results."""
+
+from __future__ import annotations
+
+from pipelines.formats.base import Codec, Format, Layout
+from pipelines.plan import Column, Query, Source
+from pipelines.sql.types import SqlType
+from statestore.errors import InvalidConfig
+
+FORMATS: dict[str, Format] = {}
+
+
+def register(form: Format) -> None:
+    """Make a format available to SQL, the engine, the console and the test runner."""
+    FORMATS[form.name] = form
+
+
+def format_named(name: str) -> Format:
+    """The format of a plan. Raises `InvalidConfig` for an unknown one."""
+    if name not in FORMATS:
+        raise InvalidConfig("plan has an unknown format", format=name)
+    return FORMATS[name]
+
+
+def key_codec(source: Source, *, version1: bool = False) -> Codec:
+    """The codec of a source's keys, without their window. A single key column stands alone if the format allows."""
+    columns = tuple(column for column in source.columns if column.key)
+    form = format_named(source.key_format)
+    wrapped = len(columns) > 1 or not form.unwraps
+    return form.codec_class(Layout(columns, True, source.topic, wrapped, source.key_delimiter, version1=version1))
+
+
+def value_codec(source: Source, *, version1: bool = False, used: frozenset[str] | None = None) -> Codec:
+    """The codec of a source's values."""
+    columns = tuple(column for column in source.columns if not column.key)
+    layout = Layout(columns, False, source.topic, source.wrapped, source.value_delimiter, version1=version1, used=used)
+    return format_named(source.value_format).codec_class(layout)
+
+
+def result_key_codec(query: Query) -> Codec:
+    """The codec of a query's result keys."""
+    columns = tuple(Column(key.name, key.name, key.type, key=True) for key in query.group_by)
+    form = format_named(query.key_format if columns else "none")
+    wrapped = len(columns) > 1 or not form.unwraps
+    return form.codec_class(Layout(columns, True, query.output_topic, wrapped, query.key_delimiter, query.base64_keys))
+
+
+def result_value_codec(query: Query) -> Codec:
+    """The codec of a query's result values."""
+    columns = tuple(Column(output.name, output.name, output.type) for output in query.outputs)
+    layout = Layout(columns, False, query.output_topic, query.wrapped, query.value_delimiter)
+    return format_named(query.value_format).codec_class(layout)
+
+
+def _other_than_string_keys(type_: SqlType) -> str | None:
+    if type_.kind == "map" and type_.inner[0].kind != "string":
+        return "its map keys are strings; use MAP<STRING, ...>"
+    return next(filter(None, map(_other_than_string_keys, type_.inner)), None)
+
+
+register(
+    Format(
+        "kafka",
+        "pipelines.formats.kafka:KafkaCodec",
+        rejects=lambda type_: None if type_.kind in ("string", "int", "bigint", "double", "bytes") else "",
+        max_columns=1,
+        wraps=False,
+        bytes_keys=False,
+    )
+)
+register(Format("json", "pipelines.formats.json.codec:JsonCodec", _other_than_string_keys, needs_type=lambda _: False))
+register(
+    Format(
+        "delimited",
+        "pipelines.formats.delimited:DelimitedCodec",
+        rejects=lambda type_: "" if type_.is_nested else None,
+        wraps=False,
+        takes_delimiter=True,
+        needs_type=lambda type_: type_ == "bytes",
+        sql_copies=9,
+    )
+)
+register(Format("none", "pipelines.formats.base:NoneCodec", max_columns=0, needs_type=lambda _: False))
