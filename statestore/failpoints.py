@@ -131,6 +131,8 @@ REWRITE_POINTS = (
     "rewrite.before-commit",
     "rewrite.committed",
 )
+# Met only by a reset or rewind of a query with several stages.
+REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order in which one statement meets them, then those of rarer work on the log.
@@ -195,6 +197,7 @@ ALL_POINTS = (
     *COLLECT_POINTS,
     *PAST_POINTS,
     *REWRITE_POINTS,
+    *REWRITE_CHAIN_POINTS,
     *CLONE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
