@@ -52,6 +52,8 @@ START_POINTS = ("driver.before-own",)
 WORKER_POINTS = ("worker.staged",)
 # Met only where Spark segments split an attempt into parts.
 PART_POINTS = ("stage.part-closed",)
+# Met only by a batch that is larger than the memory budget. `SECONDARY_POINTS` follow the last.
+LARGE_BATCH_POINTS = ("stage.spilled", "stage.in-secondary", "commit.queue-drained", "apply.marked")
 # Met only where a driver computes a batch itself.
 SMALL_POINTS = ("driver.small",)
 # Met only where a period is computed again.
@@ -178,6 +180,7 @@ ALL_POINTS = (
     *DELIVERY_POINTS,
     *WRITE_POINTS,
     *PART_POINTS,
+    *LARGE_BATCH_POINTS,
     *SMALL_POINTS,
     *REFUSE_POINTS,
     *RECOMPUTE_POINTS,

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from statestore.config import RocksConfig, TaskSpec
-from statestore.errors import Unrecoverable
+from statestore.errors import Unavailable, Unrecoverable
 from statestore.integrity.checksum import EMPTY, Digesting, digest_of
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
@@ -111,6 +111,9 @@ def _checkpoint(spec: TaskSpec, database: TaskDatabase) -> Checkpoint:
     if found is None:
         hint = "start the pipeline to restore the store, then verify again"
         raise Unrecoverable("the local store is incomplete and cannot be verified", task=spec.name, hint=hint)
+    if database.is_between_versions:
+        hint = "verify again; if the pipeline is stopped, start it first"
+        raise Unavailable("the local store is in the middle of applying a large batch", task=spec.name, hint=hint)
     return found
 
 

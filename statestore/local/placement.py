@@ -24,12 +24,14 @@ from statestore.columnar.columns import Entries, integers
 from statestore.columnar.murmur2 import partitions_of
 from statestore.config import StoreSpec
 from statestore.layouts.segments import Segments, default_interval_ms
-from statestore.spaces.base import Change, ChangeColumns
+from statestore.spaces.base import Change
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction
 
 _START, _SEQUENCE = 8, 4
-_SUFFIX = _START + _SEQUENCE
+WINDOW_SUFFIX_BYTES = _SUFFIX = _START + _SEQUENCE
+# From this many keys on, Arrow sorts a look-up faster than `Database.get_many` does.
+_SORTED_MIN = 100
 
 
 class Readable(Protocol):
@@ -112,13 +114,16 @@ class Placement:
             return {self._store: entries}
         return self._segments.placed(entries, _starts(entries.keys))
 
-    def placed_lists(self, changes: ChangeColumns, keys: pa.BinaryArray) -> dict[str, ChangeColumns]:
-        """`placed` of a windowed store's changes in lists; `keys` are the same keys as a column."""
-        assert self._segments is not None
+    def placed_arrays(
+        self, keys: pa.BinaryArray, values: pa.BinaryArray
+    ) -> dict[str, tuple[pa.BinaryArray, pa.BinaryArray]]:
+        """Keys and values by space, in their order."""
+        if self._segments is None:
+            return {self._store: (keys, values)}
         rows = self._segments.rows(_starts(keys))
         if len(rows) == 1:
-            return dict.fromkeys(rows, changes)
-        return {space: changes.taken(mine.tolist()) for space, mine in rows.items()}
+            return dict.fromkeys(rows, (keys, values))
+        return {space: (keys.take(pa.array(mine)), values.take(pa.array(mine))) for space, mine in rows.items()}
 
     # Expiry.
 
@@ -154,7 +159,13 @@ class Placement:
         """Values of the keys, in their order, null where there is none."""
 
         def of(space: str, keys: pa.BinaryArray) -> pa.BinaryArray:
-            return pa.array(source.get_many(space, keys.to_pylist()), pa.binary())
+            if len(keys) < _SORTED_MIN:
+                return pa.array(source.get_many(space, keys.to_pylist()), pa.binary())
+            order = pc.sort_indices(keys).to_numpy()
+            found = pa.array(source.get_many(space, keys.take(pa.array(order)).to_pylist()), pa.binary())
+            places = np.empty_like(order)
+            places[order] = np.arange(len(order))
+            return found.take(pa.array(places))
 
         if self._segments is None:
             return of(self._store, keys)

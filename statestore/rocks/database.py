@@ -31,6 +31,7 @@ from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.iterator import Flat
 from statestore.rocks import files
+from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import LockHeld, translated
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, cut
@@ -308,6 +309,13 @@ class Database(Base):
             self._require_open()
             known = [name for name in spaces if name in self._families]
             return View({name: self._hold(Pinned(self._families[name], self.folder)) for name in known})
+
+    def cursor(self, space: str) -> Cursor:
+        """An iterator over an existing space as it is now. Release it: it holds on to old data."""
+        self._require_open()
+        cursor = Cursor(self._families[space], self.folder)
+        self._hold(cursor)
+        return cursor
 
     def estimate(self, space: str) -> int:
         return self.property(space, "estimate-num-keys")

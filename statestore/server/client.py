@@ -8,6 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.flight as flight
 
@@ -93,6 +94,11 @@ class StoreClient:
         """
         return self.act("commit", task=task, epoch=epoch, batch=batch, attempt=attempt, plan=plan, ends=dict(ends))
 
+    def commit_load(self, task: str, *, epoch: int, batch: int, attempt: int) -> float:
+        """The expected duration of a staged attempt's transaction, as a multiple of what the transaction timeout allows."""
+        load: float = self.act("commit-load", task=task, epoch=epoch, batch=batch, attempt=attempt)["load"]
+        return load
+
     def snapshot(self, task: str) -> dict[str, Any]:
         """Take a snapshot of the task's committed version now; gives how it went."""
         return self.act("snapshot", task=task)
@@ -142,7 +148,9 @@ class StoreClient:
             writer.done_writing()
             found = reader.read_all()
             writer.close()
-        return found
+        is_ordered = found.schema.metadata[b"is_ordered"] == b"True"
+        found = found.replace_schema_metadata()
+        return found if is_ordered else _in_range_order(found, limit)
 
     def entries(self, task: str, **command: Any) -> Iterator[pa.RecordBatch]:
         """Entries of the task's store as batches of key and stored value."""
@@ -150,6 +158,15 @@ class StoreClient:
             reader = self._client.do_get(flight.Ticket(self._command(task=task, **command)), self._options)
             for chunk in reader:
                 yield chunk.data
+
+
+def _in_range_order(found: pa.Table, limit: int | None) -> pa.Table:
+    """Scanned entries sorted by range and key, at most `limit` of each range."""
+    found = found.sort_by([("range", "ascending"), ("key", "ascending")])
+    if limit is None:
+        return found
+    numbers = found.column("range").to_numpy()
+    return found.filter(pa.array(np.arange(len(numbers)) - np.searchsorted(numbers, numbers) < limit))
 
 
 def require_answer(address: Path | str, timeout_s: float) -> None:
@@ -206,9 +223,8 @@ class Writing:
     def finish(self, *, order: Order | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
         """`close`, with the stream time and the changed notes; gives the server's figures of the attempt."""
         with _ours():
-            if order is not None or notes:
-                said = None if order is None else (order.stream_time_ms, order.dropped)
-                self._writer.write_metadata(protocol.dumps(order=said, notes=dict(notes or {})))
+            said = None if order is None else (order.stream_time_ms, order.dropped)
+            self._writer.write_metadata(protocol.dumps(order=said, notes=dict(notes or {})))
             self._writer.done_writing()
             figures = protocol.loads(self._reader.read_chunk().app_metadata)
             self._writer.close()

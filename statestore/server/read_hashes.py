@@ -19,19 +19,21 @@ Read = Callable[[pa.BinaryArray], pa.BinaryArray]
 
 
 class CommittedHashes:
-    """Those of the keys that `add` was given."""
+    """Those of the keys that `add` was given, up to `bytes_max` of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = 1 << 30) -> None:
+        self._bytes_max, self._bytes = bytes_max, 0
         self._keys: list[pa.BinaryArray] = []
         self._hashes: list[Hashes] = []
 
     def clear(self) -> None:
         """Forget what was read, when another version is committed or another attempt begins to read."""
-        self._keys, self._hashes = [], []
+        self._keys, self._hashes, self._bytes = [], [], 0
 
     def add(self, keys: pa.BinaryArray, states: pa.BinaryArray) -> None:
         """These states are committed."""
-        if len(keys):
+        self._bytes += keys.nbytes + 8 * len(keys)
+        if len(keys) and self._bytes <= self._bytes_max:
             self._keys.append(keys)
             self._hashes.append(column_hashes(keys, states))
 

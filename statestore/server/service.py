@@ -3,7 +3,7 @@
     do_exchange  read    keys in, committed states out, batch by batch
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
-    do_action    open, close, commit, snapshot, figures, ping
+    do_action    open, close, commit-load, commit, snapshot, figures, ping
     do_get       entries of a store, for queries
 
 One process per core: two tasks in one interpreter compete for it. Where it listens and who may call, `server/transport.py` says.
@@ -40,18 +40,18 @@ from statestore.config import (
     UncommittedConfig,
 )
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
-from statestore.failpoints import reach
 from statestore.integrity import column_hashes
 from statestore.kafka import messages
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreMeter
-from statestore.log.batch_log import BatchesLog, Order
+from statestore.log.batch_log import BatchesLog
 from statestore.runtime import allocator, logs
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.server import protocol, transport
 from statestore.server.fencing import require_newest
-from statestore.server.staging import SCANNED, Staged
+from statestore.server.staging import SCANNED
 from statestore.server.task import Task
+from statestore.server.write_stream import stage_part
 from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
 from statestore.store import Isolation
@@ -167,44 +167,22 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             writer.write_with_metadata(answer, protocol.dumps(token=token, stream_time_ms=stream_time_ms))
 
     def _scan(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
-        ranges = [chunk.data for chunk in _sent(reader)]
-        # Read before anything is sent: a client that stalls must not hold the task's lock.
-        found = list(task.scan(ranges[0], token=command["token"], limit=command["limit"]))
-        writer.begin(SCANNED)
-        for start in range(0, len(found), _QUERY_ROWS):
-            writer.write_batch(pa.record_batch(list(zip(*found[start : start + _QUERY_ROWS], strict=True)), SCANNED))
+        ranges = pa.Table.from_batches([chunk.data for chunk in _sent(reader)])
+        with task.scan(ranges, token=command["token"], limit=command["limit"]) as scan:
+            writer.begin(SCANNED.with_metadata({"is_ordered": str(scan.is_ordered)}))
+            for piece in scan:
+                writer.write_batch(piece)
 
     def _write(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
-        if command["batch"] <= task.committed_batch:
-            for _ in _sent(reader):
+        chunks = _sent(reader)
+        try:
+            is_committed = command["batch"] <= task.committed_batch
+            answer = {"rows": 0} if is_committed else stage_part(task, command, chunks)
+        finally:
+            # A client that is still sending would see a broken stream in place of the answer or the error.
+            for _ in chunks:
                 pass
-            writer.write_metadata(protocol.dumps(already=True, rows=0))
-            return
-        order = None if command["order"] is None else Order(*command["order"])
-        part, parts = command.get("part", (0, 1))
-        staged = task.begin_stage(
-            batch=command["batch"], attempt=command["attempt"], token=command["token"], order=order, parts=parts
-        )
-        for chunk in _sent(reader):
-            if chunk.data is not None:
-                task.check_stage(chunk.data)
-                with staged.adding:
-                    staged.add(chunk.data)
-                reach("stage.in-stream")
-            elif chunk.app_metadata is not None:
-                with staged.adding:
-                    _take_trailer(staged, protocol.loads(chunk.app_metadata))
-        staged.parts.add(part)
-        if part < parts - 1:
-            reach("stage.part-closed")
-            writer.write_metadata(protocol.dumps(already=False, rows=staged.rows))
-            return
-        if len(staged.parts) < parts:
-            raise Unavailable("a part of the attempt is missing; the batch will be retried", task=task.spec.name)
-        is_staged = not staged.is_empty
-        figures = {"changed": staged.changed_rows, "dead": len(staged.dead), "late": (staged.order or Order()).dropped}
-        task.close_stage(staged)
-        writer.write_metadata(protocol.dumps(already=False, rows=staged.rows, is_staged=is_staged, **figures))
+        writer.write_metadata(protocol.dumps(already=is_committed, **answer))
 
     def _act(self, name: str, command: dict[str, Any]) -> dict[str, Any]:
         match name:
@@ -217,6 +195,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 fields = {name: command[name] for name in ("batch", "attempt", "plan", "ends")}
                 now = task.commit(**fields)
                 return {"committed_now": now, "apply_s": task.apply_s}
+            case "commit-load":
+                return {"load": self._task_of(command).commit_load(batch=command["batch"], attempt=command["attempt"])}
             case "snapshot":
                 return self._snapshot(self._task(command))
             case "figures":
@@ -275,6 +255,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             transactions=config.transactions,
             snapshots=self._snapshots,
             reader=self._reader,
+            uncommitted=config.uncommitted,
         )
         meter = self._restoring[spec.name] = RestoreMeter(task=spec.name)
         try:
@@ -335,14 +316,6 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             self._snapshotter.close()
         for task in list(self._tasks.values()):
             task.close()
-
-
-def _take_trailer(staged: Staged, trailer: dict[str, Any]) -> None:
-    """What a part says after its rows: its changed notes, the stream time and its late rows."""
-    staged.notes |= trailer["notes"]
-    if trailer["order"] is not None:
-        before, (stream_time_ms, late) = staged.order or Order(), trailer["order"]
-        staged.order = Order(max(before.stream_time_ms, stream_time_ms), before.dropped + late)
 
 
 def _require_not_older(task: Task, command: dict[str, Any]) -> None:

@@ -49,8 +49,8 @@ class Steps:
 
     def _append(self, position: Position, at_ms: int) -> None:
         offsets = {name: at.offset for name, at in position.stores.items()}
-        step = Step(position.batch, offsets, at_ms, position.ends, position.order)
-        numbers = 1 + len(position.ends)
+        step = Step(position.batch, offsets, at_ms, position.ends, position.order, position.notes)
+        numbers = 1 + len(position.ends) + len(position.notes or ())
         self._steps.append(_Kept(step.batch, numbers, step.encode()))
         self._numbers += numbers
         while self._numbers > _NUMBERS_MAX and len(self._steps) > 1:

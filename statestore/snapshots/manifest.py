@@ -41,7 +41,8 @@ class Step:
     """One committed batch: the changelogs' next offsets after it, by store, and when it was applied, in ms.
 
     `ends` are the input's next offsets after it, by source partition; empty where they were not recorded. `order` is None
-    for tasks that do not take their records one after the other, and where it was not recorded.
+    for tasks that do not take their records one after the other, and where it was not recorded. `notes` are the
+    operators' integers after the batch; the field is left out of the JSON when there are none.
     """
 
     batch: int
@@ -49,6 +50,7 @@ class Step:
     at_ms: int
     ends: dict[str, int] = field(default_factory=dict)
     order: Order | None = None
+    notes: dict[str, int] | None = None
 
     def encode(self) -> bytes:
         """As a manifest has it: a seventh of what the object and its dicts take."""
@@ -116,7 +118,11 @@ def parse(body: bytes, key: str) -> Manifest:
 
 
 def _json(found: Step | Manifest) -> bytes:
-    return json.dumps(asdict(found), separators=(",", ":")).encode()
+    return json.dumps(asdict(found, dict_factory=_without_empty_notes), separators=(",", ":")).encode()
+
+
+def _without_empty_notes(fields: list[tuple[str, Any]]) -> dict[str, Any]:
+    return {name: value for name, value in fields if value or name != "notes"}
 
 
 def _step(fields: dict[str, Any]) -> Step:

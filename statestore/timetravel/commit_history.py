@@ -100,4 +100,4 @@ def _beginning(store: str) -> Step:
 
 def _step(one: Recorded) -> Step:
     offsets = {name: at.offset for name, at in one.position.stores.items()}
-    return Step(one.position.batch, offsets, one.at_ms, one.position.ends, one.position.order)
+    return Step(one.position.batch, offsets, one.at_ms, one.position.ends, one.position.order, one.position.notes)

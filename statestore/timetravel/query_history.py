@@ -96,6 +96,11 @@ class Cut:
             raise OutOfReach("stream time at this batch is no longer known", batch=self.batch, tasks=sorted(unknown))
         return orders
 
+    def notes(self) -> dict[int, dict[str, int]]:
+        """The operators' notes after the batch, by task number, for the tasks that have any."""
+        steps = {past.spec.number: past.known.at(self.batch) for past in self.tasks}
+        return {number: step.notes for number, step in steps.items() if step is not None and step.notes}
+
     def out_of_reach(self, error: OutOfReach) -> OutOfReach:
         """The error with the nearest batches of all tasks, before and after."""
         ranges = [task.reachable(self.batch) for task in self.tasks]

@@ -132,12 +132,13 @@ class Rewrite:
         group: str,
         *,
         orders: Mapping[int, Order] | None = None,
+        notes: Mapping[int, dict[str, int]] | None = None,
     ) -> list[Rewritten]:
         """3 and 4. `versions` has each task's new content in the order of its keys; `planned` is the batch that it is.
 
         `records` go into the driver's partition. `orders` say how far each task's records have come in that version;
-        None for a query that does not take them one after the other. Raises `Unavailable` when nothing was changed,
-        `Fenced`.
+        None for a query that does not take them one after the other. `notes` are each task's in that version. Raises
+        `Unavailable` when nothing was changed, `Fenced`.
         """
         orders = {} if orders is None else orders
         # As a task's own commit: what is written where Kafka has lost something hides that.
@@ -147,7 +148,7 @@ class Rewrite:
             done = []
             for task in self._tasks:
                 number = task.spec.number
-                done.append(self._write(task, versions[number], planned, orders.get(number)))
+                done.append(self._write(task, versions[number], planned, orders.get(number), (notes or {}).get(number)))
             self._to_driver({PLANNED: encode(planned), DONE: encode_fields(batch=planned.batch), **records})
             ends = {(r.topic, r.partition): r.end for r in planned.ranges}
             self._producer.send_offsets(group, ends)
@@ -184,7 +185,9 @@ class Rewrite:
                 on_offset=None if offsets is None else offsets.append,
             )
 
-    def _write(self, task: Task, version: Iterator[Entry], planned: Planned, order: Order | None) -> Rewritten:
+    def _write(
+        self, task: Task, version: Iterator[Entry], planned: Planned, order: Order | None, notes: dict[str, int] | None
+    ) -> Rewritten:
         """One task's difference and position."""
         spec, store = task.spec, task.spec.store
         following = [task.changelog_offset()]
@@ -216,8 +219,8 @@ class Rewrite:
             puts, deletes = puts + (value is not None), deletes + (value is None)
         self._producer.flush()
         at = {store.name: ChangelogPosition(store.changelog_topic_id, following[0])}
-        ends = {str(r.partition): r.end for r in planned.ranges}
-        position = Position(planned.batch, self._epoch, self._plan, at, ends, order, digest.digest)
+        ends = {str(r.slot): r.end for r in planned.ranges}
+        position = Position(planned.batch, self._epoch, self._plan, at, ends, order, digest.digest, notes)
         self._producer.produce(spec.batches_topic, key=POSITION, value=encode(position), partition=spec.number)
         reach("rewrite.position-sent")
         return Rewritten(spec.name, puts, deletes)

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from itertools import islice
 
 from statestore.failpoints import reach
-from statestore.spaces.base import Change, Changes
+from statestore.spaces.base import Change, ChangeColumns, Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction
-from statestore.transactions.indexed_batch import IndexedBatchTransaction
+from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES, IndexedBatchTransaction
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
 
 _CHUNK = 10_000
@@ -26,7 +26,7 @@ class AutoTransaction(Transaction):
 
     def __init__(self, large: SecondaryStoreTransaction, *, uncommitted_bytes_max: int) -> None:
         super().__init__(large.store, large.base)
-        self._bytes_max = uncommitted_bytes_max
+        self.bytes_max = uncommitted_bytes_max
         self._large = large
         self._small = IndexedBatchTransaction(self.store, self.base)
         self._active: Transaction = self._small
@@ -66,6 +66,10 @@ class AutoTransaction(Transaction):
 
     def put_all(self, space: str, changes: Changes) -> None:
         """In chunks, since a single call may bring more than memory should hold."""
+        if isinstance(changes, ChangeColumns) and len(changes) * ENTRY_OVERHEAD_BYTES <= self.bytes_max:
+            self._active.put_all(space, changes)
+            self._keep_bound()
+            return
         rest: Iterator[Change] = iter(changes)
         while chunk := list(islice(rest, _CHUNK)):
             self._active.put_all(space, chunk)
@@ -96,10 +100,13 @@ class AutoTransaction(Transaction):
         )
 
     def _keep_bound(self) -> None:
-        if self._active is self._small and self._small.memory_bytes > self._bytes_max:
-            self._spill()
+        if self._active is self._small and self._small.memory_bytes > self.bytes_max:
+            self.spill()
 
-    def _spill(self) -> None:
+    def spill(self) -> None:
+        """Continue the open transaction in the secondary store."""
+        if self.spilled:
+            return
         try:
             self._move()
         except BaseException:

@@ -69,7 +69,7 @@ class SecondaryStoreTransaction(Transaction):
     ) -> None:
         super().__init__(store, base)
         self._folder = folder / f"{store}.uncommitted"
-        self._commit_file = CommitFile(folder / f"{store}.commit")
+        self.commit_file = CommitFile(folder / f"{store}.commit")
         self._config = config
         self._copy_bytes_max = copy_bytes_max
         self._temporary: Database | None = None
@@ -159,10 +159,15 @@ class SecondaryStoreTransaction(Transaction):
         self, space: str, keys: list[bytes], isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[bytes | None]:
         def read(base: Database | View) -> list[bytes | None]:
-            found = [self._find(space, key, isolation) for key in keys]
-            open_keys = [key for key, (decided, _) in zip(keys, found, strict=True) if not decided]
-            rest = iter(base.get_many(space, open_keys))
-            return [value if decided else next(rest) for decided, value in found]
+            if isolation is Isolation.READ_COMMITTED or self._temporary is None:
+                return base.get_many(space, keys)
+            # The ranges are taken first, as in `_find`.
+            ranges = self._ranges.get(space)
+            raws = self._temporary.get_many(space, keys)
+            if ranges is not None:
+                raws = [raw or (_DELETE if ranges.cover(key) else None) for key, raw in zip(keys, raws, strict=True)]
+            rest = iter(base.get_many(space, [key for key, raw in zip(keys, raws, strict=True) if raw is None]))
+            return [next(rest) if raw is None else _decode(raw) for raw in raws]
 
         return self._steady(read)
 
@@ -231,7 +236,7 @@ class SecondaryStoreTransaction(Transaction):
         self._temporary.flush()
         reach("secondary.synced")
         # 2
-        self._commit_file.write(about)
+        self.commit_file.write(about)
         reach("secondary.commit-file-written")
         self._finish(about)
 
@@ -252,7 +257,7 @@ class SecondaryStoreTransaction(Transaction):
         self._turn += 1
         view.close()
         # 5
-        self._commit_file.delete()
+        self.commit_file.delete()
         reach("secondary.commit-file-deleted")
         # 6
         self._empty()
@@ -280,7 +285,7 @@ class SecondaryStoreTransaction(Transaction):
 
     def rollback(self) -> None:
         """Forget the changes; under a commit file they are committed already, and this finishes the commit."""
-        if self._commit_file.path.exists():
+        if self.commit_file.path.exists():
             self.recover()
         else:
             self._empty()
@@ -295,14 +300,14 @@ class SecondaryStoreTransaction(Transaction):
         self._turn += 1
 
     def recover(self) -> None:
-        metadata = self._commit_file.read()
+        metadata = self.commit_file.read()
         if metadata is None:
             self._discard()
             return
         if self._temporary is None and not self._folder.exists():
-            raise TaskCorrupted("the commit file's temporary store is missing", path=self._commit_file.path)
+            raise TaskCorrupted("the commit file's temporary store is missing", path=self.commit_file.path)
         if self._opened().get(_RANGES, _COMMIT) != metadata.to_bytes():
-            raise TaskCorrupted("the temporary store does not match its commit file", path=self._commit_file.path)
+            raise TaskCorrupted("the temporary store does not match its commit file", path=self.commit_file.path)
         reach("secondary.roll-forward")
         self._read_ranges()
         self._finish(metadata)
@@ -334,7 +339,7 @@ class SecondaryStoreTransaction(Transaction):
 
     def close(self) -> None:
         """Uncommitted changes go, except under a commit file: then the next opening finishes."""
-        if not self._commit_file.path.exists():
+        if not self.commit_file.path.exists():
             self._discard()
         elif self._temporary is not None:
             self._temporary.close()

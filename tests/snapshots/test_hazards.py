@@ -199,7 +199,7 @@ def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
         assert found.checkpoint is not None
         return replace(found, now_ms=found.checkpoint.written_at_ms + found.delete_retention_ms - 1)
 
-    monkeypatch.setattr("statestore.server.task.gather", nearly_too_old)
+    monkeypatch.setattr("statestore.server.opening.gather", nearly_too_old)
     with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     assert not world.spec.folder.exists()

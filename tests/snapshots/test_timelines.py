@@ -69,7 +69,7 @@ def before_listing(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object
             still.pop()()
         return with_snapshots(*about, patience_s=patience_s)
 
-    monkeypatch.setattr("statestore.server.task.with_snapshots", listed)
+    monkeypatch.setattr("statestore.server.opening.with_snapshots", listed)
 
 
 def test_an_owner_that_was_paused_deletes_no_snapshot_of_the_newer_one(
@@ -102,7 +102,7 @@ def test_an_owner_deletes_nothing_once_a_newer_driver_has_started(
     lose_disk(world)
     epoch = world.start_driver()
     before_listing(monkeypatch, world.start_driver)
-    monkeypatch.setattr("statestore.server.task.BringUp", partial(BringUp, epoch=epoch))
+    monkeypatch.setattr("statestore.server.opening.BringUp", partial(BringUp, epoch=epoch))
     world.task = Task(world.spec, epoch, world.kafka, ROCKS, transactions=True, snapshots=world.snapshots)
     with pytest.raises(Fenced, match="a newer driver owns the task"):
         world.task.open()

@@ -99,7 +99,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
 def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
     windowed: TaskWorld, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: str
 ) -> None:
-    monkeypatch.setattr("statestore.server.task.EXPIRED_AT_ONCE", 4)
+    monkeypatch.setattr("statestore.server.task_store.EXPIRED_AT_ONCE", 4)
     world, late = windowed, BEGIN + 9 * MINUTE
     world.open()
     # Six windows in each of two segments.

@@ -12,7 +12,6 @@ from statestore.columnar.murmur2 import partitions_of
 from statestore.config import StoreSpec
 from statestore.layouts.window import pack
 from statestore.local.placement import Placement
-from statestore.spaces.base import ChangeColumns
 from statestore.spaces.memory import MemoryBase
 
 MINUTE = 60_000
@@ -85,8 +84,8 @@ def test_columns_lie_where_their_rows_do(windows: list[tuple[bytes, int]], now: 
     column = pa.array([pack(b"not", 1), *keys, pack(b"none", MINUTE)], pa.binary()).slice(1)
     changes = [(key, None if n % 5 == 4 else b"%d" % n) for n, key in enumerate(keys)]
     placed = WINDOWED.placed(changes)
-    found = WINDOWED.placed_lists(ChangeColumns.of(changes), column.slice(0, len(keys)))
-    assert placed == {space: list(its) for space, its in found.items()}
+    found = WINDOWED.placed_arrays(column.slice(0, len(keys)), pa.array([value for _, value in changes], pa.binary()))
+    assert placed == {space: list(zip(*(c.to_pylist() for c in its), strict=True)) for space, its in found.items()}
     base = MemoryBase()
     base.write(placed)
     assert [base.get(WINDOWED.space(key), key) for key in column.to_pylist()] == WINDOWED.states(

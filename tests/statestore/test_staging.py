@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import tempfile
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +17,8 @@ from statestore.columnar.columns import Timed
 from statestore.errors import InvalidInput
 from statestore.layouts import timestamped
 from statestore.log.batch_log import Order
-from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA, Staged
+from statestore.server.attempts import Staged
+from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA
 
 STREAM_TIME_MS = 99
 DEAD = json.dumps({"reason": "bad", "topic": "t", "partition": 0, "offset": 1, "timestamp_ms": 5})
@@ -49,8 +52,8 @@ def is_live(key: bytes) -> bool:
     return not key.startswith(b"expired")
 
 
-def staged_of(batches: list[list[Row]]) -> Staged:
-    staged = Staged(0, 1, 2, Order(STREAM_TIME_MS, 0))
+def staged_of(batches: list[list[Row]], bytes_max: int = 1 << 20) -> Staged:
+    staged = Staged(0, 1, 2, Order(STREAM_TIME_MS, 0), folder=Path(tempfile.gettempdir()), bytes_max=bytes_max)
     for rows in batches:
         staged.add(pa.RecordBatch.from_pylist([row._asdict() for row in rows], schema=SCHEMA))
     return staged
@@ -62,29 +65,24 @@ def timed(batches: list[pa.RecordBatch]) -> list[Timed]:
     return [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
 
 
-@given(BATCHES, st.booleans())
-def test_rows_are_taken_apart_in_their_order(batches: list[list[Row]], expires: bool) -> None:
-    staged = staged_of(batches)
+@given(BATCHES, st.booleans(), st.sampled_from([0, 150, 1 << 20]))
+def test_rows_are_taken_apart_in_their_order(batches: list[list[Row]], expires: bool, bytes_max: int) -> None:
+    staged = staged_of(batches, bytes_max)
     rows = [row for batch in batches for row in batch]
     assert staged.rows == len(rows)
-    assert len(staged.dead) == sum(row.dead is not None for row in rows)
-    assert timed(staged.outputs) == [(row.key, row.value, row.time_ms) for row in rows if row.emit != EMIT_NOTHING]
+    assert staged.dead.rows == sum(row.dead is not None for row in rows)
+    assert timed(list(staged.outputs)) == [
+        (row.key, row.value, row.time_ms) for row in rows if row.emit != EMIT_NOTHING
+    ]
     expected: list[Timed] = [
         (row.key, row.state or None, row.time_ms) for row in rows if row.dead is None and row.state is not None
     ]
     if expires:
         staged.keep(lambda keys: np.array([is_live(key) for key in keys.to_pylist()], np.bool_))
-        staged.expired = [b"expired", b"expired too"]
+        staged.expire(pa.array([b"expired"]), STREAM_TIME_MS)
         expected = [change for change in expected if is_live(change[0] or b"")]
-    assert [(key, state) for key, state, _ in expected] == list(zip(staged.keys, staged.states, strict=True))
-    gone: list[Timed] = [(key, None, STREAM_TIME_MS) for key in staged.expired]
+    gone: list[Timed] = [(b"expired", None, STREAM_TIME_MS)] if expires else []
     assert timed(list(staged.changelog())) == expected + gone
-    assert staged.keys == staged.key_column.to_pylist()
-    assert staged.changes == len(expected + gone)
-    newest = dict(zip(staged.keys, staged.states, strict=True))
-    columns = staged.changed_columns(len(newest))
-    pairs = [pair for keys, states in columns for pair in zip(keys.to_pylist(), states.to_pylist(), strict=True)]
-    assert sorted(newest.items()) == sorted(pairs), "each key once, with its last state"
 
 
 def test_a_dead_letter_without_an_origin_is_refused() -> None:

@@ -9,7 +9,7 @@ import pytest
 from statestore.errors import Unavailable
 from statestore.server.task import Task, TaskState
 from tests.statestore.conftest import ONE, TWO
-from tests.support.task import TaskWorld, commit_batch
+from tests.support.task import TaskWorld, commit_batch, stage_rows, state_rows
 
 
 def memory_is_short(*_: Any, **__: Any) -> None:
@@ -36,7 +36,7 @@ def test_half_of_an_attempt_is_not_committed_as_another(world: TaskWorld, monkey
     with monkeypatch.context() as patch:
         patch.setattr(task.store, "put_all", memory_is_short)
         with pytest.raises(MemoryError):
-            task.close_stage(task.begin_stage(batch=1, attempt=2, token=task.token))
+            stage_rows(task, [state_rows({TWO: b"half"})])
     with pytest.raises(Unavailable, match="attempt is not staged"):
         task.commit(batch=1, attempt=1, plan="p")
     commit_batch(task, 1, {TWO: b"2"}, plan="p", ends={})

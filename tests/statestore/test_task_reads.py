@@ -214,15 +214,15 @@ def test_an_attempt_that_is_made_again_does_not_hold_what_the_one_before_has_rea
     made: list[Watched] = []
 
     class Watched(CommittedHashes):
-        def __init__(self) -> None:
-            super().__init__()
+        def __init__(self, bytes_max: int) -> None:
+            super().__init__(bytes_max)
             made.append(self)
 
         @property
         def held(self) -> int:
             return sum(map(len, self._keys))
 
-    monkeypatch.setattr(module, "CommittedHashes", Watched)
+    monkeypatch.setattr("statestore.server.task_store.CommittedHashes", Watched)
     driver = Driver(world, client)
     for _ in range(3):
         driver.stage(0, OLD, OLD_ORDER)

@@ -36,6 +36,7 @@ def run_child(
         "name": world.spec.pipeline,
         "folder": str(world.spec.folder.parent),
         "config": asdict(present(world.config)),
+        "uncommitted": asdict(world.uncommitted),
         "retention_ms": world.spec.store.retention_ms,
     }
     text = "\n".join(json.dumps(line) for line in (about, *steps)) + "\n"

@@ -5,14 +5,22 @@ from __future__ import annotations
 import shutil
 import struct
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
 
 from statestore.columnar.murmur3 import tasks_of
-from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, SnapshotConfig, StoreSpec, TaskSpec
+from statestore.config import (
+    KafkaConfig,
+    ObjectsConfig,
+    RocksConfig,
+    SnapshotConfig,
+    StoreSpec,
+    TaskSpec,
+    UncommittedConfig,
+)
 from statestore.kafka.admin import Admin, Topic
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
@@ -83,6 +91,7 @@ class TaskWorld:
         rocks: RocksConfig = ROCKS,
     ) -> None:
         self.rocks = rocks
+        self.uncommitted = UncommittedConfig()
         self.kafka = KafkaConfig(kafka, request_timeout_s=20)
         self.admin = Admin(self.kafka)
         self.reader = Reader(self.kafka)
@@ -128,7 +137,13 @@ class TaskWorld:
         """A new driver's server owns the task; gives how its recovery went."""
         self.close()
         self.task = Task(
-            self.spec, self.start_driver(), self.kafka, self.rocks, transactions=True, snapshots=self.snapshots
+            self.spec,
+            self.start_driver(),
+            self.kafka,
+            self.rocks,
+            transactions=True,
+            snapshots=self.snapshots,
+            uncommitted=self.uncommitted,
         )
         return self.task.open()
 
@@ -215,7 +230,7 @@ class TaskWorld:
             planned = Planned(before.batch + 1, PLAN, self._ranges(cut.ends()))
             entries = {self.spec.number: Placement(self.spec.store).scan(database.database)}
             orders = None if self.spec.store.retention_ms is None else cut.orders()
-            return rewrite.commit(entries, planned, {}, f"{self.spec.pipeline}-q", orders=orders)[0]
+            return rewrite.commit(entries, planned, {}, f"{self.spec.pipeline}-q", orders=orders, notes=cut.notes())[0]
         finally:
             rewrite.close()
             database.close()
@@ -304,6 +319,33 @@ def commit_batch(
     staged.add(rows)
     task.close_stage(staged)
     assert task.commit(batch=batch, attempt=1, plan=plan, ends=ends)
+
+
+def state_rows(changes: Changes, *, time_ms: int = 1, results: bool = False) -> pa.RecordBatch:
+    """Rows that set each key, or delete it for None. With `results` each value is a result too."""
+    count, stamp = len(changes), _TIME.pack(time_ms)
+    states = [b"" if value is None else stamp + value for value in changes.values()]
+    values = list(changes.values()) if results else [None] * count
+    return pa.record_batch(
+        [list(changes), states, [time_ms] * count, [int(results)] * count, values, [None] * count], schema=SCHEMA
+    )
+
+
+def stage_rows(task: Task, batches: Iterable[pa.RecordBatch], order: Order | None = None, **notes: int) -> int:
+    """Stage the next batch of a task; gives its number."""
+    staged = task.begin_stage(batch=task.committed_batch + 1, attempt=1, token=task.token)
+    for rows in batches:
+        task.check_stage(rows)
+        staged.add(rows)
+    staged.end_part(0, order, notes)
+    task.close_stage(staged)
+    return staged.batch
+
+
+def commit_rows(task: Task, batches: Iterable[pa.RecordBatch], order: Order | None = None, **notes: int) -> None:
+    """Stage and commit the next batch of a task."""
+    batch = stage_rows(task, batches, order, **notes)
+    assert task.commit(batch=batch, attempt=1, plan=PLAN, ends={"0": batch + 1})
 
 
 def stage_windows(task: Task, windows: Mapping[tuple[bytes, int], bytes], order: Order | None) -> int:

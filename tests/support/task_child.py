@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from statestore.config import ObjectsConfig, SnapshotConfig
+from statestore.config import ObjectsConfig, SnapshotConfig, UncommittedConfig
 from statestore.snapshots.collect import collect
 from tests.support.task import TaskWorld
 
@@ -22,6 +22,7 @@ def main() -> None:
     config = SnapshotConfig(**{**about["config"], "objects": ObjectsConfig(**about["config"]["objects"])})
     world = TaskWorld(about["kafka"], about["name"], Path(about["folder"]), config)
     world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=about["retention_ms"]))
+    world.uncommitted = UncommittedConfig(**about["uncommitted"])
     for line in sys.stdin:
         print(json.dumps(do(world, json.loads(line)), default=str), file=sys.__stdout__, flush=True)
 

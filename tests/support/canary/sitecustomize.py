@@ -48,7 +48,7 @@ def _uncommitted_batch_applied() -> None:
     def close_stage(self, staged):  # type: ignore[no-untyped-def]
         checkpoint = self._database.checkpoint() or Checkpoint(-1)
         space, entries = self._database.entries(checkpoint)
-        changes = zip(staged.keys, staged.states, strict=True)
+        changes = [(row["key"], row["value"]) for rows in staged.changes for row in rows.to_pylist()]
         self._database.database.write({self.spec.store.name: changes, space: entries})
         original(self, staged)
 

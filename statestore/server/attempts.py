@@ -1,0 +1,180 @@
+"""What an attempt of a batch has sent for one task. None of it is visible before the task commits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from threading import Lock
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from statestore.columnar.columns import RECORDS
+from statestore.log.batch_log import Order
+from statestore.server.dead_letter import dead_letter
+from statestore.server.spool import SpillFile, Spool
+from statestore.server.staging import ADDRESSED, EMIT_NOTHING
+
+_DEAD = pa.schema([("dead", pa.string())])
+# Unfinished attempts that a task keeps. Tasks of a failed Spark job may still be sending beside the retry.
+_UNFINISHED_MAX = 3
+Live = Callable[[pa.BinaryArray], npt.NDArray[np.bool_]]
+
+
+class Staged:
+    """One attempt. It holds about `bytes_max` of rows in memory and the rest in a file in `folder`.
+
+    order: the task's stream time after the attempt, and its number of late records.
+    changes: state changes as `RECORDS`. Each value begins with its timestamp, and null deletes.
+    expired: tombstones of the windows that the batch expires.
+    outputs, addressed: records for the result topic, and rows that name their own topic.
+    """
+
+    def __init__(
+        self, batch: int, attempt: int, token: int, order: Order | None = None, *, folder: Path, bytes_max: int
+    ) -> None:
+        self.batch, self.attempt, self.token, self.order = batch, attempt, token, order
+        self.file = SpillFile(folder)
+        self.changes, self.expired, self.outputs = (Spool(RECORDS, self.file) for _ in range(3))
+        self.addressed, self.dead = Spool(ADDRESSED, self.file), Spool(_DEAD, self.file)
+        self.notes: dict[str, int] = {}
+        self.rows = 0
+        self.rows_with_headers = 0
+        # The parts whose streams have begun, and those that are complete.
+        self.begun: set[int] = set()
+        self.ended: set[int] = set()
+        self._live: Live | None = None
+        self._bytes_max = bytes_max
+        self._held_bytes = 0
+        # Parts are sent at the same time.
+        self._lock = Lock()
+
+    @property
+    def spools(self) -> tuple[Spool, ...]:
+        """Everything that the commit sends to Kafka."""
+        return self.changes, self.expired, self.outputs, self.addressed, self.dead
+
+    def add(self, rows: pa.RecordBatch) -> None:
+        """Take one Arrow batch of `SCHEMA` or `ADDRESSED`. Raises `InvalidInput` for a malformed dead letter."""
+        with self._lock:
+            self.rows += len(rows)
+            self._separate(rows)
+            self._hold(rows.nbytes)
+
+    def _separate(self, rows: pa.RecordBatch) -> None:
+        if "topic" in rows.schema.names and rows.column("topic").null_count < len(rows):
+            named = rows.column("topic").is_valid()
+            addressed = rows.filter(pc.and_(named, pc.not_equal(rows.column("emit"), EMIT_NOTHING)))
+            self.addressed.append(addressed)
+            if len(addressed.column("headers").values):
+                self.rows_with_headers += len(addressed)
+            rows = rows.filter(pc.invert(named))
+        keys, states, times, emits, values, dead = (rows.column(number) for number in range(6))
+        if dead.null_count < len(dead):
+            texts = dead.drop_null()
+            for text in texts.to_pylist():
+                dead_letter(text)
+            self.dead.append(pa.RecordBatch.from_arrays([texts], schema=_DEAD))
+            live = dead.is_null()
+            keys, states, times, emits, values = (c.filter(live) for c in (keys, states, times, emits, values))
+        if states.null_count < len(states):
+            changed = states.is_valid()
+            self._change(*(c.filter(changed) if states.null_count else c for c in (keys, states, times)))
+        results = pc.not_equal(emits, EMIT_NOTHING)
+        if results.true_count:
+            columns = [c if results.true_count == len(c) else c.filter(results) for c in (keys, values, times)]
+            self.outputs.append(pa.RecordBatch.from_arrays(columns, schema=RECORDS))
+
+    def _change(self, keys: pa.BinaryArray, states: pa.BinaryArray, times: pa.Int64Array) -> None:
+        deleted = pc.equal(pc.binary_length(states), 0)
+        if deleted.true_count:
+            states = pc.if_else(deleted, pa.scalar(None, pa.binary()), states)
+        self.changes.append(pa.RecordBatch.from_arrays([keys, states, times], schema=RECORDS))
+
+    def _hold(self, size: int) -> None:
+        self._held_bytes += size
+        if self._held_bytes > self._bytes_max:
+            for spool in self.spools:
+                spool.spill()
+            self._held_bytes = 0
+
+    def end_part(self, part: int, order: Order | None, notes: Mapping[str, int]) -> None:
+        """A part is complete. Its changed notes, stream time and late records join those of the other parts."""
+        with self._lock:
+            self.notes |= notes
+            if order is not None:
+                before = self.order or Order()
+                self.order = Order(max(before.stream_time_ms, order.stream_time_ms), before.dropped + order.dropped)
+            self.ended.add(part)
+
+    def expire(self, keys: pa.BinaryArray, time_ms: int) -> None:
+        """Add tombstones for stored keys whose windows have expired."""
+        times = pa.repeat(pa.scalar(time_ms, pa.int64()), len(keys))
+        tombstones = pa.RecordBatch.from_arrays([keys, pa.nulls(len(keys), pa.binary()), times], schema=RECORDS)
+        self.expired.append(tombstones)
+        self._hold(tombstones.nbytes)
+
+    def keep(self, live: Live) -> None:
+        """Leave out the state changes of keys that are not `live`. Their results stay."""
+        self._live = live
+
+    def live_changes(self) -> Iterator[pa.RecordBatch]:
+        """The changes that count, in their order. No batch is empty."""
+        for rows in self.changes:
+            kept = None if self._live is None else self._live(rows.column(0))
+            if kept is None or kept.all():
+                yield rows
+            elif kept.any():
+                yield rows.filter(pa.array(kept))
+
+    def changelog(self) -> Iterator[pa.RecordBatch]:
+        """The records for the changelog. No batch is empty."""
+        yield from self.live_changes()
+        yield from self.expired
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether committing it would change nothing."""
+        return not self.rows and not self.notes and self.order is None
+
+    @property
+    def changed_rows(self) -> int:
+        """The number of state changes or of results, whichever is larger."""
+        return max(self.changes.rows, self.outputs.rows + self.addressed.rows)
+
+
+class Unfinished:
+    """A task's attempts that are being sent. Each part of an attempt has its own stream. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._attempts: dict[tuple[int, int], Staged] = {}
+
+    def join(self, new: Staged, part: int) -> Staged:
+        """The attempt that the part belongs to: the one with the same numbers, or else `new`.
+
+        Attempt numbers start again with a new JVM. So a part that begins twice is of another attempt, which replaces the
+        first: joining them would count rows twice.
+        """
+        key = (new.batch, new.attempt)
+        staged = self._attempts.pop(key, new)
+        if part in staged.begun:
+            staged = new
+        staged.begun.add(part)
+        self._attempts[key] = staged
+        if len(self._attempts) > _UNFINISHED_MAX:
+            del self._attempts[next(iter(self._attempts))]
+        return staged
+
+    def remove(self, staged: Staged) -> bool:
+        """Forget the attempt. False if it had been replaced or dropped."""
+        key = (staged.batch, staged.attempt)
+        if self._attempts.get(key) is not staged:
+            return False
+        del self._attempts[key]
+        return True
+
+    def clear(self) -> None:
+        """Forget all attempts, when the store's version changes."""
+        self._attempts.clear()

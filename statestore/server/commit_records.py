@@ -1,0 +1,111 @@
+"""Sends a staged attempt's records inside the task's open Kafka transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from statestore.columnar.columns import RECORDS
+from statestore.config import TaskSpec
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.kafka.producer import TransactionalProducer, message_bytes
+from statestore.layouts import timestamped
+from statestore.local.placement import Placement
+from statestore.server.attempts import Staged
+from statestore.server.dead_letter import dead_letter
+from statestore.server.spool import footprint, split
+
+# A record of this size fits every topic whose limit nobody has lowered. For a larger one the limit is looked up.
+_SURELY_TAKEN = 500_000
+
+
+class RecordSender:
+    """For one transaction. It waits for delivery whenever `bytes_max` are queued.
+
+    `changelog_offset` is the offset after the last changelog record, once the producer has been flushed.
+    """
+
+    def __init__(
+        self, spec: TaskSpec, producer: TransactionalProducer, admin: Admin, *, changelog_offset: int, bytes_max: int
+    ) -> None:
+        self._spec, self._producer, self._admin, self._bytes_max = spec, producer, admin, bytes_max
+        self._queued_bytes = 0
+        self.changelog_offset = changelog_offset
+
+    def _paced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """The rows, each batch once the queue has room for it."""
+        for rows in split(batches, self._bytes_max):
+            size = footprint(rows)
+            if self._queued_bytes + size > self._bytes_max:
+                self._producer.flush()
+                self._queued_bytes = 0
+                reach("commit.queue-drained")
+            self._queued_bytes += size
+            yield rows
+
+    def changelog(self, staged: Staged) -> None:
+        """Queue the state changes. Only the last record, which gets the highest offset, has a delivery report."""
+        topic, partition = self._spec.store.changelog_topic, self._spec.number
+        last: pa.RecordBatch | None = None
+        for rows in self._paced(staged.changelog()):
+            if last is not None:
+                self._producer.produce_many(topic, last, partition=partition, skip=timestamped.SIZE)
+            self._producer.produce_many(topic, rows.slice(0, len(rows) - 1), partition=partition, skip=timestamped.SIZE)
+            last = rows.slice(len(rows) - 1)
+        if last is not None:
+            key, value, time_ms = (column[0].as_py() for column in last.columns)
+            state = None if value is None else value[timestamped.SIZE :]
+            self._producer.produce(
+                topic, key=key, value=state, timestamp_ms=time_ms, partition=partition, on_offset=self._delivered
+            )
+
+    def _delivered(self, offset: int) -> None:
+        self.changelog_offset = offset + 1
+
+    def outputs(self, staged: Staged, result_partitions: int) -> None:
+        """Queue the results. `result_partitions` matters only for a windowed store."""
+        placement = Placement(self._spec.store)
+        for outputs in self._paced(staged.outputs):
+            for partition, records in placement.results(outputs, result_partitions).items():
+                self._producer.produce_many(self._spec.output_topic, records, partition=partition)
+        for rows in self._paced(staged.addressed):
+            self._addressed(rows)
+
+    def _addressed(self, rows: pa.RecordBatch) -> None:
+        """Rows with the same topic and partition keep their order."""
+        topics, partitions = rows.column("topic"), rows.column("partition").fill_null(-1)
+        if len(rows.column("headers").values):
+            for row, partition in zip(rows.to_pylist(), partitions.to_pylist(), strict=True):
+                headers = [(header["key"], header["value"]) for header in row["headers"] or ()]
+                record = {"key": row["key"], "value": row["value"], "timestamp_ms": row["time_ms"]}
+                self._producer.produce(row["topic"], partition=partition, headers=headers, **record)
+            return
+        records = pa.RecordBatch.from_arrays([rows.column(name) for name in RECORDS.names], schema=RECORDS)
+        for topic in topics.unique():
+            of_topic = pc.equal(topics, topic)
+            for partition in partitions.filter(of_topic).unique():
+                chosen = records.filter(pc.and_(of_topic, pc.equal(partitions, partition)))
+                self._producer.produce_many(topic.as_py(), chosen, partition=partition.as_py())
+
+    def dead_letters(self, staged: Staged) -> None:
+        """Queue the dead letters, cut to fit: a source topic may take larger records, or compress them better."""
+        for rows in self._paced(staged.dead):
+            fits = min(_SURELY_TAKEN, message_bytes(self._admin.config) // 2)
+            for whole in map(dead_letter, rows.column(0).to_pylist()):
+                dead = whole if whole.size < fits else whole.cut(self._letter_bytes_max)
+                self._producer.produce(
+                    self._spec.dead_letter_topic,
+                    key=dead.key,
+                    value=dead.value,
+                    timestamp_ms=dead.timestamp_ms,
+                    headers=dead.headers,
+                )
+
+    @cached_property
+    def _letter_bytes_max(self) -> int:
+        configs = self._admin.configs(self._spec.dead_letter_topic)
+        return min(message_bytes(self._admin.config), int(configs["max.message.bytes"]))

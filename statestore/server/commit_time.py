@@ -1,0 +1,46 @@
+"""Estimates whether a staged attempt can be committed within the transaction timeout."""
+
+from __future__ import annotations
+
+from statestore.server.attempts import Staged
+
+# Rates that a busy machine reaches. Measured transactions correct them.
+_RECORDS_PER_S = 200_000
+_BYTES_PER_S = 20_000_000
+# Dead letters and records with headers are produced one by one.
+_SINGLE_RECORDS_PER_S = 20_000
+# The share of the timeout that a transaction is planned to take at most.
+_SHARE = 0.5
+# A transaction that is far from the limit says more about fixed costs than about rates.
+_TELLING_LOAD = 0.05
+_TELLING_S = 0.01
+_SLOWDOWN_MIN, _SLOWDOWN_MAX = 0.25, 20.0
+
+
+class CommitTime:
+    """For one task."""
+
+    def __init__(self, transaction_timeout_ms: int) -> None:
+        self._limit_s = _SHARE * transaction_timeout_ms / 1000
+        self._slowdown = 1.0
+
+    def load(self, staged: Staged) -> float:
+        """The expected duration of the attempt's transaction as a multiple of the limit. Above 1 it is too long."""
+        return self._slowdown * _nominal_s(staged) / self._limit_s
+
+    def observe(self, staged: Staged, seconds: float, *, is_committed: bool) -> None:
+        """Learn from a transaction. One that failed would have taken at least this long."""
+        nominal_s = _nominal_s(staged)
+        if nominal_s < _TELLING_S or max(self.load(staged), seconds / self._limit_s) < _TELLING_LOAD:
+            return
+        slowdown = min(max(seconds / nominal_s, _SLOWDOWN_MIN), _SLOWDOWN_MAX)
+        if slowdown > self._slowdown:
+            self._slowdown = slowdown
+        elif is_committed:
+            self._slowdown = (self._slowdown + slowdown) / 2
+
+
+def _nominal_s(staged: Staged) -> float:
+    records, size = sum(spool.rows for spool in staged.spools), sum(spool.bytes for spool in staged.spools)
+    singles = staged.dead.rows + staged.rows_with_headers
+    return records / _RECORDS_PER_S + size / _BYTES_PER_S + singles / _SINGLE_RECORDS_PER_S

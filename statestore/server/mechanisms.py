@@ -1,0 +1,59 @@
+"""Chooses between memory and the secondary store for one batch.
+
+A task's stores share one transaction, which makes their commit atomic. So when one store's writes go to the secondary
+store, the other stores' writes of that batch go with them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pyarrow.compute as pc
+
+from statestore.config import StoreSpec, UncommittedConfig
+from statestore.errors import InvalidConfig
+from statestore.layouts.named import store_prefix
+from statestore.server.attempts import Staged
+from statestore.server.spool import footprint
+from statestore.store import TransactionalMechanism
+from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
+
+
+class Mechanisms:
+    """The mechanisms of one task's stores. Raises `InvalidConfig` for an unknown one."""
+
+    def __init__(self, store: StoreSpec, config: UncommittedConfig) -> None:
+        self._bytes_max = config.bytes_max
+        self._default = _mechanism(store.name, config.mechanism)
+        chosen = {store_prefix(name): _mechanism(name, value) for name, value in store.mechanisms if value}
+        self._others = {prefix: mechanism for prefix, mechanism in chosen.items() if mechanism is not self._default}
+
+    def memory_limit(self, staged: Staged) -> int | None:
+        """The memory that the attempt's writes may take; None if they belong in the secondary store."""
+        sizes = self._sizes(staged)
+        if sizes[TransactionalMechanism.SECONDARY_STORE] or sizes[TransactionalMechanism.AUTO] > self._bytes_max:
+            return None
+        return self._bytes_max + sizes[TransactionalMechanism.INDEXED_BATCH]
+
+    def _sizes(self, staged: Staged) -> Counter[TransactionalMechanism]:
+        if not self._others:
+            return Counter({self._default: staged.changes.bytes + ENTRY_OVERHEAD_BYTES * staged.changes.rows})
+        sizes = Counter[TransactionalMechanism]()
+        for rows in staged.changes:
+            rest = rows
+            for prefix, mechanism in self._others.items():
+                matches = pc.starts_with(rest.column(0), prefix)
+                if matches.true_count:
+                    sizes[mechanism] += footprint(rest.filter(matches))
+                    rest = rest.filter(pc.invert(matches))
+            if len(rest):
+                sizes[self._default] += footprint(rest)
+        return sizes
+
+
+def _mechanism(store: str, value: str) -> TransactionalMechanism:
+    try:
+        return TransactionalMechanism(value)
+    except ValueError:
+        hint = f"use one of: {', '.join(each.value for each in TransactionalMechanism)}"
+        raise InvalidConfig("unknown transactional mechanism", store=store, mechanism=value, hint=hint) from None

@@ -1,0 +1,114 @@
+"""Sequences of Arrow batches that move from memory to a temporary file."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import weakref
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
+
+
+class SpillFile:
+    """Arrow IPC messages in an unnamed file of `folder`, so a crash leaves nothing behind. Created by the first write."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._descriptor: int | None = None
+        self.size = 0
+
+    def write(self, rows: pa.RecordBatch) -> tuple[int, int]:
+        """Append a batch; gives its offset and length."""
+        message, offset = memoryview(rows.serialize()), self.size
+        try:
+            if self._descriptor is None:
+                with tempfile.TemporaryFile(dir=self._folder) as file:
+                    self._descriptor = os.dup(file.fileno())
+                weakref.finalize(self, os.close, self._descriptor)
+            while self.size < offset + len(message):
+                self.size += os.pwrite(self._descriptor, message[self.size - offset :], self.size)
+        except OSError as error:
+            raise self._failure(error) from error
+        reach("stage.spilled")
+        return offset, len(message)
+
+    def read(self, offset: int, length: int, schema: pa.Schema) -> pa.RecordBatch:
+        """The batch that `write` put there."""
+        assert self._descriptor is not None
+        try:
+            return pa.ipc.read_record_batch(pa.py_buffer(os.pread(self._descriptor, length, offset)), schema)
+        except OSError as error:
+            raise self._failure(error) from error
+
+    def _failure(self, error: OSError) -> Unavailable:
+        hint = "check the disk of the stores and its free space"
+        return Unavailable("could not spill a batch to disk", folder=self._folder, error=error, hint=hint)
+
+
+class Spool:
+    """Non-empty batches of one schema, in the order in which they were appended."""
+
+    def __init__(self, schema: pa.Schema, file: SpillFile) -> None:
+        self._schema, self._file = schema, file
+        self._spilled: list[tuple[int, int]] = []
+        self._held: list[pa.RecordBatch] = []
+        self.rows = 0
+        self.bytes = 0
+
+    def append(self, rows: pa.RecordBatch) -> None:
+        """Keep the batch in memory until the next `spill`."""
+        if len(rows):
+            self._held.append(rows)
+            self.rows += len(rows)
+            self.bytes += rows.nbytes
+
+    def spill(self) -> None:
+        """Move the batches that are in memory to the file."""
+        self._spilled += [self._file.write(rows) for rows in self._held]
+        self._held = []
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        for offset, length in self._spilled:
+            yield self._file.read(offset, length, self._schema)
+        yield from self._held
+
+
+def footprint(rows: pa.RecordBatch) -> int:
+    """The memory that these rows take as separate entries, in a transaction or in the producer's queue."""
+    size: int = rows.nbytes + ENTRY_OVERHEAD_BYTES * len(rows)
+    return size
+
+
+def split(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.RecordBatch]:
+    """The same rows in batches whose `footprint` is at most `bytes_max`, unless one row is larger."""
+    for rows in batches:
+        if len(rows) <= 1 or footprint(rows) <= bytes_max:
+            yield rows
+        else:
+            half = len(rows) // 2
+            yield from split((rows.slice(0, half), rows.slice(half)), bytes_max)
+
+
+def regrouped(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.RecordBatch]:
+    """`split`, with neighbours joined up to the same size."""
+    group: list[pa.RecordBatch] = []
+    size = 0
+    for rows in split(batches, bytes_max):
+        more = footprint(rows)
+        if group and size + more > bytes_max:
+            yield _joined(group)
+            group, size = [], 0
+        group.append(rows)
+        size += more
+    if group:
+        yield _joined(group)
+
+
+def _joined(group: list[pa.RecordBatch]) -> pa.RecordBatch:
+    return group[0] if len(group) == 1 else pa.concat_batches(group)

@@ -1,0 +1,276 @@
+"""A running task's local store: committed reads, the uncommitted writes of one attempt, and applying them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from threading import Lock
+
+import numpy as np
+import pyarrow as pa
+import structlog
+
+from statestore.columnar.search import ascending
+from statestore.columnar.sort import last_in_order
+from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
+from statestore.errors import TaskCorrupted
+from statestore.failpoints import reach
+from statestore.integrity.checksum import changed, hashed
+from statestore.integrity.column_hashes import column_hashes
+from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.local.placement import AtIsolation, Placement
+from statestore.server.attempts import Staged
+from statestore.server.mechanisms import Mechanisms
+from statestore.server.read_cache import EntryCache
+from statestore.server.read_hashes import CommittedHashes
+from statestore.server.scans import Gaps, RangeScan
+from statestore.server.spool import regrouped
+from statestore.spaces.base import ChangeColumns
+from statestore.store import Entry, Isolation
+from statestore.transactions.auto import AutoTransaction
+from statestore.transactions.secondary_store import COPY_BYTES_MAX
+
+log = structlog.get_logger()
+# Any batch may expire this many windows, however few it writes. That takes a few tenths of a second.
+EXPIRED_AT_ONCE = 100_000
+# A store is scanned for so many keys when it opens. The key count of a larger one starts from RocksDB's estimate.
+COUNTED_KEYS_MAX = 100_000
+# Arrow's binary columns hold less than 2 GiB.
+_PIECE_BYTES_MAX = 1 << 30
+
+
+@dataclass
+class Written:
+    """The effect of an attempt's uncommitted writes.
+
+    digest: the store's checksum after them; None if the store has none. `keys_added` is known only with it.
+    cached: the changed keys and their values, for the read cache; None if they were written in several pieces.
+    """
+
+    digest: str | None
+    keys_added: int = 0
+    cached: list[tuple[pa.BinaryArray, pa.BinaryArray]] | None = field(default_factory=list)
+
+
+class TaskStore:
+    """`entry` and `entries` may be called at any time; the other methods need the task's lock.
+
+    `stream_time_ms` is that of the version in `database`. Keys are counted and hashed only `with_digest`.
+    """
+
+    def __init__(
+        self,
+        spec: TaskSpec,
+        database: TaskDatabase,
+        rocks: RocksConfig,
+        uncommitted: UncommittedConfig,
+        *,
+        stream_time_ms: int,
+        with_digest: bool,
+    ) -> None:
+        self._database = database
+        self._placement = Placement(spec.store)
+        self._mechanisms = Mechanisms(spec.store, uncommitted)
+        self._bytes_max = uncommitted.bytes_max
+        self._with_digest = with_digest
+        secondary = database.secondary_store(spec.store.name, min(COPY_BYTES_MAX, uncommitted.bytes_max // 4))
+        self.transaction = AutoTransaction(secondary, uncommitted_bytes_max=uncommitted.bytes_max)
+        self._committed = AtIsolation(self.transaction, Isolation.READ_COMMITTED)
+        # Held while uncommitted writes are made or rolled back, for the readers who want them.
+        self._writing = Lock()
+        # Stream time by batch, of the stored version and of the one being applied. Replaced, never changed.
+        self._stream_times = {_batch_of(database.checkpoint()): stream_time_ms}
+        self._hashes = CommittedHashes(uncommitted.bytes_max)
+        self._cache = EntryCache(rocks.entry_cache_bytes)
+        self.gaps = Gaps()
+        self._keys = self._count_keys(spec) if with_digest else None
+
+    def _count_keys(self, spec: TaskSpec) -> int | None:
+        """RocksDB's estimate counts each overwritten version of a key too, so a small store is scanned.
+
+        None for a corrupt store: a metric must not fail the open, and the first read that meets the damage handles it.
+        """
+        database = self._database.database
+        spaces = self._placement.spaces(database.spaces())
+        count = 0
+        try:
+            for space in spaces:
+                for keys, _ in database.columns(space, 1 << 20):
+                    count += len(keys)
+                    if count > COUNTED_KEYS_MAX:
+                        return max(count, sum(map(database.estimate, spaces)))
+        except TaskCorrupted as error:
+            log.warning("could not count the store's keys", pipeline=spec.pipeline, task=spec.name, error=str(error))
+            return None
+        return count
+
+    def close(self) -> None:
+        """Drop the uncommitted writes. The database stays open."""
+        self.transaction.close()
+
+    # Reading.
+
+    def forget_reads(self) -> None:
+        """Drop the hashes that earlier attempts have collected."""
+        self._hashes.clear()
+
+    def read(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        """The committed values of the keys. Their hashes are kept for the checksum of the batch that changes them."""
+        states = self._states(keys)
+        if self._with_digest:
+            self._hashes.add(keys, states)
+        return states
+
+    def _states(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        return self._cache.states(keys, partial(self._placement.states, self._committed))
+
+    def scan(self, ranges: pa.Table, limit: int | None) -> RangeScan:
+        """A scan of the version that is committed now, without expired segments. It can be read without the lock."""
+        database = self._database.database
+        spaces = self._placement.spaces(database.spaces())
+        expired = self._placement.expired(spaces, self._stream_times[max(self._stream_times)])
+        cursors = {space: database.cursor(space) for space in spaces if space not in expired}
+        return RangeScan(cursors, ranges, limit, self.gaps.ends)
+
+    def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
+        """The stored value of one stored key."""
+        return self._placement.get_many(AtIsolation(self.transaction, isolation), [key])[0]
+
+    def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
+        """Entries between two stored keys, both included, as they are at the call. Does not wait for a commit."""
+        if isolation is Isolation.READ_COMMITTED:
+            return self._entries(lower, upper, self._committed)
+        with self._writing:
+            return self._entries(lower, upper, AtIsolation(self.transaction, isolation))
+
+    def _entries(self, lower: bytes | None, upper: bytes | None, reader: AtIsolation) -> Iterator[Entry]:
+        if not self._placement.windowed:
+            return self._placement.scan(reader, lower=lower, upper=upper)
+        # Open all segments, and do it again if a commit came in between.
+        while True:
+            checkpoint = self._database.checkpoint(seen_by=self.transaction)
+            # None if two commits came in between.
+            now = self._stream_times.get(_batch_of(checkpoint))
+            if now is None:
+                continue
+            opened = self._placement.scan(reader, lower=lower, upper=upper, stream_time_ms=now)
+            if checkpoint == self._database.checkpoint(seen_by=self.transaction):
+                return opened
+
+    # Writing.
+
+    def write(self, staged: Staged, stream_time_ms: int, digest: str | None) -> Written:
+        """Replace the uncommitted writes with the attempt's. After an error there are none.
+
+        `stream_time_ms` is the task's after the attempt, and `digest` the committed checksum.
+        """
+        with self._writing, ExitStack() as undo:
+            self.transaction.rollback()
+            undo.callback(self.transaction.rollback)
+            if self._placement.windowed:
+                # A window that has expired by the end of the batch is not written at all.
+                staged.keep(partial(self._placement.live, stream_time_ms=stream_time_ms))
+            limit = self._mechanisms.memory_limit(staged)
+            self.transaction.bytes_max = limit or self._bytes_max
+            if limit is None:
+                self.transaction.spill()
+            written, count = Written(digest), 0
+            for piece in regrouped(staged.live_changes(), min(limit or self._bytes_max // 4, _PIECE_BYTES_MAX)):
+                self._write_piece(piece.column(0), piece.column(1), written, is_first=not count)
+                count += len(piece)
+                if limit is None:
+                    reach("stage.in-secondary")
+            self._expire(staged, stream_time_ms, written, most=max(EXPIRED_AT_ONCE, 2 * count))
+            undo.pop_all()
+        return written
+
+    def _write_piece(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: Written, *, is_first: bool) -> None:
+        """Write the last change of each key, in key order: RocksDB and the write buffer are fastest that way."""
+        order = None if ascending(keys) else last_in_order(keys.cast(pa.large_binary()))
+        if written.digest is not None:
+            # In the order of arrival, which is mostly the order in which the keys were read.
+            last = None if order is None or len(order) == len(keys) else pa.array(np.sort(order))
+            self._hash(*(c if last is None else c.take(last) for c in (keys, states)), written, is_first=is_first)
+        if order is not None:
+            keys, states = keys.take(pa.array(order)), states.take(pa.array(order))
+        for space, (its_keys, its_states) in self._placement.placed_arrays(keys, states).items():
+            changes = ChangeColumns(its_keys.to_pylist(), its_states.to_pylist())
+            self.gaps.write(space, changes.keys)
+            self.transaction.put_all(space, changes)
+        written.cached = [(keys, states)] if is_first else None
+
+    def _hash(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: Written, *, is_first: bool) -> None:
+        """Bring the checksum and the key count up to date with changes of distinct keys, before they are written."""
+        assert written.digest is not None
+        if is_first:
+            replaced = self._hashes.of(keys, self._states)
+        else:
+            # An earlier piece may have changed the same key.
+            reader = AtIsolation(self.transaction, Isolation.READ_UNCOMMITTED)
+            replaced = column_hashes(keys, self._placement.states(reader, keys))
+        added = int(column_hashes(keys, states).sum())
+        written.digest = changed(written.digest, added=[added], taken=[int(replaced.sum())])
+        written.keys_added += len(states) - states.null_count - int(np.count_nonzero(replaced))
+
+    def _expire(self, staged: Staged, stream_time_ms: int, written: Written, *, most: int) -> None:
+        """Delete at most `most` stored windows that have expired, oldest segment first.
+
+        The limit lets the transaction end in time. It is at least twice what the batch writes, so expiry keeps up.
+        """
+        if not self._placement.windowed:
+            return
+        for space in self._placement.expired(self._committed.spaces(), stream_time_ms):
+            last = b""
+            for keys, hashes in hashed(islice(self._committed.scan(space), most)):
+                staged.expire(pa.array(keys, pa.binary()), stream_time_ms)
+                if written.digest is not None:
+                    written.digest = changed(written.digest, added=(), taken=hashes)
+                written.keys_added -= len(keys)
+                most -= len(keys)
+                last = keys[-1]
+            if not most:
+                # One range tombstone, which the next batch's scan skips with a seek.
+                self.transaction.delete_range(space, None, last)
+                return
+            self.transaction.drop(space)
+
+    def rollback(self) -> None:
+        """Drop the uncommitted writes."""
+        with self._writing:
+            self.transaction.rollback()
+
+    def apply(self, checkpoint: Checkpoint, stream_time_ms: int, written: Written) -> None:
+        """Make the uncommitted writes and the checkpoint the stored version."""
+        before = max(self._stream_times)
+        # A reader finds the stream time of whichever version it sees.
+        self._stream_times = {before: self._stream_times[before], checkpoint.batch: stream_time_ms}
+        self._hashes.clear()
+        if self.transaction.spilled:
+            self._database.commit_in_steps(self.transaction, checkpoint)
+        else:
+            self.transaction.commit(*self._database.entries(checkpoint))
+        if self._keys is not None:
+            self._keys = max(0, self._keys + written.keys_added)
+        # The cache knows nothing of segments and their expiry.
+        if written.cached is None or self._placement.windowed:
+            self._cache.clear()
+        else:
+            self._cache.put(written.cached)
+
+    def figures(self) -> dict[str, object]:
+        """The store's size: `keys`, `bytes` and `memory`."""
+        database = self._database.database
+        spaces = self._placement.spaces(database.spaces())
+        sizes = ("live-sst-files-size", "size-all-mem-tables")
+        return {
+            "keys": sum(map(database.estimate, spaces)) if self._keys is None else self._keys,
+            "bytes": sum(database.property(space, name) for space in spaces for name in sizes),
+            "memory": database.memory() | {"entry_cache": self._cache.bytes},
+        }
+
+
+def _batch_of(checkpoint: Checkpoint | None) -> int:
+    return -1 if checkpoint is None else checkpoint.batch

@@ -1,0 +1,49 @@
+"""Takes one part of an attempt from a worker: Arrow batches, then a trailer. The last part completes the attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+from statestore.log.batch_log import Order
+from statestore.server import protocol
+from statestore.server.task import Task
+
+
+def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> dict[str, Any]:
+    """Stage the chunks of a WRITE stream; gives the figures for its answer."""
+    part, parts = command["part"]
+    staged = task.begin_stage(
+        batch=command["batch"],
+        attempt=command["attempt"],
+        token=command["token"],
+        order=_order(command["order"]),
+        part=part,
+    )
+    with ExitStack() as undo:
+        undo.callback(task.abandon_stage, staged)
+        for chunk in chunks:
+            if chunk.data is not None:
+                task.check_stage(chunk.data)
+                staged.add(chunk.data)
+                reach("stage.in-stream")
+            else:
+                trailer = protocol.loads(chunk.app_metadata)
+                staged.end_part(part, _order(trailer["order"]), trailer["notes"])
+        # The stream of a worker that died ends like any other, but without the trailer.
+        if not staged.ended.issuperset(range(parts) if part == parts - 1 else [part]):
+            raise Unavailable("a part of the attempt is missing; the batch will be retried", task=task.spec.name)
+        undo.pop_all()
+    if part < parts - 1:
+        reach("stage.part-closed")
+        return {"rows": staged.rows}
+    task.close_stage(staged)
+    figures = {"changed": staged.changed_rows, "dead": staged.dead.rows, "late": (staged.order or Order()).dropped}
+    return {"rows": staged.rows, "is_staged": not staged.is_empty, **figures}
+
+
+def _order(fields: list[int] | None) -> Order | None:
+    return None if fields is None else Order(*fields)
