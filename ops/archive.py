@@ -12,10 +12,11 @@ from pipelines.sources.archive import Archived, archive_each, archive_topic
 def source_topics(registry: Registry, pipeline: str | None) -> list[str]:
     """Topics that queries of the pipeline read, or of all, and that no query writes."""
     rows = registry.pipelines()
-    read = {q.query.source.topic for row in rows if pipeline in (None, row.name) for q in deployed_queries(row)}
+    stages = [q.stage for row in rows if pipeline in (None, row.name) for q in deployed_queries(row)]
+    read = {source.topic for stage in stages for source in stage.inputs}
     if pipeline is not None:
         registry.pipeline(pipeline)
-    return sorted(read - {q.query.output_topic for row in rows for q in deployed_queries(row)})
+    return sorted(read - {q.stage.output.topic for row in rows for q in deployed_queries(row)})
 
 
 def archive_all(topics: list[str], settings: Settings, tell: Progress = lambda _step, _detail: None) -> list[Archived]:

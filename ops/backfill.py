@@ -10,7 +10,7 @@ from typing import Any
 
 from ops import control
 from ops.environment import Progress
-from pipelines.deploy import deployed_queries
+from pipelines.deploy import deployed_chains, sql_queries
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, backfill_queries, require_time_group
 from pipelines.recomputes import DONE, FAILED, RecomputeRow, Recomputes
@@ -53,7 +53,15 @@ class Backfilled:
 
 def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
     """The queries meant: the one that is named, or all that are grouped by time. Raises `InvalidInput`."""
-    queries = [deployed.query for deployed in deployed_queries(registry.pipeline(pipeline))]
+    row = registry.pipeline(pipeline)
+    queries = [deployed.query for deployed in sql_queries(row)]
+    others = deployed_chains(row).keys() - {each.name for each in queries}
+    if not queries or (query or "").lower() in others:
+        raise InvalidInput(
+            "only a SQL aggregation of one source can be backfilled, not a join or a script",
+            pipeline=pipeline,
+            hint=f"to compute everything again, run `rollforward reset {pipeline} --to earliest`",
+        )
     return backfill_queries(queries, () if query is None else (query.lower(),))
 
 

@@ -14,7 +14,7 @@ from itertools import islice
 import structlog
 
 from pipelines.data_starts import record_start
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.deploy import DeployedQuery, sql_queries
 from pipelines.metastore.embedded import for_a_look
 from pipelines.plan.periods import DAY_MS, require_time_group, time_group
 from pipelines.registry import PipelineDefinition, Registry
@@ -32,7 +32,7 @@ KEYS_SAMPLED = 20_000
 def check_start(row: PipelineDefinition, settings: Settings, registry: Registry) -> None:
     """Sample the pipeline's data and store where it begins. A sample that cannot be read is logged and left out."""
     now, settings = time.time(), for_a_look(settings)
-    queries = [deployed for deployed in deployed_queries(row) if time_group(deployed.query) is not None]
+    queries = [deployed for deployed in sql_queries(row) if time_group(deployed.query) is not None]
     if not queries:
         return
     samples = [_source_times(topic, settings) for topic in {deployed.query.source.topic for deployed in queries}]

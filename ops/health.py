@@ -11,8 +11,9 @@ from dataclasses import dataclass
 
 from ops import control
 from ops.snapshots import repositories
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.deploy import DeployedQuery, deployed_chains, source_positions
 from pipelines.plan import Query
+from pipelines.plan.stage import Stage, stage_of
 from pipelines.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.kafka.admin import Admin
@@ -37,21 +38,25 @@ class Finding:
     error: Exception | None = None
 
 
-def table_findings(settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query) -> list[Finding]:
-    """Every check of one table; one that cannot be made keeps no other from being made. Raises without the pipeline."""
-    newest = next((row for row in registry.newest_batches(pipeline) if row.query == query.name), None)
+def table_findings(
+    settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage
+) -> list[Finding]:
+    """Every check of a query, given any of its stages; one that cannot be made keeps no other from being made. Raises without the pipeline."""
+    name = stage_of(query).query
+    newest = next((row for row in registry.newest_batches(pipeline) if row.query == name), None)
     row = registry.pipeline(pipeline)
     desired = row.desired == RUNNING
 
     def waiting() -> list[Finding]:
-        lag = _lag(admin, query, newest)
+        first = deployed_chains(row)[name][0].stage if stage_of(query).upstream else stage_of(query)
+        lag = _lag(admin, first, newest)
         return [_fresh(settings, newest, lag, desired=desired), _lag_finding(settings, lag, desired=desired)]
 
     return [
         *_made(waiting, "fresh", "lag"),
         *_made(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
-        *_made(lambda: [_snapshots(settings, registry, row, query, desired=desired)], "snapshot_age"),
-        *_made(lambda: [_dead_letters(settings, registry, pipeline, query)], "dead_letters"),
+        *_made(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
+        *_made(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
     ]
 
 
@@ -63,15 +68,18 @@ def _made(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
         return [Finding(check, False, f"the check could not run: {error}", None, error) for check in checks]
 
 
-def _lag(admin: Admin, query: Query, newest: BatchRow | None) -> int:
-    topic = query.source.topic
-    found = admin.describe([topic]).get(topic)
-    if found is None:
-        return 0
-    ends = admin.ends(topic, partitions=found.partitions)
-    done = {} if newest is None else {int(number): at[1] for number, at in newest.offsets.items()}
-    begins = admin.begins(topic, partitions=found.partitions) if newest is None else {}
-    return sum(max(0, end - done.get(partition, begins.get(partition, 0))) for partition, end in ends.items())
+def _lag(admin: Admin, first: Stage, newest: BatchRow | None) -> int:
+    lag, positions = 0, source_positions(first, {} if newest is None else newest.offsets)
+    for source, (topic, done) in zip(first.inputs, positions, strict=True):
+        found = admin.describe([topic]).get(topic)
+        if found is None:
+            continue
+        if newest is None:
+            starts = {int(partition): offset for partition, offset in source.start.items()}
+            done = admin.begins(topic, partitions=found.partitions) | starts
+        ends = admin.ends(topic, partitions=found.partitions)
+        lag += sum(max(0, end - done.get(partition, 0)) for partition, end in ends.items())
+    return lag
 
 
 def _fresh(settings: Settings, newest: BatchRow | None, lag: int, *, desired: bool) -> Finding:
@@ -97,18 +105,18 @@ def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
 
 
 def _snapshots(
-    settings: Settings, registry: Registry, row: PipelineDefinition, query: Query, *, desired: bool
+    settings: Settings, registry: Registry, row: PipelineDefinition, query: str, *, desired: bool
 ) -> Finding:
     """As the metric has it: a task's age is 0 while its newest snapshot holds all that it has committed."""
     if settings.snapshot_config() is None:
         return Finding("snapshot_age", True, "snapshots are turned off", 0.0)
-    (deployed,) = (one for one in deployed_queries(row) if one.query.name == query.name)
-    log = BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=query.tasks)
+    reader = Reader(settings.kafka_config())
+    tasks = [(each, spec) for each in deployed_chains(row)[query] for spec in each.task_specs(settings.states)]
     kept = repositories(row, settings)
     ages: list[float] = []
     without = 0
-    for spec in deployed.task_specs(settings.states):
-        position = log.position(spec.number)
+    for deployed, spec in tasks:
+        position = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).position(spec.number)
         if position is None:
             continue
         snapshot = kept[spec.name].newest_readable()
@@ -130,7 +138,7 @@ def _snapshots(
 def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None) -> float:
     """When the first batch behind the snapshot was finished, but not before that was taken; now, if neither is known."""
     behind = registry.first_batch(
-        deployed.pipeline, deployed.query.name, after=-1 if snapshot is None else snapshot.batch
+        deployed.pipeline, deployed.stage.query, after=-1 if snapshot is None else snapshot.batch
     )
     times = [] if snapshot is None else [snapshot.taken_at_ms / 1000]
     if behind is not None:
@@ -138,8 +146,8 @@ def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manife
     return max(times, default=time.time())
 
 
-def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: Query) -> Finding:
-    count = registry.dead_letters(pipeline, query.name, since=time.time() - DAY_S)
+def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: str) -> Finding:
+    count = registry.dead_letters(pipeline, query, since=time.time() - DAY_S)
     bound = settings.check_dead_letters_max
     return Finding(
         "dead_letters", count <= bound, f"{count} dead letters in the last 24 hours (limit: {bound})", float(count)

@@ -40,7 +40,7 @@ def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> lis
     snapshots = None if snapshot_config is None else Snapshots(snapshot_config)
     plans = []
     for deployed in deployed_queries(row):
-        log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.query.tasks)
+        log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.stage.tasks)
         for spec in deployed.task_specs(settings.states):
             tell(spec.name, "reading the last commit, the local store and the snapshots")
             plans.append(_plan(spec, log, reader, admin, snapshots, transactions=settings.transactions))

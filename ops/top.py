@@ -14,6 +14,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from ops import control
+from pipelines.deploy import deployed_chains
 from pipelines.registry import BatchRow, DriverRow, Registry
 
 SCRAPE_S = 2.0
@@ -92,7 +93,9 @@ def _pipeline(registry: Registry, name: str) -> PipelineLine:
 
 
 def _query(registry: Registry, driver: DriverRow | None, newest: BatchRow, samples: Samples) -> QueryLine:
-    now, tasks = time.time(), _tasks(samples, newest.query)
+    stages = deployed_chains(registry.pipeline(newest.pipeline)).get(newest.query, [])
+    names = [each.stage.name for each in stages] or [newest.query]
+    now, tasks = time.time(), [task for name in names for task in _tasks(samples, name)]
     is_live = bool(tasks) and all(task.open for task in tasks)
     lags = _of(samples, "rollforward_source_lag_records", query=newest.query)
     return QueryLine(

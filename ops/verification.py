@@ -66,11 +66,11 @@ class Verification:
         text = f"Stores compared: {len(self.verified)}. Keys compared: {keys:,}. Stores that differ: {len(self.differing)}."
         return f"{text} Not verified: {', '.join(one.task for one in self.skipped)}." if self.skipped else text
 
-    def of_query(self, query: str) -> Verification:
-        """The part that concerns one query."""
+    def of_query(self, *stages: str) -> Verification:
+        """The part that concerns one query, given the names of its stages."""
         return Verification(
-            [one for one in self.verified if one.task.rpartition("-")[0] == query],
-            [one for one in self.skipped if one.task.rpartition("-")[0] == query],
+            [one for one in self.verified if one.task.rpartition("-")[0] in stages],
+            [one for one in self.skipped if one.task.rpartition("-")[0] in stages],
         )
 
 

@@ -5,19 +5,21 @@ Topics are created here and nowhere else. Everything is safe to do twice: a depl
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 from pipelines import names
 from pipelines.plan import Query
-from pipelines.plan.stage import Stage, stage_from_json, stage_of
+from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
 from pipelines.settings import Settings
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
 from statestore.kafka.admin import Admin
+from statestore.log.batch_log import slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
 
 # A query's plans and positions are read from the beginning at every start: small segments keep that short.
@@ -36,13 +38,14 @@ _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 
 @dataclass(frozen=True)
 class DeployedQuery:
-    """One stage of a query, with the ids of its batches topic and changelog. `origin` is the pipeline it was cloned from."""
+    """One stage of a query, with the ids of the topics that it owns. `origin` is the pipeline it was cloned from."""
 
     pipeline: str
     plan: Query | Stage
     batches_topic_id: str
     changelog_topic_id: str
     origin: str = ""
+    internal_topic_id: str = ""
 
     @cached_property
     def stage(self) -> Stage:
@@ -102,9 +105,30 @@ class DeployedQuery:
 def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
     """All stages of a definition's queries."""
     return [
-        DeployedQuery(row.name, stage_from_json(q["plan"]), q["batches_topic_id"], q["changelog_topic_id"], row.origin)
+        DeployedQuery(
+            row.name,
+            stage_from_json(q["plan"]),
+            q["batches_topic_id"],
+            q["changelog_topic_id"],
+            row.origin,
+            q.get("internal_topic_id", ""),
+        )
         for q in row.queries
     ]
+
+
+def sql_queries(row: PipelineDefinition) -> list[DeployedQuery]:
+    """Those of `deployed_queries` that have a `query`: the ones that can be read by key and backfilled."""
+    return [deployed for deployed in deployed_queries(row) if deployed.sql is not None]
+
+
+def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list[tuple[str, dict[int, int]]]:
+    """Each input's topic with the end offsets, by partition, of a batch whose `BatchRow.offsets` are given."""
+    found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
+    for label, (_, end) in offsets.items():
+        number, partition = split_slot(slot_of_label(label))
+        found[number][1][partition] = end
+    return found
 
 
 def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedQuery]]:
@@ -178,11 +202,10 @@ class KafkaWorld:
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline made it, whose records are smaller.
             self._admin.configure(dead_letters, size)
-        return {
-            "plan": stage.text,
-            "batches_topic_id": made[batches].topic_id,
-            "changelog_topic_id": made[changelog].topic_id,
-        }
+        ids = {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
+        if stage.output.internal:
+            ids["internal_topic_id"] = made[stage.output.topic].topic_id
+        return {"plan": stage.text, **ids}
 
     def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
         """The partitions and settings of the stage's output topic, if it is to be created."""
@@ -196,8 +219,7 @@ class KafkaWorld:
             return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(most)})}
         if not output.topic or self._admin.describe([output.topic]):
             return {}
-        policy = {"cleanup.policy": "compact"} if output.compacted else {}
-        return {output.topic: (output.partitions or stage.tasks, {**EVENT_TIMES, **policy, **size})}
+        return {output.topic: (output.partitions or stage.tasks, {**output_settings(output), **size})}
 
     def _holds_records(self, name: str) -> bool:
         topic = self._admin.describe([name]).get(name)
@@ -222,6 +244,11 @@ class KafkaWorld:
                 raise _left_behind(topic.name, pipeline)
 
 
+def output_settings(output: StageOutput) -> dict[str, str]:
+    """The settings of a stage's result topic, if deploy has to create it."""
+    return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
+
+
 def _left_behind(topic: str, pipeline: str) -> InvalidInput:
     return InvalidInput(
         "topic holds the state of an earlier pipeline of this name",
@@ -243,11 +270,13 @@ def _require_compacted(admin: Admin, topic: str) -> None:
 
 
 def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
-    """Refuse a batches topic or changelog that is missing or was created anew since the deploy."""
+    """Reject a batches topic, changelog or internal topic that is missing or was created anew since the deploy."""
     expected = {
         deployed.batches_topic: deployed.batches_topic_id,
         deployed.changelog_topic: deployed.changelog_topic_id,
     }
+    if deployed.internal_topic_id:
+        expected[deployed.stage.output.topic] = deployed.internal_topic_id
     found = admin.describe(list(expected))
     for topic, topic_id in expected.items():
         if topic not in found or found[topic].topic_id != topic_id:

@@ -36,7 +36,7 @@ def acls(
 ) -> None:
     """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need."""
     from ops.access import accesses
-    from pipelines.plan import query_from_json
+    from pipelines.deploy import deployed_queries
 
     settings = settings_of_here()
     sources, results = set(source or ()), set(result or ())
@@ -46,7 +46,7 @@ def acls(
             row = registry.find(name)
             if row is not None:
                 sources |= {str(entry["topic"]) for entry in row.sources}
-                results |= {query_from_json(query["plan"]).output_topic for query in row.queries}
+                results |= {each.stage.output.topic for each in deployed_queries(row)} - {""}
     found = accesses(settings.service, names, sources, results)
     if json:
         answer([asdict(access) for access in found])

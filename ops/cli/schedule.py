@@ -82,10 +82,10 @@ def current_schedule(
 ) -> tuple[BackfillSchedule | None, list[str]]:
     """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
     from ops.schedule_warnings import schedule_warnings
-    from pipelines.deploy import deployed_queries
+    from pipelines.deploy import sql_queries
     from pipelines.metastore.embedded import stored_schedule
 
-    queries = [deployed.query for deployed in deployed_queries(registry.pipeline(pipeline))]
+    queries = [deployed.query for deployed in sql_queries(registry.pipeline(pipeline))]
     found = stored_schedule(registry, pipeline)
     return found, [] if found is None else schedule_warnings(found, queries, settings)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from ops.doctor.finding import Finding, error, ok, told, warning
 from ops.runbooks import pointer
 from pipelines import names
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.deploy import DeployedQuery, deployed_queries, source_positions
 from pipelines.registry import Registry
 from pipelines.settings import Settings
 from pipelines.sources.archive import archived_spans, holds
@@ -56,14 +56,13 @@ def pipelines(settings: Settings, registry: Registry, admin: Admin, deployed: li
 
 
 def _query(settings: Settings, registry: Registry, admin: Admin, deployed: DeployedQuery) -> Iterator[Finding]:
-    query, what = deployed.query, f"{deployed.pipeline}.{deployed.query.name}"
-    changelog = names.changelog_topic(deployed.pipeline, query.store)
+    stage, what, changelog = deployed.stage, f"{deployed.pipeline}.{deployed.stage.name}", deployed.changelog_topic
     needs = {
-        query.source.topic: _READ,
-        query.output_topic: _WRITE,
+        **{source.topic: _READ for source in stage.inputs},
+        **({stage.output.topic: _WRITE} if stage.output.topic else {}),
         deployed.batches_topic: _WRITE,
         names.dead_letter_topic(deployed.pipeline): _WRITE,
-        **({} if query.stateless else {changelog: _WRITE}),
+        **({} if stage.stateless else {changelog: _WRITE}),
     }
     found = admin.authorized(list(needs))
     missing = sorted(set(needs) - set(found))
@@ -71,8 +70,11 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
         fix = f"restore them or grant Describe; a recreated topic does not count as the same one ({pointer('Unrecoverable')})"
         yield error(f"topics of {what}", f"missing, or hidden from this user: {', '.join(missing)}", fix)
     yield _rights(what, needs, found)
-    if query.source.topic in found:
-        yield from _source(settings, registry, admin, deployed, what)
+    newest = next((b for b in registry.newest_batches(deployed.pipeline) if b.query == stage.query), None)
+    if not stage.upstream:
+        for topic, positions in source_positions(stage, {} if newest is None else newest.offsets):
+            if topic in found:
+                yield from _source(settings, admin, topic, positions, what)
     if changelog in found and changelog in needs:
         yield _changelog(settings, admin.configs(changelog), changelog)
 
@@ -93,19 +95,12 @@ def _rights(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping[str,
     return ok(f"rights of {what}", f"sufficient on {len(found)} topics")
 
 
-def _source(
-    settings: Settings, registry: Registry, admin: Admin, deployed: DeployedQuery, what: str
-) -> Iterator[Finding]:
+def _source(settings: Settings, admin: Admin, topic: str, positions: dict[int, int], what: str) -> Iterator[Finding]:
     """Deleted unread records are an error; a retention that leaves less than an hour for a repair is a warning."""
-    topic = deployed.query.source.topic
-    newest = next((b for b in registry.newest_batches(deployed.pipeline) if b.query == deployed.query.name), None)
-    if newest is not None:
-        positions = {int(partition): at[1] for partition, at in newest.offsets.items()}
-        lost = _lost(settings, admin, topic, positions)
-        if lost:
-            fix = f"restore them, or start with --accept-loss ({pointer('Unrecoverable')})"
-            yield error(f"source of {what}", f"{lost} records of {topic} were deleted before they were read", fix)
-            return
+    if positions and (lost := _lost(settings, admin, topic, positions)):
+        fix = f"restore them, or start with --accept-loss ({pointer('Unrecoverable')})"
+        yield error(f"source of {what}", f"{lost} records of {topic} were deleted before they were read", fix)
+        return
     kept_ms = int(admin.configs(topic).get("retention.ms", "-1"))
     if 0 <= kept_ms < HOUR_MS:
         fix = f"raise retention.ms of {topic}, or an outage longer than that loses input"

@@ -216,7 +216,7 @@ class MetastoreExecutor:
         """The query of an id. Raises `InvalidInput` with those that exist."""
         for row in self._registry.pipelines():
             for deployed in deployed_queries(row):
-                name = row.name if len(row.queries) == 1 else f"{row.name}.{deployed.query.name}"
+                name = row.name if len(row.queries) == 1 else f"{row.name}.{deployed.stage.name}"
                 if name.upper() == query_id.upper():
                     return deployed
         known = ", ".join(self._query_ids()) or "none is deployed"

@@ -28,7 +28,8 @@ _REPORTS_S = 5.0
 class Heart:
     """Beats every two seconds. `look` gives the driver's state and servers; `on_beat` is called with each beat.
 
-    `deployed_at` is when the pipeline that it drives was deployed, in seconds since 1970.
+    `deployed_at` is when the pipeline that it drives was deployed, in seconds since 1970. `trouble` gives what holds a
+    running query up, such as a sink that is unavailable; it is shown as the driver's error.
     """
 
     def __init__(
@@ -39,7 +40,9 @@ class Heart:
         on_beat: Callable[[], None],
         *,
         deployed_at: float = 0.0,
+        trouble: Callable[[], str] = str,
     ) -> None:
+        self._trouble = trouble
         self._pipeline = pipeline
         self._registry = registry
         self._look = look
@@ -119,7 +122,7 @@ class Heart:
     def _show(self) -> None:
         state, servers = self._look()
         with self._telling:
-            if self._ended.is_set() or self._write(state, servers):
+            if self._ended.is_set() or self._write(state, servers, self._trouble()):
                 return
             if self._registry.driver(self._pipeline) is None:
                 # A database that was lost has come back empty: whoever finds no driver there starts another.

@@ -16,12 +16,15 @@ from pipelines.deploy import (
     BATCHES_SETTINGS,
     CHANGELOG_SETTINGS,
     DEAD_LETTER_SETTINGS,
+    INTERNAL_SETTINGS,
     DeployedQuery,
     deployed_queries,
+    output_settings,
 )
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
-from pipelines.plan import plan_hash
+from pipelines.plan import Query
+from pipelines.plan.stage import stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import resolved_as, result_settings
 from pipelines.settings import Settings
@@ -129,15 +132,17 @@ class _Look:
         except (KeyError, TypeError, ValueError) as error:
             yield Finding(name, "definition", f"cannot be read: {error}", hint="restore a backup of the metastore")
             return
-        yield from self._text(row, queries)
+        if row.sql:
+            yield from self._text(row, queries)
         yield from self._sources(row)
         for query in queries:
             yield from self._query(name, query)
-        yield from self._plain(name, names.dead_letter_topic(name), 1, DEAD_LETTER_SETTINGS)
+        if queries:
+            yield from self._plain(name, names.dead_letter_topic(name), 1, DEAD_LETTER_SETTINGS)
 
     def _text(self, row: PipelineDefinition, queries: list[DeployedQuery]) -> Iterator[Finding]:
         """Whether this program reads the statements as the one did that deployed them."""
-        tasks = next((deployed.query.tasks for deployed in queries if not deployed.query.stateless), 1)
+        tasks = next((deployed.stage.tasks for deployed in queries if not deployed.stage.stateless), 1)
         try:
             parsed = parse_pipeline(row.sql, pipeline=row.name, default_tasks=tasks)
         except SqlError as error:
@@ -151,9 +156,11 @@ class _Look:
             return
         now = {query.name: query for query in parsed.queries}
         for deployed in queries:
-            found, old = now.get(deployed.query.name), deployed.query
-            if found is None or plan_hash(resolved_as(found, old)) != plan_hash(old):
-                text = f"this Rollforward version would plan query {deployed.query.name} differently"
+            found, old = now.get(deployed.stage.name), deployed.sql
+            if isinstance(found, Query) and old is not None:
+                found = resolved_as(found, old)
+            if found is None or stage_of(found).fingerprint != deployed.stage.fingerprint:
+                text = f"this Rollforward version would plan query {deployed.stage.query} differently"
                 yield Finding(row.name, "definition", text, hint="it keeps running with its deployed plan")
 
     def _sources(self, row: PipelineDefinition) -> Iterator[Finding]:
@@ -163,15 +170,26 @@ class _Look:
             yield Finding(row.name, "topic", f"source topic {missing} does not exist", hint=hint)
 
     def _query(self, pipeline: str, query: DeployedQuery) -> Iterator[Finding]:
-        plan = query.query
-        changelog = names.changelog_topic(pipeline, plan.store)
-        yield from self._state(pipeline, changelog, query.changelog_topic_id, plan.tasks, CHANGELOG_SETTINGS)
-        yield from self._state(pipeline, query.batches_topic, query.batches_topic_id, plan.tasks + 1, BATCHES_SETTINGS)
-        # A stream's result is kept as long as its source, which may be gone: that is told above.
-        gone = plan.source.topic not in self._admin.describe([plan.source.topic])
-        settings = {} if gone else result_settings(plan, self._admin)
-        yield from self._plain(pipeline, plan.output_topic, plan.output_partitions, settings)
+        stage = query.stage
+        yield from self._state(
+            pipeline, query.changelog_topic, query.changelog_topic_id, stage.tasks, CHANGELOG_SETTINGS
+        )
+        yield from self._state(pipeline, query.batches_topic, query.batches_topic_id, stage.tasks + 1, BATCHES_SETTINGS)
+        yield from self._output(pipeline, query)
         yield from self._group(pipeline, query)
+
+    def _output(self, pipeline: str, query: DeployedQuery) -> Iterator[Finding]:
+        output, tasks, plan = query.stage.output, query.stage.tasks, query.sql
+        if plan is not None:
+            # A stream's result is kept as long as its source, which may be gone: that is told above.
+            gone = plan.source.topic not in self._admin.describe([plan.source.topic])
+            settings = {} if gone else result_settings(plan, self._admin)
+            yield from self._plain(pipeline, output.topic, output.partitions, settings)
+        elif output.internal:
+            yield from self._state(pipeline, output.topic, query.internal_topic_id, tasks, INTERNAL_SETTINGS)
+        elif output.topic and not self._admin.describe([output.topic]):
+            # The topic may have existed before the pipeline, so its partitions and settings are the user's.
+            yield from self._plain(pipeline, output.topic, output.partitions or tasks, output_settings(output))
 
     def _state(
         self, pipeline: str, name: str, topic_id: str, partitions: int, settings: dict[str, str]
@@ -217,7 +235,7 @@ class _Look:
         return lambda: self._admin.configure(topic, wrong)
 
     def _group(self, pipeline: str, query: DeployedQuery) -> Iterator[Finding]:
-        group = names.group(pipeline, query.query.name)
+        group = names.group(pipeline, query.stage.name)
         if group in self._groups:
             return
         topic = self._admin.describe([query.batches_topic]).get(query.batches_topic)

@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from pipelines.metastore.command import Change, put
-from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_queries, topic_owner
+from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_queries, planned_stages, topic_owner
 from pipelines.plan import Query, source_from_fields
 from pipelines.sql.planner.catalog import Relation
 
@@ -50,7 +50,7 @@ class SnapshotCatalogue:
         return {name: body["type"] for name, body in self.snapshot.all(TYPE).items()}
 
     def queries(self) -> Iterator[tuple[str, str, Query]]:
-        """Id, pipeline and plan of every query that is deployed, those of files as well.
+        """Id, pipeline and plan of every single-stage SQL query that is deployed, those of files as well.
 
         The id is the pipeline's name, and for a pipeline of several queries `PIPELINE.QUERY`; upper case.
         """
@@ -74,7 +74,7 @@ class SnapshotCatalogue:
         users = [other.name for other in self.all() if other.source.topic == topic and other.name != relation.name]
         for pipeline, body in self.snapshot.all(PIPELINE).items():
             used = {source["topic"] for source in body["sources"]}
-            used |= {query.output_topic for query in planned_queries(body)}
+            used |= {stage.output.topic for stage in planned_stages(body)}
             if topic in used and pipeline.upper() != relation.query:
                 users.append(pipeline.upper())
         owner = topic_owner(topic, self.snapshot)

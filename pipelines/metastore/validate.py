@@ -7,7 +7,7 @@ is complete, so nothing is decided again when the command is replayed.
 Definitions by kind:
 
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
-                          "deployed_at"}, of a clone also "origin": whose copy it is
+                          "deployed_at"}; `queries` has an entry per stage, with `internal_topic_id` if another follows; of a clone also "origin": whose copy it is
     code       <name>    {"archive"}: the files of a pipeline that is a PySpark script; see `jobs.py`
     desired    <name>    {"state": "running" or "stopped"}, with a backfill schedule also "backfill": see `schedules.py`
     result     <topic>   {"pipeline"}: who alone writes this topic, INSERT INTO apart
@@ -26,7 +26,8 @@ from typing import Any, Protocol
 from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
-from pipelines.plan import Query, plan_hash, query_from_json
+from pipelines.plan import Query, plan_hash
+from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.resolve import resolved_as
 from pipelines.schedules import with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
@@ -67,8 +68,8 @@ class World(Protocol):
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
 
-    def create_topics(self, pipeline: str, query: Query) -> dict[str, str]:
-        """Make the query's topics; gives its plan and their ids, as the definition keeps them."""
+    def create_topics(self, pipeline: str, query: Query | Stage, /) -> dict[str, str]:
+        """Make the stage's topics; gives its plan and their ids, as the definition keeps them."""
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
         """Delete the topics that still have the given ids, and the groups; gives the names of what was deleted."""
@@ -174,7 +175,7 @@ def _require_free_results(parsed: Pipeline, snapshot: Definitions) -> None:
     """Two writers of one topic would mix their results, and a clone's would be there twice."""
     # Those of INSERT INTO own no topic.
     written = [
-        (query.output_topic, name) for name, body in snapshot.all(PIPELINE).items() for query in planned_queries(body)
+        (stage.output.topic, name) for name, body in snapshot.all(PIPELINE).items() for stage in planned_stages(body)
     ]
     for topic in (query.output_topic for query in parsed.queries):
         owner = snapshot.get(RESULT, topic)
@@ -190,9 +191,14 @@ def _require_free_results(parsed: Pipeline, snapshot: Definitions) -> None:
             )
 
 
+def planned_stages(body: dict[str, Any]) -> list[Stage]:
+    """The stages of a deployed pipeline's body."""
+    return [stage_from_json(stored["plan"]) for stored in body["queries"]]
+
+
 def planned_queries(body: dict[str, Any]) -> list[Query]:
-    """The queries of a deployed pipeline's body."""
-    return [query_from_json(stored["plan"]) for stored in body["queries"]]
+    """The plans of its single-stage SQL queries."""
+    return [stage.definition for stage in planned_stages(body) if isinstance(stage.definition, Query)]
 
 
 def topic_owner(topic: str, snapshot: Definitions) -> str:
@@ -204,8 +210,9 @@ def topic_owner(topic: str, snapshot: Definitions) -> str:
     body = snapshot.get(PIPELINE, pipeline)
     if body is None:
         return ""
-    queries = (query.name for query in planned_queries(body))
-    return pipeline if topic in names.own_topics(pipeline, queries) else ""
+    stages = planned_stages(body)
+    internal = {stage.output.topic for stage in stages if stage.output.internal}
+    return pipeline if topic in internal | names.own_topics(pipeline, (stage.name for stage in stages)) else ""
 
 
 def require_writable(topic: str, snapshot: Definitions) -> None:
@@ -259,11 +266,13 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     results: set[str] = set()
     changes += [drop(kind, pipeline) for kind in (DESIRED, CODE) if snapshot.get(kind, pipeline) is not None]
     for stored in body["queries"]:
-        query = query_from_json(stored["plan"])
-        left["topics"][names.batches_topic(pipeline, query.name)] = stored["batches_topic_id"]
-        left["topics"][names.changelog_topic(pipeline, query.store)] = stored["changelog_topic_id"]
-        left["groups"].append(names.group(pipeline, query.name))
-        results.add(query.output_topic)
+        stage = stage_from_json(stored["plan"])
+        left["topics"][names.batches_topic(pipeline, stage.name)] = stored["batches_topic_id"]
+        left["topics"][names.changelog_topic(pipeline, stage.name)] = stored["changelog_topic_id"]
+        left["groups"].append(names.group(pipeline, stage.name))
+        if "internal_topic_id" in stored:
+            left["topics"][stage.output.topic] = stored["internal_topic_id"]
+        results.add(stage.output.topic)
     # A topic that another pipeline owns, and this one's INSERT INTO shares, stays that one's.
     owned = [topic for topic in sorted(results) if (snapshot.get(RESULT, topic) or {}).get("pipeline") == pipeline]
     changes += [drop(RESULT, topic) for topic in owned]

@@ -7,7 +7,7 @@ fenced or locked; the live stores are not touched. Folders of readers that were 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -40,7 +40,7 @@ class PastVersion:
     def __init__(self, deployed: DeployedQuery, settings: Settings, folder: Path, cut: Cut, tell: Progress) -> None:
         self.deployed = deployed
         self.cut = cut
-        self._folder = folder / deployed.query.name
+        self._folder = folder / deployed.stage.name
         self._tell = tell
         config = settings.snapshot_config()
         self._pin_life_s = _PIN_LIFE_S if config is None else config.pin_life_s
@@ -122,15 +122,26 @@ def past_version(
             version.close()
 
 
+def common_batch(stages: Sequence[DeployedQuery], settings: Settings, *, batch: int | None, at_ms: int | None) -> int:
+    """The batch that is given, or else the newest that all stages of a query had finished at the time, or have now."""
+    if batch is not None:
+        return batch
+    batches = []
+    for deployed in stages:
+        with past_version(deployed, settings, at_ms=at_ms, store=False) as version:
+            batches.append(version.cut.batch)
+    return min(batches)
+
+
 def require_travel(deployed: DeployedQuery, settings: Settings, *, store: bool = True) -> None:
     """Raises `InvalidInput` for a query whose past is not kept exactly, or that has no store where one is asked for."""
     why = ""
-    if store and deployed.query.stateless:
+    if store and deployed.stage.stateless:
         why = "a stateless query has no store"
     elif not settings.transactions:
         why = "point-in-time reads need transactions, which are turned off"
     if why:
-        raise InvalidInput("query does not support point-in-time reads", query=deployed.query.name, reason=why)
+        raise InvalidInput("query does not support point-in-time reads", query=deployed.stage.query, reason=why)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.deploy import DeployedQuery, sql_queries
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.registry import result_key_codec
 from pipelines.operators.aggregate.results import Value, value_of
@@ -64,12 +64,12 @@ def find_store(registry: Registry, store: str) -> tuple[PipelineDefinition, Depl
     found = [
         (row, deployed)
         for row in registry.pipelines()
-        for deployed in deployed_queries(row)
+        for deployed in sql_queries(row)
         if deployed.query.store == name and pipeline in ("", row.name)
     ]
     if len(found) == 1:
         return found[0]
-    known = ", ".join(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in deployed_queries(row))
+    known = ", ".join(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in sql_queries(row))
     problem = "store name is ambiguous" if found else "store does not exist"
     raise InvalidInput(problem, store=store, stores=known or "none", hint="use one of the listed names")
 

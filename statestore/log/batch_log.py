@@ -60,6 +60,12 @@ def slot_label(slot: int) -> str:
     return f"{number}:{partition}" if number else str(partition)
 
 
+def slot_of_label(label: str) -> int:
+    """Inverse of `slot_label`. Raises ValueError."""
+    number, _, partition = label.rpartition(":")
+    return slot_of(int(number or 0), int(partition))
+
+
 @dataclass(frozen=True)
 class Range:
     """Source offsets of one partition in a batch: `start` included, `end` not. `input` is as in `Refused`."""
@@ -359,6 +365,12 @@ class BatchesLog:
     def _all(self, task: int, first: int, *, uncommitted: bool = False) -> list[Record]:
         chunks = self._reader.read(self.topic, task, start=first, uncommitted=uncommitted)
         return [record for chunk in chunks for record in chunk]
+
+    def done_record(self, batch: int) -> Done | None:
+        """The "done" record of a batch; None once compaction has removed it."""
+        records = self._all(self.driver_partition, self._reader.begin_and_end(self.topic, self.driver_partition)[0])
+        found = (_done(record, self.topic) for record in reversed(records) if record.key == DONE)
+        return next((done for done in found if done.batch == batch), None)
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
         """What drivers have recorded. Call after `init_transactions` of the driver's id.
