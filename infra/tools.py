@@ -75,12 +75,21 @@ def _fetch(package: str, cache: Path) -> None:
         _download(package, work)
         [archive] = work.glob("*.deb")
         _run(["dpkg", "-x", str(archive), str(work / "unpacked")], work)
-        _relocate(work / "unpacked" / "usr/bin" / package)
+        if package in PACKAGES:
+            _relocate(work / "unpacked" / "usr/bin" / package)
         if folder.exists():
             shutil.rmtree(folder)
         (work / "unpacked").rename(folder)
     finally:
         shutil.rmtree(work, ignore_errors=True)
+
+
+def unpacked(package: str, cache: Path) -> Path:
+    """The folder in which a package is unpacked, without its dependencies. Fetches it if the cache lacks it."""
+    with FileLock(cache / "tools.lock", timeout_s=FETCH_TIMEOUT_S):
+        if not _folder(cache, package).exists():
+            _fetch(package, cache)
+    return _folder(cache, package)
 
 
 def _relocate(program: Path) -> None:

@@ -1,0 +1,74 @@
+"""What a sink gets from the delivery stage, and how it reports a failure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from pipelines.engine.batch_input import SourcePart
+from statestore.errors import Unavailable
+
+_SECRET_NAME = re.compile(r"password|passwd|pwd|secret|token|credential|jaas|access[._]?key|api[._]?key", re.IGNORECASE)
+_SECRET_PARAMETER = re.compile(r"(?i)((?:password|passwd|pwd|secret|token)\w*=)[^&;\s]+")
+_LOGIN = re.compile(r"(?<=://)[^/\s]*:[^/\s]*@")
+
+
+class SinkFailed(Unavailable):
+    """A sink did not take a batch. The same batch is tried again; it is never skipped."""
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """One batch for a sink. A replay has the same identity, id and rows.
+
+    identity: a UUID. Under one identity, batch ids only grow.
+    partitions: the number of partitions of the topic that `parts` are from.
+    """
+
+    identity: str
+    batch_id: int
+    parts: tuple[SourcePart, ...]
+    partitions: int = 1
+
+
+class Sink(Protocol):
+    """Writes the batches of one query."""
+
+    def open(self) -> None:
+        """Prepare the sink when its query starts. It may create tables and folders, so a deploy does not call it."""
+        ...
+
+    def write(self, delivery: Delivery) -> int:
+        """Return when the sink has the whole batch, with the number of rows read. Raises `SinkFailed`."""
+        ...
+
+    def cancel(self) -> None:
+        """Make a `write` in another thread fail soon. The driver itself cancels that thread's Spark jobs."""
+        ...
+
+    def close(self) -> None:
+        """Release connections and threads."""
+        ...
+
+
+def secret_values(options: Mapping[str, str]) -> list[str]:
+    """The values of the options whose names suggest a secret."""
+    return [value for name, value in options.items() if value and _SECRET_NAME.search(name)]
+
+
+def without_secrets(text: str, secrets: Iterable[str] = ()) -> str:
+    """The text without these values, and without the logins and passwords of URLs."""
+    for secret in secrets:
+        text = text.replace(secret, "***")
+    return _SECRET_PARAMETER.sub(r"\1***", _LOGIN.sub("", text))
+
+
+def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:
+    """The error to raise from `error`, with the part of its text that precedes a stack trace."""
+    if isinstance(error, SinkFailed):
+        return SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
+    text = re.split(r"\n\s+at |\n=== Streaming Query ===", str(error), maxsplit=1)[0]
+    cause = f"{type(error).__name__}: {without_secrets(text, secrets).strip()[:2000]}"
+    return SinkFailed("the sink failed; the batch will be retried", batch=delivery.batch_id, cause=cause)

@@ -1,0 +1,114 @@
+"""Keeps Spark's file sink from skipping batches.
+
+That sink lists its batches in `_spark_metadata`, needs their ids to be consecutive, and silently skips an id that is
+not above the last one there. So it does not get our batch ids. Each batch takes the log's next id, and that choice is
+stored before the batch is written, so that a replay makes the same one:
+
+    _rollforward/writer/<log id>.json    {"version": 1, "owner": "pipeline/query", "identity": ..., "batch": our id}
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from py4j.protocol import Py4JJavaError
+from pyspark.sql import SparkSession
+
+from pipelines.delivery.base import Delivery, SinkFailed, without_secrets
+from pipelines.delivery.guarantees import is_file_format
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder, describe_table
+from pipelines.scripts.query import Writer
+from statestore.errors import InvalidInput
+from statestore.failpoints import reach
+
+_LOG = "_spark_metadata"
+_CLAIMS = f"{OWN_FOLDER}/writer"
+
+
+class FileLog:
+    """The batch log of the file sink at `path`."""
+
+    def __init__(self, session: SparkSession, path: str) -> None:
+        self._folder = Folder(session, path)
+        java: Any = session._jvm
+        sinks = java.org.apache.spark.sql.execution.streaming.sinks
+        self._log = sinks.FileStreamSinkLog(
+            1, session._jsparkSession, self._folder.url(_LOG), java.scala.Option.empty()
+        )
+
+    def last(self) -> int:
+        """The last id in the log; -1 if there is none."""
+        if not self._folder.exists(_LOG):
+            return -1
+        found = self._log.getLatestBatchId()
+        return int(found.get()) if found.isDefined() else -1
+
+    def claim(self, owner: str, delivery: Delivery) -> int:
+        """The id under which Spark is to write the batch. Raises `SinkFailed` if another query writes the folder."""
+        last, claims = self.last(), self._claims()
+        mine = {"version": 1, "owner": owner, "identity": delivery.identity, "batch": delivery.batch_id}
+        for log_id, claim in claims.items():
+            if claim is not None:
+                self._require_ours(claim, mine)
+            if claim == mine and log_id in (last, last + 1):
+                return log_id
+        self._folder.write(f"{_CLAIMS}/{last + 1}.json", json.dumps(mine).encode())
+        for log_id in claims.keys() - {last + 1}:
+            self._folder.delete(f"{_CLAIMS}/{log_id}.json")
+        reach("delivery.claimed")
+        return last + 1
+
+    def _claims(self) -> dict[int, dict[str, Any] | None]:
+        """None for a claim that a crash has cut short. Nothing was written under such a claim."""
+        found: dict[int, dict[str, Any] | None] = {}
+        for name in self._folder.names(_CLAIMS):
+            if name.removesuffix(".json").isdecimal():
+                try:
+                    claim = json.loads(self._folder.read(f"{_CLAIMS}/{name}") or b"")
+                except ValueError:
+                    claim = None
+                except Py4JJavaError as error:
+                    if not error.java_exception.getClass().getName().endswith(("ChecksumException", "EOFException")):
+                        raise
+                    claim = None
+                found[int(name.removesuffix(".json"))] = claim
+        return found
+
+    def _require_ours(self, claim: dict[str, Any], mine: dict[str, Any]) -> None:
+        claims = without_secrets(self._folder.url(_CLAIMS))
+        if claim["owner"] != mine["owner"]:
+            raise SinkFailed(
+                "another query writes to this folder, and Spark's file sink allows only one",
+                other=claim["owner"],
+                hint=f"write to another path; or stop that query for good and delete {claims}",
+            )
+        if claim["identity"] == mine["identity"] and claim["batch"] > mine["batch"]:
+            raise SinkFailed(
+                "the folder already holds a later batch of this query",
+                later=claim["batch"],
+                hint=f"if Kafka was restored to an earlier point, delete {claims}; rows since then will be repeated",
+            )
+
+
+def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) -> None:
+    """For a query that Spark runs as written. Raises `InvalidInput` if its file sink would skip new batches."""
+    path = writer.options.get("path") if writer.table is None else _file_table_location(session, writer.table)
+    if path is None or (writer.table is None and not is_file_format(writer.format)):
+        return
+    if not Folder(session, path).exists(_LOG):
+        return
+    last = FileLog(session, path).last()
+    planned = max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)
+    if last > planned:
+        raise InvalidInput(
+            "the output folder holds batches that the checkpoint does not know, so Spark would skip new batches",
+            folder=without_secrets(path),
+            skipped_batches=last - planned,
+            hint="use the checkpointLocation of the job that wrote the folder, or write to an empty folder",
+        )
+
+
+def _file_table_location(session: SparkSession, table: str) -> str | None:
+    about = describe_table(session, table)
+    return about.get("Location") if is_file_format(about.get("Provider", "")) else None

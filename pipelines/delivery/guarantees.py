@@ -1,0 +1,99 @@
+"""What each sink guarantees when a batch is replayed after a crash, and why."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+
+from pipelines.delivery.base import without_secrets
+from pipelines.scripts.query import Writer
+
+EXACTLY_ONCE = "exactly-once"
+# A replay repeats the write, with the same result.
+IDEMPOTENT = "idempotent"
+AT_LEAST_ONCE = "at-least-once"
+# Of `foreachBatch`: each write in the function has a guarantee of its own.
+PER_WRITE = "per-write"
+NOT_DURABLE = "not-durable"
+
+_FILE_FORMATS = {"parquet", "orc", "json", "csv", "text", "avro", "xml"}
+
+
+@dataclass(frozen=True)
+class Guarantee:
+    """`level` is one of this module's constants."""
+
+    level: str
+    reason: str
+
+    @property
+    def is_exactly_once(self) -> bool:
+        """Whether `--require exactly-once` accepts it."""
+        return self.level == EXACTLY_ONCE
+
+
+@dataclass(frozen=True)
+class SeenWrite:
+    """A write that a `foreachBatch` function has made. `target` holds no secrets."""
+
+    kind: str
+    target: str
+    guarantee: str
+    reason: str
+
+    def to_json(self) -> dict[str, str]:
+        """Plain values."""
+        return asdict(self)
+
+
+def is_file_format(name: str) -> bool:
+    """Whether it is one of Spark's file formats."""
+    return name.lower() in _FILE_FORMATS
+
+
+def is_callback(writer: Writer) -> bool:
+    """Whether the sink is `foreachBatch`."""
+    return writer.format.lower() == "foreachbatch"
+
+
+def describe_sink(writer: Writer) -> str:
+    """The sink's format and destination, without secrets."""
+    if writer.table is not None:
+        return f"table {writer.table}"
+    if writer.function is not None:
+        return f"{writer.format} {getattr(writer.function, '__name__', type(writer.function).__name__)}"
+    where = writer.query_name if writer.format.lower() == "memory" else None
+    where = where or writer.options.get("path") or writer.options.get("topic") or ""
+    return without_secrets(f"{writer.format} {where}".strip())
+
+
+def guarantee_of(
+    writer: Writer, *, on_engine: bool, exactly_once_writes: bool = True, delivered: bool = False
+) -> Guarantee:
+    """The guarantee of a query's sink. `delivered`: it has a delivery stage, as a Kafka sink on another cluster has."""
+    name = writer.format.lower()
+    if is_callback(writer):
+        if not exactly_once_writes:
+            return Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off, so a replay repeats the function's writes")
+        return Guarantee(
+            PER_WRITE,
+            "appends through Spark's JDBC, Delta, Kafka and file writers take effect once; "
+            "a replay repeats whatever else the function does, with the same batch id",
+        )
+    if name == "kafka" and writer.table is None:
+        if on_engine and not delivered:
+            return Guarantee(EXACTLY_ONCE, "records are committed in the batch's Kafka transaction")
+        return Guarantee(AT_LEAST_ONCE, "Spark's Kafka sink does not use transactions")
+    if name == "delta":
+        return Guarantee(EXACTLY_ONCE, "Delta commits the query id and batch id with the rows")
+    if is_file_format(name):
+        reason = "for readers that follow _spark_metadata, as Spark does; a crash can leave other files in the folder"
+        return Guarantee(EXACTLY_ONCE, reason)
+    if name == "memory":
+        return Guarantee(NOT_DURABLE, "the table is in the driver's memory and starts empty after a restart")
+    if name == "noop":
+        return Guarantee(NOT_DURABLE, "the rows are discarded")
+    if name == "console":
+        return Guarantee(AT_LEAST_ONCE, "a replayed batch is printed again")
+    if name == "foreach":
+        return Guarantee(AT_LEAST_ONCE, "a replay passes the batch's rows to the writer again, with the same epoch id")
+    return Guarantee(AT_LEAST_ONCE, "a replay gives the connector the same batch again, and it may write it twice")

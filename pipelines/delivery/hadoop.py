@@ -1,0 +1,87 @@
+"""Folders on any file system that Spark can write, through Hadoop's client in the JVM."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+# Spark, Hive and Trino ignore names that begin with an underscore.
+OWN_FOLDER = "_rollforward"
+
+
+class Folder:
+    """A folder that need not exist. Names are relative to it. `options` add to the session's Hadoop configuration."""
+
+    def __init__(self, session: SparkSession, path: str, options: Mapping[str, str] | None = None) -> None:
+        self._java: Any = session._jvm
+        self._path_class = self._java.org.apache.hadoop.fs.Path
+        extra = self._java.PythonUtils.toScalaMap(dict(options or {}))
+        given = self._path_class(path)
+        self._fs = given.getFileSystem(session._jsparkSession.sessionState().newHadoopConfWithOptions(extra))
+        self._root: str = self._fs.makeQualified(given).toString().rstrip("/")
+
+    def url(self, name: str = "") -> str:
+        """The full name of an entry, with the file system's scheme."""
+        return f"{self._root}/{name}" if name else self._root
+
+    def _path(self, name: str) -> Any:
+        return self._path_class(self.url(name))
+
+    def exists(self, name: str) -> bool:
+        """Whether there is such a file or folder."""
+        return bool(self._fs.exists(self._path(name)))
+
+    def names(self, folder: str) -> list[str]:
+        """The entries of a folder; none if it is missing."""
+        if not self.exists(folder):
+            return []
+        return [status.getPath().getName() for status in self._fs.listStatus(self._path(folder))]
+
+    def files(self, folder: str) -> Iterator[str]:
+        """The files below a folder at any depth, relative to it."""
+        if self.exists(folder):
+            for status in self._fs.listStatus(self._path(folder)):
+                name = status.getPath().getName()
+                if status.isDirectory():
+                    yield from (f"{name}/{below}" for below in self.files(f"{folder}/{name}"))
+                else:
+                    yield name
+
+    def read(self, name: str) -> bytes | None:
+        """A small file's content; None if it is missing."""
+        if not self.exists(name):
+            return None
+        stream = self._fs.open(self._path(name))
+        try:
+            return bytes(stream.readAllBytes())
+        finally:
+            stream.close()
+
+    def write(self, name: str, content: bytes = b"") -> None:
+        """Create or replace a file. A crash can leave part of the content."""
+        stream = self._fs.create(self._path(name), True)
+        try:
+            stream.write(content)
+        finally:
+            stream.close()
+
+    def move(self, source: str, target: str) -> None:
+        """Rename a file. Raises `OSError` if the file system declines."""
+        path = self._path(target)
+        self._fs.mkdirs(path.getParent())
+        if not self._fs.rename(self._path(source), path):
+            raise OSError(f"cannot rename {self.url(source)} to {self.url(target)}")
+
+    def delete(self, name: str) -> None:
+        """Delete a file, or a folder with all that is in it, if it exists."""
+        self._fs.delete(self._path(name), True)
+
+
+def describe_table(session: SparkSession, table: str) -> dict[str, str]:
+    """A catalog table's details, such as "Provider" and "Location"; empty if there is no such table."""
+    # This call also rejects a name that is not an identifier.
+    if not session.catalog.tableExists(table):
+        return {}
+    return {row[0]: row[1] for row in session.sql(f"DESCRIBE TABLE EXTENDED {table}").collect()}

@@ -1,0 +1,103 @@
+"""The ledger: a table in the user's database that holds the last batch of each write. Version 1.
+
+A write changes its entry in the transaction that makes its rows visible, and only if the entry is still as it read it.
+So of two processes that write one batch, only one commits.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from pipelines.delivery.base import SinkFailed
+
+TABLE = "rollforward_writes"
+COLUMNS = (
+    "identity_id varchar(36) NOT NULL, write_id varchar(16) NOT NULL, owner_name varchar(255) NOT NULL, "
+    "batch_id bigint NOT NULL, written_ms bigint NOT NULL, witness text, PRIMARY KEY (identity_id, write_id)"
+)
+_KEPT_MS = 7 * 24 * 3600 * 1000
+
+
+class Statements(Protocol):
+    """A database connection. Parameters are written as `?`."""
+
+    def update(self, sql: str, *parameters: object) -> int:
+        """Run a statement, and return the number of rows that it affected."""
+        ...
+
+    def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
+        """Run a query."""
+        ...
+
+
+@dataclass(frozen=True)
+class WriteKey:
+    """One write of one batch. `owner` is "pipeline/query"."""
+
+    identity: str
+    owner: str
+    batch_id: int
+    write_id: str
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The last batch of a write. `witness` describes one of its rows, for those writes that need it."""
+
+    batch_id: int
+    written_ms: int
+    witness: str
+
+
+def later_batch_error(key: WriteKey, later: int) -> SinkFailed:
+    """For a target that has a later batch than the one being written. Skipping would lose rows."""
+    return SinkFailed(
+        "the target already holds a later batch of this query",
+        batch=key.batch_id,
+        later=later,
+        hint="another driver has taken over, or the query's position was restored from a backup; "
+        "in that case deploy the pipeline under a new name",
+    )
+
+
+class Ledger:
+    """The ledger in the schema `prefix`, which is empty or ends with a dot."""
+
+    def __init__(self, statements: Statements, prefix: str = "") -> None:
+        self._statements = statements
+        self.table = prefix + TABLE
+
+    def entry(self, key: WriteKey) -> Entry | None:
+        """The write's entry. Raises `SinkFailed` if it is of a later batch."""
+        rows = self._statements.query(
+            f"SELECT batch_id, written_ms, witness FROM {self.table} WHERE identity_id = ? AND write_id = ?",
+            key.identity,
+            key.write_id,
+        )
+        entry = next((Entry(int(batch), int(at), witness or "") for batch, at, witness in rows), None)
+        if entry is not None and entry.batch_id > key.batch_id:
+            raise later_batch_error(key, entry.batch_id)
+        return entry
+
+    def record(self, key: WriteKey, before: Entry | None, witness: str = "") -> None:
+        """Record the batch in the open transaction. Raises an error if the entry is no longer `before`."""
+        now_ms = time.time_ns() // 1_000_000
+        if before is None:
+            values = (key.identity, key.write_id, key.owner, key.batch_id, now_ms, witness)
+            self._statements.update(f"INSERT INTO {self.table} VALUES (?, ?, ?, ?, ?, ?)", *values)
+        elif not self._statements.update(
+            f"UPDATE {self.table} SET batch_id = ?, written_ms = ?, witness = ? "
+            "WHERE identity_id = ? AND write_id = ? AND batch_id = ? AND written_ms = ?",
+            *(key.batch_id, max(now_ms, before.written_ms + 1), witness),
+            *(key.identity, key.write_id, before.batch_id, before.written_ms),
+        ):
+            raise SinkFailed("another process wrote to the target at the same time", ledger=self.table)
+
+    def remove_old(self, key: WriteKey) -> None:
+        """Delete this owner's entries that no replay can need and that are older than a week."""
+        self._statements.update(
+            f"DELETE FROM {self.table} WHERE owner_name = ? AND written_ms < ? AND (identity_id <> ? OR batch_id < ?)",
+            *(key.owner, time.time_ns() // 1_000_000 - _KEPT_MS, key.identity, key.batch_id),
+        )

@@ -1,0 +1,98 @@
+"""The rows of a delivered batch as a DataFrame."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable, Iterator
+from functools import partial
+
+import pyarrow as pa
+from pyspark import Accumulator, AccumulatorParam
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.pandas.types import to_arrow_schema
+from pyspark.sql.types import StructType
+
+from pipelines.delivery.base import Delivery
+from pipelines.engine.batch_input import SourcePart
+from pipelines.engine.program import DEAD
+from pipelines.formats.internal import decode_rows
+
+# A batch up to this size is read once, in the driver. Each action on it then saves a round of Python workers.
+_LOCAL_RECORDS = 32
+_LOCAL_ROWS = 10_000
+Counts = dict[int, int]
+
+
+class _ByPartition(AccumulatorParam[Counts]):
+    """Rows by partition. A callback may evaluate its frame several times, so counts replace each other."""
+
+    def zero(self, value: Counts) -> Counts:
+        return {}
+
+    def addInPlace(self, value1: Counts, value2: Counts) -> Counts:
+        return value1 | value2
+
+
+class DeliveredRows:
+    """Reads port 0 of an internal topic as rows of `schema`."""
+
+    def __init__(self, session: SparkSession, schema: StructType) -> None:
+        self._schema = schema
+        self._arrow = to_arrow_schema(schema, timezone="UTC")
+        self._counts = session.sparkContext.accumulator({}, _ByPartition())
+
+    def take_count(self) -> int:
+        """The number of rows that were read since the last call."""
+        count, self._counts.value = sum(self._counts.value.values()), {}
+        return count
+
+    def frame(self, session: SparkSession, delivery: Delivery) -> DataFrame:
+        """A batch frame of the rows."""
+        if sum(each.size for each in delivery.parts) <= _LOCAL_RECORDS:
+            batches = list(_rows(delivery.parts, self._arrow, self._counts))
+            table = pa.Table.from_batches(batches) if batches else self._arrow.empty_table()
+            if table.num_rows <= _LOCAL_ROWS:
+                return session.createDataFrame(table, self._schema)
+        tickets = tickets_of(delivery, len(delivery.parts))
+        numbers = session.range(0, len(tickets), 1, len(tickets))
+        read = partial(_read_numbered, tickets, self._arrow, self._counts)
+        return numbers.mapInArrow(lambda batches: read(batches), self._schema)
+
+    def of_tickets(self, tickets: DataFrame) -> DataFrame:
+        """The rows of a frame whose only column holds values of `tickets_of`."""
+        read = partial(_read_tickets, self._arrow, self._counts)
+        return tickets.mapInArrow(lambda batches: read(batches), self._schema)
+
+
+def tickets_of(delivery: Delivery, count: int) -> list[bytes]:
+    """So many descriptions of what one Spark task reads."""
+    parts = sorted(delivery.parts, key=lambda each: each.partition)
+    return [pickle.dumps(parts[number::count]) for number in range(count)]
+
+
+def _read_numbered(
+    tickets: list[bytes], schema: pa.Schema, counts: Accumulator[Counts], numbers: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    for batch in numbers:
+        for number in batch.column(0).to_pylist():
+            yield from _rows(pickle.loads(tickets[number]), schema, counts)
+
+
+def _read_tickets(
+    schema: pa.Schema, counts: Accumulator[Counts], tickets: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    for batch in tickets:
+        for ticket in batch.column(0).to_pylist():
+            yield from _rows(pickle.loads(ticket), schema, counts)
+
+
+def _rows(parts: Iterable[SourcePart], schema: pa.Schema, counts: Accumulator[Counts]) -> Iterator[pa.RecordBatch]:
+    for each in parts:
+        count = 0
+        for rows in decode_rows(each.part.records()):
+            # By position: a result may have two columns of one name.
+            columns = [column for name, column in zip(rows.schema.names, rows.columns, strict=True) if name != DEAD]
+            cast = [column.cast(field.type) for column, field in zip(columns, schema, strict=False)]
+            count += rows.num_rows
+            yield pa.RecordBatch.from_arrays(cast, schema=schema)
+        counts.add({each.partition: count})

@@ -1,0 +1,61 @@
+"""The sink of a script's query on our engine."""
+
+from __future__ import annotations
+
+from pyspark.sql import SparkSession
+from pyspark.sql.types import StructType
+
+from pipelines.delivery.base import Delivery, Sink, sink_failed
+from pipelines.delivery.callback import GuardedCallback, OnWrite
+from pipelines.delivery.guarantees import is_callback
+from pipelines.delivery.rows import DeliveredRows
+from pipelines.delivery.stock_query import StockQuerySink, cloned
+from pipelines.scripts.query import Writer
+from statestore.config import KafkaConfig
+
+
+def sink_of(
+    session: SparkSession,
+    schema: StructType,
+    writer: Writer,
+    *,
+    owner: str,
+    exactly_once: bool = True,
+    kafka: KafkaConfig | None = None,
+    on_write: OnWrite | None = None,
+) -> Sink:
+    """The sink that `writer` describes, for rows of `schema`. Nothing is written before it is opened.
+
+    `session` is the script's own, in which a memory sink's table appears. For the rest see `GuardedCallback`.
+    """
+    if not is_callback(writer):
+        return StockQuerySink(session, schema, writer, owner)
+    callback = GuardedCallback(writer.function, owner=owner, exactly_once=exactly_once, kafka=kafka, on_write=on_write)
+    return CallbackSink(session, schema, callback)
+
+
+class CallbackSink:
+    """`foreachBatch`. Spark's own sink only turns the batch into a frame and calls the function, so no query is needed."""
+
+    def __init__(self, session: SparkSession, schema: StructType, callback: GuardedCallback) -> None:
+        self._session = cloned(session)
+        self._rows = DeliveredRows(session, schema)
+        self._callback = callback
+
+    def open(self) -> None:
+        pass
+
+    def write(self, delivery: Delivery) -> int:
+        self._rows.take_count()
+        frame = self._rows.frame(self._session, delivery)
+        try:
+            self._callback.run(frame, delivery.batch_id, delivery.identity)
+        except Exception as error:
+            raise sink_failed(error, delivery, self._callback.secrets) from error
+        return self._rows.take_count()
+
+    def cancel(self) -> None:
+        pass
+
+    def close(self) -> None:
+        self._callback.close()

@@ -1,0 +1,100 @@
+"""The delivery stage: the last stage of a query whose sink is not the service's Kafka.
+
+It has one task and no state. The batch log gives it all that a sink needs to recognize a replay:
+
+    batch id   the stage's batch number. Its ranges are committed before the sink is called, and a reset or a rewind
+               continues with a higher number.
+    identity   derived from the id of the stage's batches topic, so a clone or a new deployment after a drop has its own.
+"""
+
+from __future__ import annotations
+
+import uuid
+from typing import TYPE_CHECKING
+
+from pipelines import names
+from pipelines.delivery.base import Delivery, Sink
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch
+from pipelines.engine.job import StagedBatch
+from pipelines.engine.sink_runner import SinkRunner
+from pipelines.engine.small import At
+from pipelines.plan.stage import Stage, StageInput, StageOutput
+from statestore.errors import InvariantBroken, Unrecoverable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+DELIVERY = "delivery"
+_IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
+
+
+def delivery_stage(upstream: Stage, first_batch: int = 0) -> Stage:
+    """The stage that delivers the rows on port 0 of `upstream`'s internal topic.
+
+    The sink sees batch ids from `first_batch` on, so that a job that was moved from Spark continues its numbering.
+    """
+    return Stage(
+        name=f"{upstream.query}-delivery",
+        query=upstream.query,
+        kind=DELIVERY,
+        definition={"first_batch": first_batch, "partitions": upstream.tasks},
+        inputs=(StageInput(upstream.output.topic),),
+        output=StageOutput(),
+        tasks=1,
+        upstream=upstream.name,
+        on_error="stop",
+    )
+
+
+def identity_of(*parts: str) -> str:
+    """A UUID that depends on these texts alone."""
+    return str(uuid.uuid5(_IDENTITIES, "\n".join(parts)))
+
+
+class DeliveryRunner(SinkRunner):
+    """Hands each batch to a sink."""
+
+    def __init__(self, stage: Stage, sink: Sink) -> None:
+        if not isinstance(stage.definition, dict):
+            raise InvariantBroken("a delivery stage has a SQL query as its definition", stage=stage.name)
+        self._first_batch = int(stage.definition.get("first_batch", 0))
+        self._partitions = max(1, int(stage.definition.get("partitions", 1)))
+        self._sink = sink
+        self._identity = ""
+
+    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+        return self._deliver(batch, attempts, by_spark=True)
+
+    def run_locally(
+        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+    ) -> StagedBatch:
+        return self._deliver(batch, attempts, by_spark=False)
+
+    def cancel(self) -> None:
+        self._sink.cancel()
+
+    def close(self) -> None:
+        self._sink.close()
+
+    def _deliver(self, batch: Batch, attempts: ServedAttempts, *, by_spark: bool) -> StagedBatch:
+        # The store server rejects a driver that another has replaced.
+        with attempts.open(0, 0, 0, 1) as opened:
+            opened.close(None, {})
+        batch_id = self._first_batch + attempts.exchange.batch
+        delivery = Delivery(self._identity_from(attempts), batch_id, batch.parts, self._partitions)
+        reach("delivery.before-write")
+        rows = self._sink.write(delivery)
+        reach("delivery.written")
+        return StagedBatch(rows, 0, (), rows, by_spark=by_spark)
+
+    def _identity_from(self, attempts: ServedAttempts) -> str:
+        if not self._identity:
+            name = names.batches_topic(attempts.exchange.pipeline, attempts.exchange.query)
+            topic = Admin(attempts.kafka).describe([name]).get(name)
+            if topic is None:
+                raise Unrecoverable("the batches topic of a delivery stage is missing", topic=name)
+            self._identity = identity_of(name, topic.topic_id)
+        return self._identity

@@ -1,0 +1,1 @@
+"""Appends inside `foreachBatch` that take effect once: `capture` intercepts them, and each target has a module."""

@@ -1,0 +1,85 @@
+"""Appends to a Delta table once, through Delta's own `txnAppId` and `txnVersion` options."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pyspark.sql import DataFrame
+from pyspark.sql.types import IntegralType, StringType
+
+from pipelines.delivery.base import SinkFailed
+from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
+from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.writes.base import Once, Outcome, Write
+
+_GUARANTEE = Guarantee(EXACTLY_ONCE, "Delta commits the query, the write and the batch id with the rows")
+_USERS_OWN = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
+_REMOVING = ("DELETE", "TRUNCATE", "RESTORE")
+_HISTORY_MAX = 20
+
+
+def append(write: Write, once: Once) -> Outcome:
+    """Append the frame to the table, unless this batch is committed there."""
+    conf = write.frame.sparkSession.conf
+    application = write.option("txnappid") or conf.get("spark.databricks.delta.write.txnAppId", None)
+    version = write.option("txnversion") or conf.get("spark.databricks.delta.write.txnVersion", None)
+    if application or version:
+        return _with_users_options(write, once, application or "", version or "")
+    application = f"rollforward-{once.identity}-{once.write_id}"
+    table = _table(write) if once.may_be_replay else None
+    committed = _committed_version(table, application)
+    if committed > once.batch_id:
+        raise later_batch_error(once.key, committed)
+    if committed < once.batch_id:
+        write.plain(txnAppId=application, txnVersion=str(once.batch_id))
+    elif _was_deleted(table, write.frame):
+        write.plain()
+    else:
+        return Outcome(_GUARANTEE, skipped=True)
+    return Outcome(_GUARANTEE)
+
+
+def _with_users_options(write: Write, once: Once, application: str, version: str) -> Outcome:
+    committed = _committed_version(_table(write), application) if once.may_be_replay and version.isdecimal() else -1
+    if committed >= 0 and committed > int(version):
+        raise SinkFailed(
+            "Delta would skip this batch, because the table has a higher txnVersion for the script's txnAppId",
+            txnAppId=application,
+            txnVersion=version,
+            committed=committed,
+            hint="choose a new txnAppId, or remove both options and let the service set them",
+        )
+    write.plain()
+    return Outcome(_USERS_OWN, skipped=committed >= 0 and committed == int(version))
+
+
+def _table(write: Write) -> Any:
+    """The JVM's DeltaTable; None if there is none yet."""
+    session = write.frame.sparkSession
+    java: Any = session._jvm
+    tables = java.io.delta.tables.DeltaTable
+    if write.table is not None:
+        return tables.forName(session._jsparkSession, write.table) if session.catalog.tableExists(write.table) else None
+    path = write.option("path")
+    return tables.forPath(session._jsparkSession, path) if tables.isDeltaTable(session._jsparkSession, path) else None
+
+
+def _committed_version(table: Any, application: str) -> int:
+    return -1 if table is None else int(table.deltaLog().startTransaction().txnVersion(application))
+
+
+def _was_deleted(table: Any, frame: DataFrame) -> bool:
+    """Whether the committed rows are gone again, as they are when the function deletes them before it appends."""
+    session = frame.sparkSession
+    for commit in DataFrame(table.history(_HISTORY_MAX), session).select("operation").collect():
+        if commit.operation in _REMOVING:
+            break
+        if commit.operation == "WRITE":
+            return False
+    else:
+        return False
+    stored = DataFrame(table.toDF(), session)
+    # Columns of other types, such as the time of writing, may differ on a replay.
+    names = [each.name for each in frame.schema if isinstance(each.dataType, IntegralType | StringType)]
+    quoted = ["`" + name.replace("`", "``") + "`" for name in names if name in stored.columns]
+    return stored.select(*quoted).intersect(frame.select(*quoted)).isEmpty() if quoted else stored.isEmpty()

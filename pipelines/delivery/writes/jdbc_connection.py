@@ -1,0 +1,99 @@
+"""A JDBC connection in the JVM, opened as Spark opens its own: same driver, options and authentication."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from py4j.protocol import Py4JJavaError
+
+from pipelines.delivery.writes.base import Write
+
+# PostgreSQL's SQLSTATE; MariaDB's and MySQL's error codes.
+_DENIED_STATE, _DENIED_CODES = "42501", (1044, 1142)
+_MISSING_STATES = ("42P01", "42S02")
+
+
+class Connection:
+    """Each statement commits by itself, except inside `transaction`. Values are read as text."""
+
+    def __init__(self, write: Write) -> None:
+        java: Any = write.frame.sparkSession._jvm
+        sql = java.org.apache.spark.sql
+        options = sql.execution.datasources.jdbc.JDBCOptions(java.PythonUtils.toScalaMap(write.options))
+        self._connection = sql.jdbc.JdbcDialects.get(options.url()).createConnectionFactory(options).apply(-1)
+        self._connection.setAutoCommit(True)
+        self._quote: str = self._connection.getMetaData().getIdentifierQuoteString()
+        self._timeout_s: int = options.queryTimeout()
+
+    def quoted(self, name: str) -> str:
+        """A column name as an identifier."""
+        return self._quote + name.replace(self._quote, self._quote * 2) + self._quote
+
+    @contextmanager
+    def _statement(self, sql: str, parameters: tuple[object, ...]) -> Iterator[Any]:
+        statement = self._connection.prepareStatement(sql)
+        try:
+            statement.setQueryTimeout(self._timeout_s)
+            for number, value in enumerate(parameters, 1):
+                statement.setObject(number, value)
+            yield statement
+        finally:
+            statement.close()
+
+    def update(self, sql: str, *parameters: object) -> int:
+        """Run a statement, and return the number of rows that it affected."""
+        with self._statement(sql, parameters) as statement:
+            return int(statement.executeUpdate())
+
+    def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
+        """Run a query with a small result."""
+        with self._statement(sql, parameters) as statement:
+            result, rows = statement.executeQuery(), []
+            columns = range(1, result.getMetaData().getColumnCount() + 1)
+            while result.next():
+                rows.append(tuple(result.getString(column) for column in columns))
+            return rows
+
+    def column_types(self, table: str) -> dict[str, str]:
+        """The names of the table's column types, in lower case."""
+        with self._statement(f"SELECT * FROM {table} WHERE 1 = 0", ()) as statement:
+            about = statement.executeQuery().getMetaData()
+            columns = range(1, about.getColumnCount() + 1)
+            return {about.getColumnLabel(column): about.getColumnTypeName(column).lower() for column in columns}
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit the statements of the block together, or none of them."""
+        self._connection.setAutoCommit(False)
+        try:
+            yield
+            self._connection.commit()
+        except BaseException:
+            # If this fails, the connection is lost and the server rolls back.
+            with suppress(Py4JJavaError):
+                self._connection.rollback()
+                self._connection.setAutoCommit(True)
+            raise
+        self._connection.setAutoCommit(True)
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+
+def is_denied(error: Py4JJavaError) -> bool:
+    """Whether a statement failed for lack of a privilege."""
+    state, code = _state_and_code(error)
+    return state == _DENIED_STATE or code in _DENIED_CODES
+
+
+def is_missing_table(error: Py4JJavaError) -> bool:
+    """Whether a statement named a table that does not exist."""
+    return _state_and_code(error)[0] in _MISSING_STATES
+
+
+def _state_and_code(error: Py4JJavaError) -> tuple[str, int]:
+    thrown = error.java_exception
+    return (thrown.getSQLState(), thrown.getErrorCode()) if "getSQLState" in dir(thrown) else ("", 0)

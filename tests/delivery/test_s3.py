@@ -1,0 +1,59 @@
+"""Files on a real S3 server, through Hadoop's S3A client. Its AWS SDK is a download of 600 MB."""
+
+import configparser
+import json
+from contextlib import closing
+
+import pytest
+
+from infra.s3 import BUCKET
+from ops.environment import script_jars
+from pipelines.delivery.callback import GuardedCallback
+from pipelines.delivery.sinks import sink_of
+from pipelines.delivery.stage import identity_of
+from pipelines.scripts.query import Writer
+from pipelines.scripts.session import start_script_session
+from tests.support.sinks import NUMBERS, delivery, numbers
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def session(machine, s3proxy, tmp_path_factory):
+    login = configparser.ConfigParser()
+    login.read(s3proxy.config.credentials_file)
+    s3a = {
+        "endpoint": s3proxy.config.endpoint_url,
+        "endpoint.region": "us-east-1",
+        "path.style.access": "true",
+        "aws.credentials.provider": "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
+        "access.key": login["default"]["aws_access_key_id"],
+        "secret.key": login["default"]["aws_secret_access_key"],
+    }
+    options = {f"spark.hadoop.fs.s3a.{name}": value for name, value in s3a.items()}
+    jars = script_jars(["org.apache.hadoop:hadoop-aws:3.5.0"])
+    return start_script_session(machine, "s3", tmp_path_factory.mktemp("spark"), jars, options)
+
+
+def test_appends_appear_once_in_the_bucket(session, s3proxy, kill_at, unique):
+    def run(batch_id):
+        def append(frame, _batch_id):
+            frame.write.json(f"s3a://{BUCKET}/{unique}", mode="append")
+
+        frame = session.range(2 * batch_id, 2 * batch_id + 2, 1, 2).toDF("n")
+        GuardedCallback(append, owner="p/q").run(frame, batch_id, identity_of("first"))
+
+    for batch_id, point in enumerate(("write.before-commit", "write.in-publish", "write.done")):
+        kill_at(point, lambda batch_id=batch_id: run(batch_id))
+        run(batch_id)
+    objects = (s3proxy.bucket_folder / unique).rglob("*.json")
+    assert list(range(6)) == sorted(json.loads(each.read_text())["n"] for each in objects)
+
+
+def test_the_file_sink_takes_a_replay_once(session, unique):
+    path = f"s3a://{BUCKET}/{unique}"
+    for batches in ([delivery(3, [1])], [delivery(3, [1]), delivery(4, [2])]):
+        with closing(sink_of(session, NUMBERS, Writer("parquet", {"path": path}), owner="p/q")) as sink:
+            for batch in batches:
+                sink.write(batch)
+    assert [1, 2] == numbers(session.read.parquet(path))

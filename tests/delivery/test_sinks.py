@@ -1,0 +1,163 @@
+"""Spark's sinks behind the delivery stage. A new sink object stands for a restarted driver."""
+
+import datetime
+import decimal
+from contextlib import closing
+from dataclasses import replace
+
+import pyarrow as pa
+import pytest
+from pyspark.sql.types import StringType, StructField, StructType
+
+from pipelines.delivery.base import SinkFailed
+from pipelines.delivery.file_log import require_no_skipping
+from pipelines.delivery.guarantees import describe_sink, guarantee_of
+from pipelines.delivery.sinks import sink_of
+from pipelines.delivery.stage import DeliveryRunner, delivery_stage
+from pipelines.scripts.query import Writer
+from pipelines.spark.session import SparkStart
+from statestore.errors import InvalidInput
+from tests.support.chains import ChainWorld, two_stages
+from tests.support.sinks import NUMBERS, delivery, numbers
+
+
+def deliver(session, writer, *batches, owner="p/q"):
+    with closing(sink_of(session, NUMBERS, writer, owner=owner)) as sink:
+        return [sink.write(batch) for batch in batches]
+
+
+def test_a_callback_gets_each_batch_with_its_types_whether_small_large_or_empty(session):
+    frame = session.sql(
+        "SELECT 1L n, 2.50BD d, timestamp'2020-01-02 03:04:05Z' t, date'2020-01-02' day, array(named_struct('a', 'x')) s,"
+        " map('k', 1) m, cast(null AS string) n"
+    )
+    (rows,), expected, calls = frame.toArrow().to_batches(), frame.collect(), []
+    assert (decimal.Decimal("2.50"), datetime.date(2020, 1, 2)) == (expected[0].d, expected[0].day)
+    writer = Writer("foreachBatch", function=lambda df, batch_id: calls.append((batch_id, df.schema, df.collect())))
+    sink = sink_of(session, frame.schema, writer, owner="p/q")
+    many = rows.take(pa.array([0] * 6_000))
+    assert [1, 0, 12_000] == [sink.write(each) for each in (delivery(7, rows), delivery(8), delivery(9, many, many))]
+    assert [(7, frame.schema, expected), (8, frame.schema, []), (9, frame.schema, expected * 12_000)] == calls
+
+
+def test_an_exception_in_a_callback_keeps_its_cause_and_hides_passwords(session):
+    def fail(_frame, _batch_id):
+        raise ValueError("no route to postgresql://me:hunter2@db/x?password=hunter2")
+
+    with pytest.raises(SinkFailed, match="ValueError: no route") as raised:
+        deliver(session, Writer("foreachBatch", function=fail), delivery(0, [1]))
+    assert isinstance(raised.value.__cause__, ValueError) and "hunter2" not in str(raised.value)
+
+
+def test_a_file_sink_neither_repeats_a_replay_nor_skips_after_an_earlier_job(session, tmp_path, kill_at):
+    source, path, checkpoint = (str(tmp_path / name) for name in ("in", "out", "checkpoint"))
+    writer = Writer("parquet", {"path": path})
+    session.range(2).toDF("n").write.parquet(source)
+    earlier = session.readStream.schema(NUMBERS).parquet(source).writeStream.trigger(availableNow=True)
+    earlier.start(path, checkpointLocation=checkpoint).awaitTermination()
+    require_no_skipping(session, writer, checkpoint)
+    with pytest.raises(InvalidInput, match="would skip"):
+        require_no_skipping(session, writer, str(tmp_path / "new checkpoint"))
+
+    kill_at("delivery.claimed", lambda: deliver(session, writer, delivery(0, [2], [3])))
+    assert [2] == deliver(session, writer, delivery(0, [2], [3]))
+    # A replay, the next batch, and the batch after a reset.
+    deliver(session, writer, delivery(0, [2], [3]), delivery(1, [4], []), delivery(3, [5], []))
+    with pytest.raises(SinkFailed, match="later batch"):
+        deliver(session, writer, delivery(1, [4]))
+    with pytest.raises(SinkFailed, match="another query writes"):
+        deliver(session, writer, delivery(3, [9], identity="clone"), owner="clone/q")
+    deliver(session, writer, delivery(0, [6], identity="deployed again"))
+    assert list(range(7)) == numbers(session.read.parquet(path))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("kind", "as_table"), [("delta", False), ("delta", True), ("parquet", True)])
+def test_delta_and_tables_take_a_replay_once_and_a_new_identity_always(session, tmp_path, unique, kind, as_table):
+    writer = Writer(kind, table=unique) if as_table else Writer(kind, {"path": str(tmp_path / "out")})
+    deliver(session, writer, delivery(5, [1], [2]))
+    deliver(session, writer, delivery(5, [1], [2]), delivery(6, [3], []), delivery(0, [4], identity="new"))
+    session.catalog.clearCache()
+    found = session.table(unique) if as_table else session.read.format(kind).load(writer.options["path"])
+    assert [1, 2, 3, 4] == numbers(found)
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("append", [1, 2, 3]), ("update", [1, 2, 3]), ("complete", [3])])
+def test_a_memory_table_appears_in_the_scripts_session(session, unique, mode, expected):
+    with closing(sink_of(session, NUMBERS, Writer("memory", output_mode=mode, query_name=unique), owner="p/q")) as sink:
+        sink.open()
+        assert [] == numbers(session.table(unique)) == session.streams.active
+        for batch in (delivery(4, [1], [2]), delivery(4, [1], [2]), delivery(6, [3])):
+            sink.write(batch)
+    assert expected == numbers(session.table(unique))
+
+
+def test_a_failing_foreach_writer_gets_the_same_batch_again(session, tmp_path):
+    class Appender:
+        def open(self, _partition, epoch):
+            self.epoch = epoch
+            return True
+
+        def process(self, row):
+            if not (tmp_path / "repaired").exists():
+                raise OSError("the device is not ready")
+            (tmp_path / f"{self.epoch}-{row.n}.row").touch()
+
+    with closing(sink_of(session, NUMBERS, Writer("foreach", function=Appender()), owner="p/q")) as sink:
+        with pytest.raises(SinkFailed):
+            sink.write(delivery(1, [7]))
+        (tmp_path / "repaired").touch()
+        sink.write(delivery(1, [7]))
+        sink.write(delivery(2, [8]))
+    assert ["1-7.row", "2-8.row"] == sorted(found.name for found in tmp_path.glob("*.row"))
+
+
+def test_the_console_takes_complete_mode_and_an_unknown_format_fails_at_the_start(session):
+    assert [2, 0] == deliver(session, Writer("console", output_mode="complete"), delivery(0, [1, 2]), delivery(1))
+    with pytest.raises(Exception, match="DATA_SOURCE_NOT_FOUND"):
+        sink_of(session, NUMBERS, Writer("nonesuch"), owner="p/q").open()
+
+
+def test_rows_reach_a_file_sink_once_wherever_the_chain_is_killed(session, settings, unique, monkeypatch, tmp_path):
+    with closing(ChainWorld(settings, unique, monkeypatch)) as world:
+        world.services = replace(world.services, spark=SparkStart(lambda: session))
+        first, _ = two_stages(world.name, world.sources, world.output)
+        stage, path = delivery_stage(first[0]), str(tmp_path / "out")
+        schema = StructType([StructField("word", StringType())])
+        world.deploy([first, (stage, None)])
+
+        def restart():
+            sink = sink_of(session, schema, Writer("json", {"path": path}), owner=f"{unique}/q")
+            world.stages[1] = (world.stages[1][0], DeliveryRunner(stage, sink))
+
+        points = ("delivery.before-write", "delivery.claimed", "delivery.written")
+        for point in points:
+            world.send(f"{point} {point}!")
+            restart()
+            world.run_killed(point)
+        restart()
+        world.run()
+    found = sorted(row.word for row in session.read.schema(schema).json(path).collect())
+    assert sorted(f"{point}{end}" for point in points for end in ("", "!")) == found
+
+
+@pytest.mark.parametrize(
+    ("writer", "how", "level"),
+    [
+        (Writer("kafka"), {"on_engine": True}, "exactly-once"),
+        (Writer("kafka"), {"on_engine": True, "delivered": True}, "at-least-once"),
+        (Writer("kafka"), {"on_engine": False}, "at-least-once"),
+        (Writer("Delta"), {"on_engine": False}, "exactly-once"),
+        (Writer("csv"), {"on_engine": True}, "exactly-once"),
+        (Writer("foreachBatch"), {"on_engine": True}, "per-write"),
+        (Writer("foreachBatch"), {"on_engine": True, "exactly_once_writes": False}, "at-least-once"),
+        (Writer("memory"), {"on_engine": True}, "not-durable"),
+        (Writer("org.apache.spark.sql.cassandra"), {"on_engine": True}, "at-least-once"),
+    ],
+)
+def test_each_sink_has_its_own_guarantee(writer, how, level):
+    assert level == guarantee_of(writer, **how).level
+
+
+def test_a_sinks_description_has_no_login():
+    assert "parquet s3a://bucket/x" == describe_sink(Writer("parquet", {"path": "s3a://id:key@bucket/x"}))

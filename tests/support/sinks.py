@@ -1,0 +1,34 @@
+"""Batches for tests of sinks."""
+
+import pyarrow as pa
+from pyspark.sql.types import LongType, StructField, StructType
+
+from pipelines.delivery.base import Delivery
+from pipelines.delivery.stage import identity_of
+from pipelines.engine.batch_input import SourcePart
+from pipelines.engine.input import GivenPart
+from pipelines.formats.internal import encode_rows, port_key
+from pipelines.formats.records import GivenRecords
+
+DELTA = "io.delta:delta-spark_4.2_2.13:4.4.1"
+DELTA_OPTIONS = {
+    "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
+    "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
+    "spark.databricks.delta.snapshotPartitions": "1",
+}
+NUMBERS = StructType([StructField("n", LongType())])
+
+
+def delivery(batch_id, *partitions, identity="first"):
+    """A batch with these rows in each partition: a record batch, or the numbers of the column n."""
+    parts = []
+    for number, rows in enumerate(partitions):
+        rows = rows if isinstance(rows, pa.RecordBatch) else pa.record_batch({"n": pa.array(rows, pa.int64())})
+        values = pa.array(list(encode_rows(rows)), pa.binary())
+        keys, offsets = pa.repeat(port_key(0), len(values)), pa.array(range(len(values)), pa.int64())
+        parts.append(SourcePart(0, number, GivenPart((GivenRecords(number, keys, values, offsets, offsets),))))
+    return Delivery(identity_of(identity), batch_id, tuple(parts), max(1, len(parts)))
+
+
+def numbers(frame):
+    return sorted(row.n for row in frame.select("n").collect())
