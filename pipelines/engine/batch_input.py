@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, takewhile
+from itertools import chain, compress, takewhile
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -116,7 +116,9 @@ def _without(blocks: Iterable[Records], places: set[tuple[int, int]], count: Cou
             continue
         count(kept.false_count, kept.false_count, 0, 0)
         columns = (records.keys, records.values, records.offsets, records.times)
-        yield GivenRecords(records.partition, *(column.filter(kept) for column in columns))
+        keys, values, offsets, times = (column.filter(kept) for column in columns)
+        headers = list(compress(records.record_headers or (), kept.to_pylist())) or None
+        yield GivenRecords(records.partition, keys, values, offsets, times, headers)
 
 
 def uncounted(*_counts: int) -> None:

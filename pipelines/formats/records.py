@@ -5,10 +5,13 @@ A column is made when it is first asked for: most queries never see a key, and o
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 import pyarrow as pa
+
+from statestore.columnar.columns import Headers
 
 
 class Records(Protocol):
@@ -41,6 +44,11 @@ class Records(Protocol):
         """Each record's time in ms since the epoch."""
         ...
 
+    @property
+    def record_headers(self) -> Sequence[Headers] | None:
+        """Each record's headers; None if no record has any."""
+        ...
+
 
 @dataclass(frozen=True)
 class GivenRecords:
@@ -51,6 +59,7 @@ class GivenRecords:
     values: pa.BinaryArray
     offsets: pa.Int64Array
     times: pa.Int64Array
+    record_headers: Sequence[Headers] | None = None
 
     def __len__(self) -> int:
         return len(self.offsets)

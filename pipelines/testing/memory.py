@@ -208,4 +208,5 @@ def _records(partition: int, start: int, messages: list[Message]) -> GivenRecord
         pa.array([each.value for each in messages], pa.binary()),
         pa.array(range(start, start + len(messages)), pa.int64()),
         pa.array([each.time_ms for each in messages], pa.int64()),
+        [each.headers for each in messages],
     )

@@ -73,6 +73,15 @@ class Block:
         """Of those that have any, in their order."""
         return chain.from_iterable(run.headers for run in self.runs)
 
+    @property
+    def record_headers(self) -> list[Headers]:
+        """The headers of each record; empty unless they were asked for."""
+        found: list[Headers] = []
+        for run in self.runs:
+            by_row = dict(zip(run.header_rows, run.headers, strict=True))
+            found += [by_row.get(row, ()) for row in range(len(run))]
+        return found
+
     @cached_property
     def keys(self) -> pa.BinaryArray:
         """The keys."""

@@ -100,6 +100,7 @@ class Records:
     offsets, times_ms: one a record; a record without a time has -1. If headers are read, the timestamp header of a
         changelog record takes precedence.
     headers: of those records that have any, in their order; none if they were not asked for.
+    header_rows: the positions of those records.
     """
 
     topic: str
@@ -109,6 +110,7 @@ class Records:
     offsets: Integers
     times_ms: Integers
     headers: tuple[Headers, ...]
+    header_rows: tuple[int, ...] = ()
 
     def __len__(self) -> int:
         return len(self.offsets)
@@ -132,6 +134,7 @@ class Records:
             self.offsets[:count],
             self.times_ms[:count],
             self.headers,
+            self.header_rows,
         )
 
 
@@ -293,7 +296,9 @@ def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int,
         if (exact_ms := header_time(row_headers)) is not None:
             times_ms[row] = exact_ms
     pairs = tuple(by_row.values())
-    return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, pairs)
+    return Records(
+        first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, pairs, tuple(by_row)
+    )
 
 
 @dataclass(frozen=True)
