@@ -1,0 +1,120 @@
+"""The state of a script's aggregate: Spark's aggregation buffers, one entry per group.
+
+    partial buffers ─► RestoreBuffers ─► Spark merges ─► SaveBuffers ─► Spark evaluates
+
+An entry's key is the group's `encode_keys`, after its event time if it is ever evicted. Its value is the buffer's
+`encode_rows`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import Inputs, TaskContext, gathered
+from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
+from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys, untimed_keys
+from statestore.errors import InvalidConfig
+
+# The most groups that one task holds in complete mode, which outputs all of them in every batch.
+COMPLETE_GROUPS_MAX = 1_000_000
+
+
+@dataclass(frozen=True)
+class Buffers:
+    """Rows of `schema` are `keys` grouping columns, then the buffer. `time` is the grouping column that expires."""
+
+    store: str
+    schema: pa.Schema
+    keys: int
+    mode: str
+    watermarks: Watermarks
+    time: int | None = None
+
+    def stored_keys(self, rows: pa.Table, keys: pa.BinaryArray | None = None) -> pa.BinaryArray:
+        """The keys of the rows' entries. `keys` are their encoded grouping columns, if those are at hand."""
+        keys = encode_keys(rows.columns[: self.keys], len(rows)) if keys is None else keys
+        return keys if self.time is None else timed_keys(event_times(rows.column(self.time)), keys)
+
+    def rows(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> pa.RecordBatch:
+        """The rows of entries."""
+        types = self.schema.types
+        groups = decode_rows(keys if self.time is None else untimed_keys(keys), types[: self.keys])
+        return pa.record_batch([*groups, *decode_rows(values, types[self.keys :])], schema=self.schema)
+
+    def expired(self, rows: pa.Table | pa.RecordBatch, context: TaskContext) -> pa.BooleanArray:
+        """Whether this batch's watermark has passed each row."""
+        assert self.time is not None
+        return pc.less_equal(event_times(rows.column(self.time)), self.watermarks.evict_us(context))
+
+
+@dataclass(frozen=True)
+class RestoreBuffers:
+    """Yields the stored buffers of the batch's groups, then its partial buffers. Evicts, and in append mode yields, old ones.
+
+    Its input has a last column with the encoded grouping columns.
+    """
+
+    buffers: Buffers
+    evicted_max: int = EVICTED_MAX
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.buffers.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        buffers, store = self.buffers, context.store(self.buffers.store)
+        (rows,) = gathered(inputs, [self.schema.append(pa.field("key", pa.binary()))])
+        if buffers.time is not None:
+            rows = buffers.watermarks.on_time(rows, buffers.time, context)
+        touched = pc.unique(buffers.stored_keys(rows, rows.columns[-1].combine_chunks()))
+        values = store.get(touched)
+        known = touched.filter(values.is_valid())
+        stored = buffers.rows(known, values.drop_null())
+        yield stored
+        yield from pa.table(rows.columns[:-1], schema=self.schema).to_batches()
+        if buffers.time is None:
+            return
+        store.delete(known.filter(buffers.expired(stored, context)))
+        keys, values = evict(store, buffers.watermarks, context, self.evicted_max)
+        if buffers.mode == "append":
+            untouched = pc.invert(pc.is_in(keys, value_set=known))
+            yield buffers.rows(keys.filter(untouched), values.filter(untouched))
+
+
+@dataclass(frozen=True)
+class SaveBuffers:
+    """Stores merged buffers, one row per group, and yields those that the output mode asks for."""
+
+    buffers: Buffers
+    complete_max: int = COMPLETE_GROUPS_MAX
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.buffers.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        buffers, store = self.buffers, context.store(self.buffers.store)
+        rows = live = gathered(inputs, [self.schema])[0].cast(self.schema)
+        if buffers.time is not None:
+            expired = buffers.expired(rows, context)
+            live = rows.filter(pc.invert(expired))
+            rows = rows.filter(expired) if buffers.mode == "append" else rows
+        keys = buffers.stored_keys(live)
+        store.put(keys, encode_rows(live.columns[buffers.keys :], len(live)))
+        yield from rows.to_batches()
+        if buffers.mode != "complete":
+            return
+        found = store.scan(pa.array([b""], pa.binary()), pa.nulls(1, pa.binary()), self.complete_max + 1)
+        found = found.filter(pc.invert(pc.is_in(found.column("key"), value_set=keys)))
+        if len(found) + len(keys) > self.complete_max:
+            raise InvalidConfig(
+                "aggregate has too many groups for complete mode",
+                task=context.task,
+                limit_per_task=self.complete_max,
+                hint="use update mode, or group by fewer values",
+            )
+        yield buffers.rows(found.column("key").combine_chunks(), found.column("value").combine_chunks())

@@ -1,0 +1,100 @@
+"""`dropDuplicates` and `dropDuplicatesWithinWatermark`: the first row of each key passes.
+
+The input has the columns of `schema`, then any others, and last the encoded key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import PENDING, Inputs, TaskContext
+from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys
+from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.keys import sortable
+
+_NOTHING = pa.scalar(b"", pa.binary())
+
+
+@dataclass(frozen=True)
+class Deduplicate:
+    """`time` is the event-time column. If it is part of the key, the key `expires`, and is stored after that time."""
+
+    store: str
+    schema: pa.Schema
+    watermarks: Watermarks
+    time: int | None = None
+    expires: bool = False
+    evicted_max: int = EVICTED_MAX
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        store = context.store(self.store)
+        if self.expires:
+            evict(store, self.watermarks, context, self.evicted_max)
+        rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
+        if rows is None:
+            return
+        if self.expires:
+            times = event_times(rows.column(self.time))
+            keys = timed_keys(times, keys)
+        new = store.get(keys).is_null()
+        kept = keys.filter(pc.and_(new, pc.greater(times, self.watermarks.evict_us(context))) if self.expires else new)
+        store.put(kept, pa.repeat(_NOTHING, len(kept)))
+        yield from _output(rows.filter(new), self.schema)
+
+
+@dataclass(frozen=True)
+class DeduplicateWithinWatermark:
+    """A key expires `delay_ms` after its first row. `store` holds when; `index` is an `ExpiryIndex`."""
+
+    store: str
+    index: str
+    schema: pa.Schema
+    watermarks: Watermarks
+    time: int
+    delay_ms: int
+    evicted_max: int = EVICTED_MAX
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        store, index = context.store(self.store), ExpiryIndex(context, self.index)
+        evict_us = self.watermarks.evict_us(context)
+        deadlines, due, more = index.pop(evict_us + 1, self.evicted_max)
+        # A key that came again after it had expired has a later deadline now.
+        store.delete(due.filter(pc.equal(store.get(due), sortable(deadlines))))
+        if more or context.notes.get(PENDING):
+            context.notes[PENDING] = int(more)
+        rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
+        if rows is None:
+            return
+        # A key that expired before this batch counts as gone, even if the limit on evictions has left it in the store.
+        late = sortable(np.array([self.watermarks.late_us(context)]))[0]
+        new = pc.less_equal(store.get(keys), late).fill_null(True)
+        expiry = pc.add(event_times(rows.column(self.time), null=0), self.delay_ms * 1000)
+        kept = pc.and_(new, pc.greater(expiry, evict_us))
+        keys, deadlines = keys.filter(kept), expiry.filter(kept).to_numpy()
+        store.put(keys, sortable(deadlines))
+        index.add(deadlines, keys)
+        yield from _output(rows.filter(new), self.schema)
+
+
+def _first_rows(
+    inputs: Inputs, watermarks: Watermarks, time: int | None, context: TaskContext
+) -> tuple[pa.Table | None, pa.BinaryArray]:
+    """Each key's first row that is not late, and the keys. None if there is no input."""
+    batches = [rows for _, rows in inputs]
+    if not batches:
+        return None, pa.array([], pa.binary())
+    rows = pa.Table.from_batches(batches)
+    if time is not None:
+        rows = watermarks.on_time(rows, time, context)
+    every = rows.columns[-1].combine_chunks()
+    keys = pc.unique(every)
+    return rows.take(pc.index_in(keys, value_set=every)), keys
+
+
+def _output(rows: pa.Table, schema: pa.Schema) -> list[pa.RecordBatch]:
+    return list(pa.table(rows.columns[: len(schema)], schema=schema).to_batches())

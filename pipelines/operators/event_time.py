@@ -1,0 +1,128 @@
+"""Event time as Structured Streaming has it: two watermarks per operator, and state that is ordered by when it expires.
+
+Watermarks are in milliseconds and event times in microseconds. A time at or below a watermark has passed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import PENDING, Inputs, Operator, TaskContext
+from pipelines.operators.keys import joined, number_at, sortable
+from pipelines.operators.row_codec import flat
+from pipelines.operators.stores import Store
+
+# The most entries that one task evicts in one batch.
+EVICTED_MAX = 100_000
+TIME_BYTES = 8
+_NEVER = 2**63 - 1
+
+
+@dataclass(frozen=True)
+class Watermarks:
+    """The two watermarks of the operator at `position`, and the names of its marks and notes."""
+
+    position: int
+
+    @property
+    def late(self) -> str:
+        """The mark that decides which rows are late: the previous batch's `evict`."""
+        return f"late.{self.position}"
+
+    @property
+    def evict(self) -> str:
+        """The mark up to which state is evicted."""
+        return f"evict.{self.position}"
+
+    @property
+    def held(self) -> str:
+        """A note: the highest watermark that later operators may use while this one holds rows back; -1 for any."""
+        return f"held.{self.position}"
+
+    def late_us(self, context: TaskContext) -> int:
+        """The `late` mark of this batch."""
+        return context.time.marks.get(self.late, 0) * 1000
+
+    def evict_us(self, context: TaskContext) -> int:
+        """The `evict` mark of this batch."""
+        return context.time.marks.get(self.evict, 0) * 1000
+
+    def on_time(self, rows: pa.Table, column: int, context: TaskContext) -> pa.Table:
+        """The rows that are not late. The others are counted."""
+        kept = pc.greater(event_times(rows.column(column)), self.late_us(context))
+        context.late += kept.false_count
+        return rows.filter(kept) if kept.false_count else rows
+
+
+def event_times(column: pa.Array | pa.ChunkedArray, null: int = _NEVER) -> pa.Int64Array:
+    """The times of a timestamp column, or the ends of a window column. By default a null time never passes."""
+    column = flat(column)
+    return (column.flatten()[1] if pa.types.is_struct(column.type) else column).fill_null(null)
+
+
+def timed_keys(times_us: pa.Int64Array, keys: pa.BinaryArray) -> pa.BinaryArray:
+    """Keys of a store that is ordered by time."""
+    return joined(sortable(times_us.to_numpy()), keys)
+
+
+def untimed_keys(keys: pa.BinaryArray) -> pa.BinaryArray:
+    """Inverse of `timed_keys`."""
+    return pc.binary_replace_slice(keys, 0, TIME_BYTES, b"")
+
+
+def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int) -> tuple[pa.Array, pa.Array]:
+    """Delete the oldest entries that the watermark has passed, `most` at most, and give their keys and values.
+
+    The store's keys are `timed_keys`. The caller must never store one whose time has passed already.
+    """
+    cursor = f"evicted.{watermarks.position}"
+    # The cursor spares the scan the tombstones of earlier evictions.
+    lower, upper = context.notes.get(cursor, 0), watermarks.evict_us(context) + 1
+    found = store.scan(*(sortable(np.array([time])) for time in (min(lower, upper), upper)), most + 1)
+    keys, values = (found.column(name).combine_chunks() for name in ("key", "value"))
+    if len(keys) > most:
+        next_us = int(number_at(pc.binary_slice(keys[most:], 0, TIME_BYTES), TIME_BYTES)[0])
+        # A window's own event time is one microsecond before its end, and must stay above the watermark.
+        context.notes |= {cursor: next_us, PENDING: 1, watermarks.held: max(0, (next_us - 2) // 1000)}
+    elif len(keys):
+        context.notes |= {cursor: upper, PENDING: 0, watermarks.held: -1}
+    elif context.notes.get(PENDING):
+        context.notes |= {PENDING: 0, watermarks.held: -1}
+    store.delete(keys[:most])
+    return keys[:most], values[:most]
+
+
+@dataclass(frozen=True)
+class Measured:
+    """Gives an operator its rows by side instead of by branch, and notes the largest event times on the way.
+
+    sides: the side of each branch.
+    maxima: columns that hold event times. Each is removed, and its maximum is noted in milliseconds under its name.
+    """
+
+    operator: Operator
+    sides: Mapping[int, int]
+    maxima: frozenset[str] = field(default_factory=frozenset)
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.operator.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        measured = self._measured(inputs, context)
+        yield from self.operator.process(measured, context)
+        for _ in measured:
+            pass
+
+    def _measured(self, inputs: Inputs, context: TaskContext) -> Iterator[tuple[int, pa.RecordBatch]]:
+        for branch, rows in inputs:
+            names = [name for name in rows.schema.names if name in self.maxima]
+            for name in names:
+                largest_ms = pc.max(event_times(rows.column(name), null=0)).as_py() // 1000
+                context.notes[name] = max(context.notes.get(name, 0), largest_ms)
+            yield self.sides[branch], rows.drop_columns(names)

@@ -1,0 +1,53 @@
+"""Compiles a streaming DataFrame to stages. This package holds all use of Catalyst, which is Spark's private API.
+
+    prepare     Spark's checks, and its rules for filter push-down and column pruning
+    cutter      cuts the plan into stateless strands and the nodes between them (see `nodes`)
+    stages      lays those out as stages; `segments` runs a strand on batch frames
+
+`tests/scripts/test_catalyst.py` holds what we rely on in Catalyst. Run it first with a new version of Spark.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from pipelines.plan.stage import StageOutput
+from pipelines.scripts.catalyst import aggregate, deduplicate, jvm, kafka, prepare, single_task  # noqa: F401
+from pipelines.scripts.catalyst.cutter import Cutter
+from pipelines.scripts.catalyst.kafka import kafka_sources
+from pipelines.scripts.catalyst.stages import SCRIPT, Layout
+from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
+
+__all__ = ["SCRIPT", "compile_query", "kafka_sources"]
+
+
+def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> CompiledQuery | RunsOnSpark:
+    """The query's stages, or why Spark runs it. Raises Spark's `AnalysisException` for a query that is not valid.
+
+    A query with neither state nor a Kafka sink gains nothing from our engine, and is compiled only if `stateless_too`.
+    Nothing is read or written.
+    """
+    writer, names = request.writer, request.frame.columns
+    plan = request.frame._jdf.queryExecution().analyzed()
+    session = prepare.query_session(request.frame.sparkSession, plan)
+    with jvm.active(session):
+        prepare.check(plan, writer.output_mode)
+        if writer.trigger.keys() & {"continuous", "realTime"}:
+            return RunsOnSpark("its trigger has no micro-batches")
+        to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(kafka.SERVERS, ""))
+        source_of = partial(kafka.kafka_source, is_service_kafka=request.is_service_kafka)
+        cutter = Cutter(session, writer.output_mode.lower(), source_of)
+        try:
+            plan = prepare.prepared(plan)
+            sink = (
+                kafka.kafka_sink(plan, names, writer, cutter) if to_kafka else kafka.delivered_sink(plan, names, cutter)
+            )
+            if not (to_kafka or cutter.nodes or stateless_too):
+                return RunsOnSpark("it has no state, and does not write to the service's Kafka")
+            cutter.nodes.append(sink)
+            layout = Layout(request, cutter)
+        except jvm.Unsupported as missing:
+            return RunsOnSpark(str(missing))
+        stages = layout.stages(StageOutput(writer.options.get("topic", "").strip()) if to_kafka else None)
+    options = tuple(source.options for _, source in layout.inputs)
+    return CompiledQuery(stages, options, None if to_kafka else request.frame.schema)

@@ -1,0 +1,164 @@
+"""Access to Catalyst through Py4J. Plans and expressions are JVM objects, so their Python type is `Any`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+from py4j.java_gateway import JavaClass
+from pyspark import SparkContext
+from pyspark.sql import SparkSession
+
+Plan = Any
+Expression = Any
+Attribute = Any
+
+_SQL = "org.apache.spark.sql."
+_DELAY = "spark.watermarkDelayMs"
+
+
+class Unsupported(Exception):
+    """The query has something that our engine lacks. The message completes "it runs on Spark because ..."."""
+
+
+@cache
+def _class(gateway: Any, name: str) -> Any:
+    return JavaClass(name, gateway._gateway_client)
+
+
+@cache
+def _object(gateway: Any, name: str) -> Any:
+    return getattr(_class(gateway, f"{name}$"), "MODULE$")
+
+
+def sql_class(name: str) -> Any:
+    """A class below `org.apache.spark.sql`. Call it to construct."""
+    return _class(SparkContext._gateway, _SQL + name)
+
+
+def sql_object(name: str) -> Any:
+    """A Scala object below `org.apache.spark.sql`."""
+    return _object(SparkContext._gateway, _SQL + name)
+
+
+def logical(name: str, *arguments: Any) -> Plan:
+    """A new logical node."""
+    return sql_class(f"catalyst.plans.logical.{name}")(*arguments)
+
+
+def expression(name: str, *arguments: Any) -> Expression:
+    """A new expression."""
+    return sql_class(f"catalyst.expressions.{name}")(*arguments)
+
+
+def seq(values: Iterable[Any] = ()) -> Any:
+    """A Scala sequence."""
+    listed = list(values)
+    if not listed:
+        return _object(SparkContext._gateway, "scala.collection.immutable.Nil")
+    return _class(SparkContext._gateway, "org.apache.spark.api.python.PythonUtils").toSeq(listed)
+
+
+def substitution(pairs: Mapping[Any, Any]) -> Any:
+    """A Scala map. It is a partial function, so `transform` takes it as a rule without calling back into Python."""
+    return _class(SparkContext._gateway, "org.apache.spark.api.python.PythonUtils").toScalaMap(dict(pairs))
+
+
+def items(sequence: Any) -> list[Any]:
+    """The elements of a Scala collection."""
+    iterator = sequence.iterator()
+    return [iterator.next() for _ in range(sequence.size())]
+
+
+def option(value: Any = None) -> Any:
+    """A Scala option."""
+    if value is None:
+        return _object(SparkContext._gateway, "scala.None")
+    return _class(SparkContext._gateway, "scala.Some")(value)
+
+
+def kind(node: Any) -> str:
+    """The class name of a plan or expression. Physical nodes have no `Exec` at the end."""
+    return str(node.nodeName())
+
+
+def identity(attribute: Attribute) -> int:
+    """The expression id. It differs from run to run, so it must never be stored."""
+    return int(attribute.exprId().id())
+
+
+def alias(child: Expression, name: str, like: Attribute | None = None) -> Expression:
+    """A named expression: a new column, or one that stands for the attribute `like`."""
+    if like is None:
+        return expression("Alias", child, name, _new_id(), seq(), option(), seq())
+    return expression("Alias", child, name, like.exprId(), seq(), option(like.metadata()), seq())
+
+
+def _new_id() -> Any:
+    return sql_object("catalyst.expressions.NamedExpression").newExprId()
+
+
+def literal(value: Any, data_type: Any) -> Expression:
+    """A constant."""
+    return expression("Literal", value, data_type)
+
+
+def project(columns: Iterable[Expression], child: Plan) -> Plan:
+    """A logical projection."""
+    return logical("Project", seq(columns), child)
+
+
+def pattern(name: str) -> Any:
+    """A `TreePattern`, by which Catalyst finds a kind of node without a walk."""
+    return getattr(sql_object("catalyst.trees.TreePattern"), name)()
+
+
+def contains(tree: Any, *patterns: str) -> bool:
+    """Whether a plan or expression has a node of one of the patterns."""
+    return any(tree.containsPattern(pattern(name)) for name in patterns)
+
+
+def expressions_of(plan: Plan, name: str) -> Iterator[Expression]:
+    """The expressions anywhere in a plan that have the pattern `name` themselves."""
+    wanted = pattern(name)
+    pending = [(plan, True)]
+    while pending:
+        node, is_plan = pending.pop()
+        if not node.containsPattern(wanted):
+            continue
+        pending += [(child, is_plan) for child in items(node.children())]
+        if is_plan:
+            pending += [(each, False) for each in items(node.expressions())]
+        elif node.nodePatterns().contains(wanted):
+            yield node
+
+
+def watermark_delay_ms(attribute: Attribute) -> int | None:
+    """The delay of an event-time column; None for any other column."""
+    metadata = attribute.metadata()
+    return int(metadata.getLong(_DELAY)) if metadata.contains(_DELAY) else None
+
+
+def event_time_column(attributes: list[Attribute]) -> int | None:
+    """The position of the event-time column, if there is one."""
+    found = {identity(each): at for at, each in enumerate(attributes) if watermark_delay_ms(each) is not None}
+    if len(found) > 1:
+        raise Unsupported("a stateful operator gets more than one event-time column")
+    return next(iter(found.values()), None)
+
+
+@contextmanager
+def active(session: SparkSession) -> Iterator[None]:
+    """Catalyst's rules read their settings from the thread's active session, and physical nodes remember it."""
+    sessions = sql_object("classic.SparkSession")
+    before = sessions.getActiveSession()
+    sessions.setActiveSession(session._jsparkSession)
+    try:
+        yield
+    finally:
+        if before.isDefined():
+            sessions.setActiveSession(before.get())
+        else:
+            sessions.clearActiveSession()

@@ -1,0 +1,79 @@
+"""The two ends of a query: Kafka sources, and the Kafka sink or the rows for a delivery stage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame
+
+from pipelines.engine.program import ArrowSegment
+from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.cutter import Cutter
+from pipelines.scripts.catalyst.jvm import Plan, Unsupported
+from pipelines.scripts.catalyst.nodes import Node, Source
+from pipelines.scripts.kafka_columns import SinkColumns
+from pipelines.scripts.query import Writer
+
+SERVERS = "kafka.bootstrap.servers"
+_SINK_TYPES = {
+    "key": ("string", "binary"),
+    "value": ("string", "binary"),
+    "topic": ("string",),
+    "partition": ("int",),
+    "headers": ("array<struct<key:string,value:binary>>",),
+}
+
+
+def kafka_sources(frame: DataFrame) -> list[dict[str, str]]:
+    """The options of each of the frame's streaming Kafka sources, in lower case. They may hold secrets."""
+    leaves = jvm.items(frame._jdf.queryExecution().analyzed().collectLeaves())
+    return [options for options in map(_kafka_options, leaves) if options is not None]
+
+
+def _kafka_options(leaf: Plan) -> dict[str, str] | None:
+    if jvm.kind(leaf) != "StreamingRelationV2" or ".sql.kafka010." not in leaf.table().getClass().getName():
+        return None
+    return {name.lower(): value for name, value in leaf.extraOptions().asCaseSensitiveMap().items()}
+
+
+def kafka_source(leaf: Plan, is_service_kafka: Callable[[str], bool]) -> Source:
+    """Raises `Unsupported` unless the leaf subscribes to topics of the service's Kafka."""
+    options = _kafka_options(leaf)
+    if options is None:
+        raise Unsupported("it reads a source other than Kafka")
+    if not is_service_kafka(options.get(SERVERS, "")):
+        raise Unsupported("it reads a Kafka cluster other than the service's")
+    if "subscribe" not in options:
+        raise Unsupported("its Kafka source uses `assign` or `subscribePattern` instead of `subscribe`")
+    topics = dict.fromkeys(filter(None, map(str.strip, options["subscribe"].split(","))))
+    return Source(tuple(topics), options.get("includeheaders", "").lower() == "true", options)
+
+
+def kafka_sink(plan: Plan, names: Sequence[str], writer: Writer, cutter: Cutter) -> Node:
+    """`names` are those of the plan's columns. Raises `AnalysisException` for columns that Spark's sink rejects too."""
+    output = jvm.items(plan.output())
+    columns = {name: output[names.index(name)] for name in _SINK_TYPES if name in names}
+    if "topic" in writer.options:
+        columns.pop("topic", None)
+    elif "topic" not in columns:
+        raise AnalysisException("The Kafka sink has no topic. Set its `topic` option, or add a `topic` column.")
+    if "value" not in columns:
+        raise AnalysisException(f"The Kafka sink needs a `value` column, but the query has only {', '.join(names)}.")
+    for name, column in columns.items():
+        found, allowed = column.dataType().catalogString(), _SINK_TYPES[name]
+        if found.split(" collate ")[0] not in allowed:
+            raise AnalysisException(f"The Kafka sink's `{name}` column is {found}. Cast it to {' or '.join(allowed)}.")
+    encode = SinkColumns(tuple(columns))
+    feed = cutter.feed(plan, list(columns.values()), stateful=False)
+    return Node("write to Kafka", (feed,), (ArrowSegment(encode, encode.schema, "Kafka records"),), shuffles=False)
+
+
+def delivered_sink(plan: Plan, names: Sequence[str], cutter: Cutter) -> Node:
+    """Yields the plan's columns under `names`, with their Arrow types. Every field is nullable."""
+    output = jvm.items(plan.output())
+    if not output:
+        raise Unsupported("its result has no columns")
+    typed = wire.Typed.of(names, output)
+    feed = cutter.feed(plan, output, stateful=False)
+    return Node("hand over for delivery", (feed,), (ArrowSegment(typed, typed.schema, "result rows"),), shuffles=False)

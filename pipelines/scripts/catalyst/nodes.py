@@ -1,0 +1,120 @@
+"""The pieces that a streaming plan is cut into, and the registry of the Catalyst nodes at which it is cut.
+
+    Source ─► Strand ─┐
+    Source ─► Strand ─┴─► Feed ─► Node ─► Strand ─► Feed ─► Node (the sink)
+
+To add a stateful node, write a module with a function under `@cuts_at`, and import it in this package's `__init__`.
+The function asks the `Cutter` for one `Feed` per streaming child, and hands it a `Node`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from pipelines.engine.program import Step
+from pipelines.operators.event_time import Watermarks
+from pipelines.scripts.catalyst import wire
+from pipelines.scripts.catalyst.jvm import Attribute, Plan
+from pipelines.scripts.catalyst.segments import Physical
+
+if TYPE_CHECKING:
+    from pipelines.scripts.catalyst.cutter import Cutter
+
+
+@dataclass(frozen=True)
+class Source:
+    """A `readStream` from Kafka. Its options are in lower case, and may hold secrets."""
+
+    topics: tuple[str, ...]
+    headers: bool
+    options: Mapping[str, str] = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Strand:
+    """A chain of stateless nodes: `plan`, over the placeholder `leaf`. A union has one strand per child.
+
+    head: from the wire columns that a node yields to the columns of the leaf. None after a source.
+    watermarks: where its watermark comes from, as in `TimedOperator.sources`; empty if it has none.
+    """
+
+    origin: Source | Node
+    leaf: Plan
+    plan: Plan
+    head: Physical | None = None
+    watermarks: frozenset[str] = frozenset()
+    steps: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Feed:
+    """The rows of one side of a node. The node's first operator gets `columns` as `schema`, under the side's number.
+
+    maxima: event-time columns that follow `columns`, by `maximum_name`. They are measured and removed before the operator.
+    keys: the positions of the columns that choose a row's task. Their encoding is appended as a last column.
+    tail: from a strand's output to `columns` and `maxima`, if those are not the same.
+    """
+
+    strands: tuple[Strand, ...]
+    columns: Sequence[Attribute]
+    maxima: Mapping[str, Attribute]
+    keys: Sequence[int] = ()
+    tail: Physical = lambda plan: plan
+
+    @property
+    def schema(self) -> pa.Schema:
+        """Of `columns` on the wire."""
+        return wire.schema_of(self.columns)
+
+    @property
+    def watermarks(self) -> frozenset[str]:
+        """Where its watermark comes from; empty if it has none."""
+        return frozenset().union(*(strand.watermarks for strand in self.strands))
+
+
+@dataclass(frozen=True, eq=False)
+class Node:
+    """What runs between strands. The last of its `steps` yields wire rows; the first, unless it is the sink, is an operator.
+
+    label: for people. It must hold no literal of the script, which may be a secret.
+    shuffles: whether rows go to the task of their key. Otherwise they stay where they are.
+    single: it needs all rows in one task.
+    state: JSON that changes whenever the meaning of the stored bytes does.
+    details: JSON for the stage's definition.
+    every_task: run it in tasks without rows too.
+    watermarks: set if it uses them, or passes one on. With `evicts`, it needs a batch when they advance.
+    delayed: its output watermark from its eviction watermark, in ms. None if its output has no watermark.
+    """
+
+    label: str
+    feeds: tuple[Feed, ...]
+    steps: tuple[Step, ...]
+    shuffles: bool = True
+    single: bool = False
+    stores: tuple[str, ...] = ()
+    state: Any = None
+    details: Mapping[str, Any] = field(default_factory=dict)
+    every_task: bool = False
+    watermarks: Watermarks | None = None
+    evicts: bool = False
+    delayed: Callable[[int], int] | None = lambda watermark_ms: watermark_ms
+
+
+# Gives the strand that begins with the node's output, or None to leave the node to the next function.
+Cut = Callable[[Plan, "Cutter"], Strand | None]
+CUTS: dict[str, list[Cut]] = {}
+
+
+def cuts_at(*kinds: str) -> Callable[[Cut], Cut]:
+    """Register a function for the Catalyst nodes of these names. Later registrations are asked first."""
+
+    def register(cut: Cut) -> Cut:
+        for kind in kinds:
+            CUTS.setdefault(kind, []).insert(0, cut)
+        return cut
+
+    return register

@@ -1,0 +1,107 @@
+"""What happens to a streaming plan before it is cut, and to each part of it before a batch."""
+
+from __future__ import annotations
+
+import secrets
+
+from pyspark.sql import SparkSession
+
+from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.jvm import Plan
+from pipelines.scripts.session import job_session
+
+_OPTIMIZER = "catalyst.optimizer."
+_ONCE = (
+    "catalyst.analysis.EliminateSubqueryAliases",
+    "catalyst.analysis.EliminateView",
+    f"{_OPTIMIZER}ReplaceExpressions",
+    f"{_OPTIMIZER}PullOutGroupingExpressions",
+    f"{_OPTIMIZER}RewriteWithExpression",
+    f"{_OPTIMIZER}ReplaceDistinctWithAggregate",
+)
+# The rules that decide which rows reach a watermark, and which columns reach a stateful node.
+_REPEATED = (
+    "PushProjectionThroughUnion",
+    "EliminateOuterJoin",
+    "PushDownPredicates",
+    "PushDownLeftSemiAntiJoin",
+    "ColumnPruning",
+    "CollapseProject",
+    "RemoveNoopOperators",
+)
+_INFERRING = ("InferFiltersFromGenerate", "InferFiltersFromConstraints")
+_ROUNDS_MAX = 100
+# These replace a plan that can have no rows by an empty relation, which has no partitions and so would run no task.
+_EXCLUDED = ("PruneFilters", "PropagateEmptyRelation", "ConvertToLocalRelation")
+_EXCLUDED_RULES = "spark.sql.optimizer.excludedRules"
+_TIME_TYPES = {
+    "CurrentTimestamp": "TimestampType",
+    "Now": "TimestampType",
+    "LocalTimestamp": "TimestampNTZType",
+    "CurrentDate": "DateType",
+}
+
+
+def query_session(session: SparkSession, plan: Plan) -> SparkSession:
+    """The session in which the plan's segments are planned and run."""
+    copy = job_session(session)
+    excluded = [copy.conf.get(_EXCLUDED_RULES, ""), *(f"org.apache.spark.sql.{_OPTIMIZER}{rule}" for rule in _EXCLUDED)]
+    copy.conf.set(_EXCLUDED_RULES, ",".join(filter(None, excluded)))
+    copy.conf.set("spark.sql.adaptive.enabled", "false")
+    copy.conf.set("spark.sql.execution.arrow.useLargeVarTypes", "false")
+    if jvm.contains(plan, "PLAN_EXPRESSION"):
+        # The optimizer turns a subquery into a join, which we cannot give a broadcast hint.
+        copy.conf.set("spark.sql.autoBroadcastJoinThreshold", str(2**63 - 1))
+    copy.conf.set("spark.sql.optimizer.runtime.bloomFilter.enabled", "false")
+    return copy
+
+
+def check(plan: Plan, output_mode: str) -> None:
+    """Raises what Spark's own `start()` raises for a query that it does not allow."""
+    mode = jvm.sql_object("catalyst.streaming.InternalOutputModes").apply(output_mode)
+    jvm.sql_object("catalyst.analysis.UnsupportedOperationChecker").checkForStreaming(plan, mode)
+
+
+def prepared(plan: Plan) -> Plan:
+    """The analysed plan, with filters pushed down and columns pruned by Spark's own rules."""
+    plan = jvm.sql_class(f"{_OPTIMIZER}InlineCTE")(True, False).apply(plan)
+    times = {
+        each: jvm.expression(
+            "CurrentBatchTimestamp",
+            0,
+            jvm.sql_object(f"types.{_TIME_TYPES[jvm.kind(each)]}"),
+            jvm.option(jvm.sql_object("internal.SQLConf").get().sessionLocalTimeZone()),
+        )
+        for each in jvm.expressions_of(plan, "CURRENT_LIKE")
+        if jvm.kind(each) in _TIME_TYPES
+    }
+    if times:
+        plan = plan.transformAllExpressions(jvm.substitution(times))
+    for name in _ONCE:
+        plan = jvm.sql_object(name).apply(plan)
+    plan = _settled(plan)
+    for name in _INFERRING:
+        plan = jvm.sql_object(_OPTIMIZER + name).apply(plan)
+    return _settled(plan)
+
+
+def _settled(plan: Plan) -> Plan:
+    for _ in range(_ROUNDS_MAX):
+        before = plan
+        for name in _REPEATED:
+            plan = jvm.sql_object(_OPTIMIZER + name).apply(plan)
+        if plan.fastEquals(before):
+            break
+    return plan
+
+
+def at_time(plan: Plan, processing_ms: int) -> Plan:
+    """The plan of one batch: the current time is the batch's, and random expressions have new seeds."""
+    changes = {
+        each: jvm.expression("CurrentBatchTimestamp", processing_ms, each.dataType(), each.timeZoneId()).toLiteral()
+        for each in jvm.expressions_of(plan, "CURRENT_LIKE")
+        if jvm.kind(each) == "CurrentBatchTimestamp"
+    }
+    for each in jvm.expressions_of(plan, "EXPRESSION_WITH_RANDOM_SEED"):
+        changes[each] = each.withNewSeed(secrets.randbits(63))
+    return plan.transformAllExpressions(jvm.substitution(changes)) if changes else plan

@@ -1,0 +1,122 @@
+"""Runs a stateless part of a streaming plan on batch frames.
+
+Spark plans the part over an empty placeholder. For a batch, the frame's physical plan takes the placeholder's place,
+and the result becomes a frame again. So Spark never plans a shuffle between the engine's steps and the script's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from pyspark.sql import DataFrame, SparkSession
+
+from pipelines.engine.program import SparkSegment
+from pipelines.operators.base import BatchTime
+from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.jvm import Attribute, Plan, Unsupported
+from pipelines.scripts.catalyst.prepare import at_time
+
+# From a physical plan to one on top of it.
+Physical = Callable[[Plan], Plan]
+_REPARTITIONING = ("Exchange", "Coalesce", "Union", "CartesianProduct", "CollectLimit", "TakeOrdered")
+# Static sides are among them because Spark reads those anew for every batch.
+_PER_BATCH = ("CURRENT_LIKE", "EXPRESSION_WITH_RANDOM_SEED", "JOIN", "PLAN_EXPRESSION")
+
+
+def placeholder(session: SparkSession, attributes: Sequence[Attribute]) -> Plan:
+    """A logical leaf with these columns, of which the optimizer knows nothing."""
+    java = session._jsparkSession
+    unknown = jvm.sql_class("catalyst.plans.physical.UnknownPartitioning")(0)
+    rows, none = session.sparkContext._jsc.emptyRDD().rdd(), jvm.option()
+    return jvm.sql_class("execution.LogicalRDD")(
+        jvm.seq(attributes), rows, unknown, jvm.seq(), False, none, java, none, none
+    )
+
+
+def planned(session: SparkSession, plan: Plan) -> Plan:
+    """The physical plan of a resolved logical plan, without the exchanges that it may need."""
+    return _dataset(session, plan).queryExecution().sparkPlan()
+
+
+def _dataset(session: SparkSession, plan: Plan) -> Plan:
+    # Its parts have been analysed, and the analyser would give some of their columns new ids.
+    plan.setAnalyzed()
+    return jvm.sql_object("classic.Dataset").ofRows(session._jsparkSession, plan)
+
+
+def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
+    columns = jvm.logical("Project", physical.output(), jvm.logical("OneRowRelation"))
+    return _dataset(session, jvm.sql_class("execution.adaptive.LogicalQueryStage")(columns, physical))
+
+
+def physical_segment(session: SparkSession, build: Physical, label: str) -> SparkSegment:
+    """A segment that puts physical nodes on top of its input."""
+    return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label)
+
+
+def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFrame:
+    with jvm.active(session):
+        below = planned(session, frame._jdf.queryExecution().analyzed())
+        return DataFrame(_as_dataset(session, build(below)), session)
+
+
+@dataclass(frozen=True)
+class Replay:
+    """`plan` is a logical plan over the placeholder `leaf`.
+
+    head: from the input's wire columns to the leaf's columns.
+    tail: from the plan's columns to those of the output, which are sent under `names`.
+    """
+
+    session: SparkSession
+    leaf: Plan
+    plan: Plan
+    head: Physical
+    tail: Physical
+    names: Sequence[str]
+
+    def segment(self, label: str) -> SparkSegment:
+        """Raises `Unsupported` if Spark would move the stream's rows between partitions."""
+        physical, scan = self._template
+        executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
+        path = _path(executed, scan.rdd().id())
+        moving = [name for name in map(jvm.kind, path) if any(part in name for part in _REPARTITIONING)]
+        if moving:
+            raise Unsupported(f"a stateless step needs to repartition the stream ({moving[0]})")
+        return SparkSegment(self._run, self._uses_time, label)
+
+    @cached_property
+    def _uses_time(self) -> bool:
+        return jvm.contains(self.plan, *_PER_BATCH)
+
+    @cached_property
+    def _template(self) -> tuple[Plan, Plan]:
+        return self._planned(0)
+
+    def _planned(self, processing_ms: int) -> tuple[Plan, Plan]:
+        physical = planned(self.session, at_time(self.plan, processing_ms))
+        scan = _path(physical, self.leaf.rdd().id())[-1]
+        return wire.sent(self.tail(physical), self.names), scan
+
+    def _run(self, frame: DataFrame, time: BatchTime) -> DataFrame:
+        def build(below: Plan) -> Plan:
+            physical, scan = self._planned(time.processing_ms) if self._uses_time else self._template
+            return physical.transformUp(jvm.substitution({scan: self.head(below)}))
+
+        return _applied(self.session, frame, build)
+
+
+def _path(root: Plan, rdd: int) -> list[Plan]:
+    """The nodes from a physical plan's root down to the scan of a placeholder."""
+    paths, found = [[root]], []
+    while paths:
+        path = paths.pop()
+        children = jvm.items(path[-1].children())
+        paths += [[*path, child] for child in children]
+        if not children and path[-1].getClass().getSimpleName() == "RDDScanExec" and path[-1].rdd().id() == rdd:
+            found.append(path)
+    if len(found) != 1:
+        raise Unsupported("Spark's plan for a stateless step does not read the stream exactly once")
+    return found[0]

@@ -1,0 +1,212 @@
+"""Lays a query's nodes out as a chain of stages.
+
+A node that shuffles begins a stage; any other joins the stage of its input where it can. A strand runs in the stage
+where its rows begin, and they pass through the stages before their node's on ports. A retry must send each row to the
+same task, so a strand that may give other rows the second time never precedes a shuffle in its stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import pyarrow as pa
+
+from pipelines.engine.batch_input import internal_branch
+from pipelines.engine.program import KEY, ArrowSegment, Branch, Program, Routing, Segment, SparkSegment, Step
+from pipelines.names import internal_topic
+from pipelines.operators.base import BatchTime
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.event_time import Measured
+from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fingerprint_of
+from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.cutter import Cutter
+from pipelines.scripts.catalyst.nodes import Feed, Node, Source, Strand
+from pipelines.scripts.catalyst.prepare import at_time
+from pipelines.scripts.catalyst.segments import Physical, Replay
+from pipelines.scripts.kafka_columns import SourceColumns
+from pipelines.scripts.query import QueryRequest
+from pipelines.scripts.watermark_clock import TimedOperator, WatermarkClock
+
+SCRIPT = "script"
+# What Spark takes for deterministic although it may read a clock, a service or a table that changes.
+_OPAQUE = ("PYTHON_UDF", "SCALA_UDF", "JOIN", "PLAN_EXPRESSION")
+
+
+@dataclass
+class _Draft:
+    """A stage. `tasks` is None if it has one per source partition, or as many as the stage before it."""
+
+    routing: Routing
+    tasks: int | None = None
+    branches: list[Branch] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
+    nodes: list[Node] = field(default_factory=list)
+    labels: list[str] = field(default_factory=list)
+
+    def forward(self, branch: Branch) -> int:
+        """Pass a branch's rows on to the next stage, at the port that is returned."""
+        port = 1 + sum(each.forward is not None for each in self.branches)
+        self.branches.append(replace(branch, forward=port))
+        return port
+
+
+class Layout:
+    """The stages of the cutter's nodes, of which the last is the sink. `inputs` are the first stage's topics."""
+
+    def __init__(self, request: QueryRequest, cutter: Cutter) -> None:
+        self._request, self._cutter = request, cutter
+        self._drafts: list[_Draft] = []
+        self.inputs: list[tuple[str, Source]] = []
+        first = cutter.nodes[0]
+        is_stable = all(self._is_stable(strand) for feed in first.feeds for strand in feed.strands)
+        if first.shuffles and not first.single and not is_stable:
+            self._drafts.append(_Draft(Routing.SOURCE))
+        for node in cutter.nodes:
+            self._place(node)
+
+    def _is_stable(self, strand: Strand) -> bool:
+        is_opaque = not self._request.deterministic and jvm.contains(strand.plan, *_OPAQUE)
+        # Which rows a sample keeps depends on how they are spread over partitions.
+        return not is_opaque and "Sample" not in strand.steps and at_time(strand.plan, 0).deterministic()
+
+    def _place(self, node: Node) -> None:
+        strands = [(side, feed, strand) for side, feed in enumerate(node.feeds) for strand in feed.strands]
+        draft = self._drafts[-1] if self._drafts else _Draft(Routing.SOURCE)
+        _, feed, strand = strands[0]
+        follows = len(strands) == 1 and strand.origin in draft.nodes[-1:]
+        if follows and (not node.shuffles or (node.single and draft.tasks == 1 and not node.stores)):
+            draft.steps.append(self._segment(draft, feed, strand, strand.head))
+            sides = {0: 0}
+        else:
+            tasks = 1 if node.single else self._request.tasks
+            draft = _Draft(Routing.KEY, tasks) if node.shuffles else _Draft(Routing.SOURCE)
+            self._drafts.append(draft)
+            sides = {}
+            for side, feed, strand in strands:
+                branch = self._branch(feed, strand)
+                keyed = (_keyed(feed),) if node.shuffles else ()
+                sides[len(draft.branches)] = side
+                draft.branches.append(replace(branch, segments=(*branch.segments, *keyed)))
+        first, *rest = node.steps
+        if not isinstance(first, ArrowSegment | SparkSegment):
+            first = Measured(first, sides, frozenset(name for feed in node.feeds for name in feed.maxima))
+        draft.steps += [first, *rest]
+        draft.nodes.append(node)
+        draft.labels.append(node.label)
+
+    def _branch(self, feed: Feed, strand: Strand) -> Branch:
+        """The branch by which a strand's rows enter the last stage so far."""
+        drafts, schema = self._drafts, _sent_schema(feed)
+        if isinstance(strand.origin, Source):
+            start, branch = 0, self._source_branch(feed, strand, strand.origin)
+            if len(drafts) == 1:
+                return branch
+            port = drafts[0].forward(branch)
+        else:
+            start, port = next(at for at, each in enumerate(drafts) if strand.origin in each.nodes), 0
+            drafts[start].steps.append(self._segment(drafts[start], feed, strand, strand.head))
+        for draft in drafts[start + 1 : -1]:
+            port = draft.forward(internal_branch(schema, port=port))
+        return internal_branch(schema, port=port)
+
+    def _source_branch(self, feed: Feed, strand: Strand, source: Source) -> Branch:
+        self.inputs += [(topic, source) for topic in source.topics if (topic, source) not in self.inputs]
+        attributes = jvm.items(strand.leaf.output())
+        present = _columns_read(strand) or [[each.name() for each in attributes].index("offset")]
+        columns = [attributes[at] for at in present]
+        decode = SourceColumns(tuple(each.name() for each in columns), wire.schema_of(columns))
+        head = partial(wire.received, attributes=attributes, present=present)
+        self._drafts[0].labels.append(f"read {', '.join(source.topics)}")
+        segments: tuple[Segment, ...] = (self._segment(self._drafts[0], feed, strand, head),)
+        return Branch(
+            tuple(self.inputs.index((each, source)) for each in source.topics), decode, decode.schema, segments
+        )
+
+    def _segment(self, draft: _Draft, feed: Feed, strand: Strand, head: Physical | None) -> SparkSegment:
+        assert head is not None
+        label = ", ".join(dict.fromkeys(strand.steps)) or "Project"
+        draft.labels.append(f"Spark ({label})")
+        names = _sent_schema(feed).names
+        return Replay(self._cutter.session, strand.leaf, strand.plan, head, feed.tail, names).segment(label)
+
+    def stages(self, output: StageOutput | None) -> tuple[tuple[Stage, Program], ...]:
+        """`output` is the last stage's; None for its internal topic."""
+        request, found = self._request, list[tuple[Stage, Program]]()
+        inputs = tuple(StageInput(topic, headers=source.headers) for topic, source in self.inputs)
+        tasks, upstream = max(request.partitions(each.topic) for each in inputs), ""
+        delays_ms: dict[str, int] = {}
+        for number, draft in enumerate(self._drafts, 1):
+            name, tasks = request.name if number == 1 else f"{request.name}-s{number}", draft.tasks or tasks
+            internal = StageOutput(internal_topic(request.pipeline, name), tasks, internal=True)
+            written = (output if number == len(self._drafts) else None) or internal
+            details = {key: value for node in draft.nodes for key, value in node.details.items()}
+            state = [[node.stores, node.state] for node in draft.nodes if node.state is not None]
+            stage = Stage(
+                name=name,
+                query=request.name,
+                kind=SCRIPT,
+                definition={"code": request.code, "steps": draft.labels, **details},
+                inputs=inputs,
+                output=written,
+                tasks=tasks,
+                upstream=upstream,
+                stores=tuple(NamedStore(store) for node in draft.nodes for store in node.stores),
+                state_schema=fingerprint_of([tasks, state]) if state else "",
+            )
+            measured = (each for node in draft.nodes for feed in node.feeds for each in feed.maxima)
+            delays_ms = delays_ms | {each: self._cutter.delays_ms[each] for each in measured}
+            every_task = any(node.every_task for node in draft.nodes)
+            clock = self._clock(draft, delays_ms)
+            program = Program(
+                tuple(draft.branches), draft.routing, tuple(draft.steps), every_task, written.internal, clock
+            )
+            found.append((stage, program))
+            inputs, upstream = (StageInput(written.topic),), name
+        return tuple(found)
+
+    def _clock(self, draft: _Draft, delays_ms: Mapping[str, int]) -> WatermarkClock:
+        setting = self._cutter.session.conf.get
+        runs_without_data = setting("spark.sql.streaming.noDataMicroBatches.enabled") == "true"
+        operators = []
+        for node in draft.nodes:
+            sources = frozenset().union(*(feed.watermarks for feed in node.feeds))
+            if sources and node.watermarks is not None:
+                evicts = node.evicts and runs_without_data
+                operators.append(TimedOperator(node.watermarks, sources, node.delayed or (lambda _: 0), evicts))
+        is_max = str(setting("spark.sql.streaming.multipleWatermarkPolicy")).lower() == "max"
+        return WatermarkClock(delays_ms, tuple(operators), max if is_max else min)
+
+
+def _sent_schema(feed: Feed) -> pa.Schema:
+    return pa.schema([*feed.schema, *wire.schema_of(list(feed.maxima.values()), list(feed.maxima))])
+
+
+def _keyed(feed: Feed) -> ArrowSegment:
+    schema = _sent_schema(feed).append(pa.field(KEY, pa.binary()))
+    return ArrowSegment(partial(_with_key, tuple(feed.keys), schema), schema, "encode key")
+
+
+def _with_key(
+    keys: Sequence[int], schema: pa.Schema, batches: Iterable[pa.RecordBatch], _time: BatchTime
+) -> Iterator[pa.RecordBatch]:
+    for rows in batches:
+        yield pa.record_batch([*rows.columns, encode_keys([rows.column(at) for at in keys], len(rows))], schema=schema)
+
+
+def _columns_read(strand: Strand) -> list[int]:
+    """The positions of the leaf's columns that the strand uses. Pruning has put a projection just above the leaf."""
+    attributes = jvm.items(strand.leaf.output())
+    path = [strand.plan]
+    while not path[-1].fastEquals(strand.leaf):
+        children = jvm.items(path[-1].children())
+        path.append(next(each for each in children if each.collectLeaves().contains(strand.leaf)))
+    used: set[int] = set()
+    for node in reversed(path[:-1]):
+        if jvm.kind(node) not in {"Filter", "Project"}:
+            break
+        used |= {jvm.identity(each) for each in jvm.items(node.references())}
+        if jvm.kind(node) == "Project":
+            return [at for at, each in enumerate(attributes) if jvm.identity(each) in used]
+    return list(range(len(attributes)))

@@ -1,0 +1,77 @@
+"""Kafka records as the columns of Spark's Kafka source, and the columns of its Kafka sink as records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine import program
+from pipelines.engine.program import Reading
+from pipelines.formats.records import Records, partitions
+from pipelines.operators.base import BatchTime
+from statestore.server.staging import HEADERS
+
+_CREATE_TIME, _NO_TIME = 0, -1
+_SOURCE: dict[str, Callable[[Records, str], pa.Array]] = {
+    "key": lambda records, _: records.keys,
+    "value": lambda records, _: records.values,
+    "topic": lambda records, topic: pa.repeat(pa.scalar(topic), len(records)),
+    "partition": lambda records, _: partitions(records),
+    "offset": lambda records, _: records.offsets,
+    "timestamp": lambda records, _: pc.multiply(records.times, 1000),
+    "timestampType": lambda records, _: pc.if_else(pc.less(records.times, 0), _NO_TIME, _CREATE_TIME).cast(pa.int32()),
+    "headers": lambda records, _: _headers(records),
+}
+SINK = {
+    "key": pa.field(program.KEY, pa.binary()),
+    "value": pa.field(program.VALUE, pa.binary()),
+    "topic": pa.field(program.TOPIC, pa.string()),
+    "partition": pa.field(program.PARTITION, pa.int32()),
+    "headers": pa.field(program.HEADERS, HEADERS),
+}
+
+
+def _headers(records: Records) -> pa.Array:
+    found = records.record_headers
+    return (
+        pa.nulls(len(records), HEADERS) if found is None else pa.array([list(each) or None for each in found], HEADERS)
+    )
+
+
+@dataclass(frozen=True)
+class SourceColumns:
+    """A decoder that yields the source's columns `names` as `schema`. The timestamp is a count of microseconds."""
+
+    names: tuple[str, ...]
+    schema: pa.Schema
+
+    def __call__(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
+        for records in blocks:
+            values = records.values
+            reading.count(len(records), 0, len(values) - values.null_count, values.total_values_length)
+            columns = (_SOURCE[name](records, reading.topic) for name in self.names)
+            viewed = [column.view(kind) for column, kind in zip(columns, self.schema.types, strict=True)]
+            yield pa.record_batch(viewed, schema=self.schema)
+
+
+@dataclass(frozen=True)
+class SinkColumns:
+    """Turns rows of the sink's columns `names` into a stage's output. Without a key column, every key is null."""
+
+    names: tuple[str, ...]
+
+    @property
+    def schema(self) -> pa.Schema:
+        """Of the output."""
+        return pa.schema([field for name, field in SINK.items() if name == "key" or name in self.names])
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        for rows in batches:
+            given = {"key": pa.nulls(len(rows), pa.binary()), **dict(zip(self.names, rows.columns, strict=True))}
+            if "topic" in given and given["topic"].null_count:
+                raise ValueError("the `topic` column is null; fill it, or set the sink's `topic` option")
+            columns = [given[name].view(field.type) for name, field in SINK.items() if name in given]
+            yield pa.record_batch(columns, schema=self.schema)

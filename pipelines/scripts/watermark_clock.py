@@ -1,0 +1,82 @@
+"""The clock of a script's stage, which moves watermarks as Structured Streaming does.
+
+After each batch, every `withWatermark` gives its largest event time less its delay. The least of those is the query's
+watermark for the next batch. An operator evicts by the least watermark of its inputs, and drops rows by the one that
+it had in the batch before. Each stage passes on the maxima and output watermarks of all stages up to itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from pipelines.engine.clock import Clock, Progress
+from pipelines.operators.event_time import Watermarks
+
+# The query's watermark for the next batch, in a stage's progress; and the one that the last batch had, also a mark.
+WATERMARK, USED = "watermark", "watermark.used"
+_OUTPUT = "out."
+
+
+def maximum_name(number: int) -> str:
+    """The column, note and progress entry with the largest event time of the query's `withWatermark` of this number."""
+    return f"max_event_time_{number}"
+
+
+def output_name(position: int) -> str:
+    """The progress entry with the watermark that the operator at `position` passes on."""
+    return f"{_OUTPUT}{position}"
+
+
+@dataclass(frozen=True)
+class TimedOperator:
+    """An operator with a watermark on its input.
+
+    sources: `USED` for input that comes from a `withWatermark`, an `output_name` for input from another operator.
+    delayed: its output watermark, from the one by which it evicts.
+    evicts: whether it needs a batch when the watermark advances.
+    """
+
+    watermarks: Watermarks
+    sources: frozenset[str]
+    delayed: Callable[[int], int]
+    evicts: bool
+
+
+@dataclass(frozen=True)
+class WatermarkClock(Clock):
+    """`delays_ms` are by `maximum_name`, of this stage and those before it. `choose` is `min`, unless the script says `max`."""
+
+    delays_ms: Mapping[str, int]
+    operators: tuple[TimedOperator, ...]
+    choose: Callable[[list[int]], int] = min
+
+    def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
+        marks = {name: value for name, value in (upstream or {}).items() if self._is_passed_on(name)}
+        marks[USED] = before.get(WATERMARK, 0)
+        for operator in self.operators:
+            names = operator.watermarks
+            marks[names.late] = before.get(names.evict, 0)
+            marks[names.evict] = max(marks[names.late], min(marks.get(source, 0) for source in operator.sources))
+        return marks
+
+    def progress(
+        self, before: Progress, marks: Mapping[str, int], notes: Sequence[Mapping[str, int]]
+    ) -> dict[str, int]:
+        found = {**marks, **super().progress(before, marks, notes)}
+        for name in self.delays_ms:
+            found[name] = max(each.get(name, 0) for each in (before, marks, *notes))
+        candidates = [found[name] - delay for name, delay in self.delays_ms.items()]
+        found[WATERMARK] = max(before.get(WATERMARK, 0), self.choose(candidates or [0]))
+        for operator in self.operators:
+            names = operator.watermarks
+            held = [task[names.held] for task in notes if task.get(names.held, -1) >= 0]
+            found[output_name(names.position)] = max(0, operator.delayed(min([marks.get(names.evict, 0), *held])))
+        return found
+
+    def is_due(self, progress: Progress, now_ms: int) -> bool:
+        has_advanced = progress.get(WATERMARK, 0) > progress.get(USED, 0)
+        return (has_advanced and any(each.evicts for each in self.operators)) or super().is_due(progress, now_ms)
+
+    def _is_passed_on(self, name: str) -> bool:
+        return name in self.delays_ms or name.startswith(_OUTPUT)
