@@ -1,4 +1,4 @@
-"""What a stateless plan leaves open until its topics are looked at: its tasks, and its result topic's shape."""
+"""What a plan leaves open until its topics are looked at: where it starts, its tasks, and its result topic's shape."""
 
 from __future__ import annotations
 
@@ -22,12 +22,18 @@ def resolved(query: Query, admin: Admin) -> Query:
     A result topic that exists already, as that of INSERT INTO, keeps its partitions. Raises `InvalidConfig` if the
     source does not exist.
     """
-    if not query.stateless or query.tasks:
+    needs_tasks, needs_start = query.stateless and not query.tasks, query.from_latest and not query.start_offsets
+    if not needs_tasks and not needs_start:
         return query
     found = admin.describe([query.source.topic, query.output_topic])
     if query.source.topic not in found:
         raise InvalidConfig("source topic does not exist", topic=query.source.topic, query=query.name)
     tasks = found[query.source.topic].partitions
+    if needs_start:
+        ends = admin.stable_ends(query.source.topic, partitions=tasks)
+        query = replace(query, start_offsets=tuple(ends[partition] for partition in range(tasks)))
+    if not needs_tasks:
+        return query
     existing = found.get(query.output_topic)
     partitions = query.output_partitions or (existing.partitions if existing is not None else tasks)
     return replace(query, tasks=tasks, output_partitions=partitions)
@@ -35,6 +41,7 @@ def resolved(query: Query, admin: Admin) -> Query:
 
 def resolved_as(query: Query, deployed: Query) -> Query:
     """The plan with what was left open taken from its deployed form, so that the two can be compared."""
+    query = replace(query, start_offsets=deployed.start_offsets)
     if not query.stateless:
         return query
     partitions = query.output_partitions or deployed.output_partitions
@@ -52,6 +59,9 @@ def result_settings(query: Query, admin: Admin) -> dict[str, str]:
     is_table = not query.stateless or query.changelog
     if is_table and query.window is None and not query.keeps_window:
         return settings
+    if query.output_retention_ms is not None:
+        policy = "compact,delete" if is_table else "delete"
+        return {**settings, "cleanup.policy": policy, "retention.ms": str(query.output_retention_ms)}
     of_column = query.timestamp is not None or query.source.timestamp is not None
     retention = "-1" if of_column else admin.configs(query.source.topic).get("retention.ms", "-1")
     if not is_table:

@@ -23,7 +23,7 @@ from pipelines.deploy import (
 )
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
-from pipelines.plan import Query
+from pipelines.plan import Query, same_plan
 from pipelines.plan.stage import stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import resolved_as, result_settings
@@ -158,8 +158,10 @@ class _Look:
         for deployed in queries:
             found, old = now.get(deployed.stage.name), deployed.sql
             if isinstance(found, Query) and old is not None:
-                found = resolved_as(found, old)
-            if found is None or stage_of(found).fingerprint != deployed.stage.fingerprint:
+                is_same = same_plan(resolved_as(found, old), old)
+            else:
+                is_same = found is not None and stage_of(found).fingerprint == deployed.stage.fingerprint
+            if not is_same:
                 text = f"this Rollforward version would plan query {deployed.stage.query} differently"
                 yield Finding(row.name, "definition", text, hint="it keeps running with its deployed plan")
 

@@ -26,7 +26,7 @@ from typing import Any, Protocol
 from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
-from pipelines.plan import Query, plan_hash
+from pipelines.plan import Query, same_plan
 from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.resolve import resolved_as
 from pipelines.schedules import with_schedule
@@ -168,7 +168,7 @@ def _same(parsed: Sequence[Query], deployed: Sequence[Query]) -> bool:
     if len(parsed) != len(deployed):
         return False
     pairs = zip(parsed, deployed, strict=True)
-    return all(plan_hash(resolved_as(new, old)) == plan_hash(old) for new, old in pairs)
+    return all(same_plan(resolved_as(new, old), old) for new, old in pairs)
 
 
 def _require_free_results(parsed: Pipeline, snapshot: Definitions) -> None:

@@ -21,6 +21,7 @@ from pipelines.plan.query import (
     plan_hash,
     query_from_json,
     query_to_json,
+    same_plan,
     source_from_fields,
 )
 
@@ -45,5 +46,6 @@ __all__ = [
     "plan_hash",
     "query_from_json",
     "query_to_json",
+    "same_plan",
     "source_from_fields",
 ]

@@ -16,8 +16,6 @@ from pipelines.plan.quoting import quote, string_literal
 
 # The column that holds the batch's processing time while Spark evaluates an expression.
 NOW = "__now"
-# The type of Spark's own timestamps, which occur only inside a tree. A plan's `timestamp` is a number of milliseconds.
-INSTANT = "instant"
 # What TRIM removes: like Java's `trim`, control characters as well as spaces.
 BLANKS = "".join(map(chr, range(33)))
 
@@ -97,9 +95,11 @@ class Node:
 
     @property
     def calls(self) -> tuple[str, ...]:
-        """Its operations, and the functions that its opaque parts call."""
-        names = (node.value[2] if node.op == "opaque" else [node.op] for node in in_order([self]))
-        return tuple(dict.fromkeys(name for each in names for name in each))
+        """The functions that it calls, those in its opaque parts included."""
+        names: list[str] = []
+        for node in in_order([self]):
+            names += node.value[2] if node.op == "opaque" else [node.op] if node.op in CALLS or node.op == "now" else []
+        return tuple(dict.fromkeys(names))
 
 
 class Expression(str):
@@ -176,8 +176,19 @@ def numbered(roots: Sequence[Node]) -> tuple[list[tuple[Node, list[int]]], list[
 
 
 def tree_to_json(tree: Node) -> list[list[Any]]:
-    """The stored form: `[operation, type, value, *positions of operands]` for each node, with the root last."""
-    return [[node.op, node.type, node.value, *operands] for node, operands in numbered([tree])[0]]
+    """The stored form: `[operation, type, value, *positions of operands]` for each node, with the root last.
+
+    Below the root, only a cast keeps the parameters of a nested type. Each field of a wide struct would repeat them.
+    """
+    return [
+        [
+            node.op,
+            node.type if node is tree or node.op == "cast" else node.type.partition("<")[0],
+            node.value,
+            *operands,
+        ]
+        for node, operands in numbered([tree])[0]
+    ]
 
 
 def tree_from_json(stored: Sequence[Sequence[Any]]) -> Node:

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from pipelines.plan import GroupKey, Query
+from pipelines.plan.expressions import Node, tree_of
 from pipelines.sql.names import WINDOW_BOUNDS
 from statestore.errors import InvalidInput
 
@@ -20,8 +21,7 @@ HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 _DATE_PARTS = ("YEAR", "MONTH", "DAY")
 # An hour counts behind one sign that a pattern takes as it is: no letter, and none of `[]{}#'`. Otherwise the text begins with a
 # date alone.
-_PATTERN = re.compile(r"date_format\((?P<moment>.*), 'yyyy-MM-dd(?P<hour>[^A-Za-z'\[\]{}#\\]HH)?.*'\)")
-_OF_ROWTIME = re.compile(r"timestamp_millis\(`ROWTIME`\)|from_utc_timestamp\(timestamp_millis\(`ROWTIME`\), '[^']*'\)")
+_PATTERN = re.compile(r"yyyy-MM-dd(?P<hour>[^A-Za-z'\[\]{}#\\]HH)?")
 
 
 @dataclass(frozen=True)
@@ -107,12 +107,17 @@ def backfill_queries(queries: Sequence[Query], names: Sequence[str] = ()) -> lis
 
 
 def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
+    tree = tree_of(key.expression)
+    if "now" in tree.calls:
+        return None
     if key.type == "date":
         return TimeGroup(f"CAST({key.expression} AS BIGINT) * {DAY_MS}", DAY_MS, False, 0, _scaled(key.name, DAY_MS))
     if key.type == "timestamp":
         return TimeGroup(f"CAST({key.expression} AS BIGINT)", 1, False, 0, _scaled(key.name, 1))
-    pattern = _PATTERN.fullmatch(key.expression)
-    if key.type != "string" or pattern is None:
+    if tree.op != "date_format" or tree.operands[1].op != "literal":
+        return None
+    pattern = _PATTERN.match(str(tree.operands[1].value))
+    if pattern is None:
         return None
     # The pattern's sign between date and hour is one character.
     length, spark, step = (13, "yyyy-MM-dd HH", HOUR_MS) if pattern["hour"] else (10, "yyyy-MM-dd", DAY_MS)
@@ -121,8 +126,18 @@ def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
         text = f"concat({text}, ' ', substring({key.expression}, 12, 2))"
     expression = f"unix_millis(try_to_timestamp({text}, '{spark}'))"
     # No zone is further from UTC than 14 hours.
-    of_record = own_time and _OF_ROWTIME.fullmatch(pattern["moment"]) is not None
+    of_record = own_time and _is_rowtime(tree.operands[0])
     return TimeGroup(expression, step, of_record, 14 * HOUR_MS, _written(key.name, length))
+
+
+def _is_rowtime(moment: Node) -> bool:
+    """Whether it is the row's time, in UTC or in a literal zone."""
+    if moment.op == "from_utc_timestamp" and moment.operands[1].op == "literal":
+        moment = moment.operands[0]
+    return moment.op == "timestamp_millis" and (moment.operands[0].op, moment.operands[0].value) == (
+        "column",
+        "ROWTIME",
+    )
 
 
 def _of_parts(year: GroupKey, month: GroupKey, day: GroupKey) -> TimeGroup:

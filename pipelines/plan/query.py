@@ -2,17 +2,21 @@
 
 The SQL front end makes these values, the engine runs them, the batches topic keeps them. A plan is complete: the
 engine needs nothing else to run the batch again, so a batch that was planned under an older plan can be finished
-under that plan. Expressions are Spark SQL text over back-quoted column names; only the SQL front end writes them.
+under that plan. An expression is Spark SQL text over back-quoted column names. In a version 2 plan it is an
+`Expression`, which is stored as its tree; a plan whose expressions are all plain text is written as version 1.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
-PLAN_VERSION = 1
+from pipelines.plan.expressions import Expression, tree_from_json, tree_to_json
+
+PLAN_VERSION = 2
 
 
 @dataclass(frozen=True)
@@ -162,6 +166,9 @@ class Query:
 
     `base64_keys`: BYTES in DELIMITED keys are base64, as they are read. Plans of before this field write them as they are.
 
+    A query `from_latest` starts at `start_offsets`, the ends of the source's partitions when it was deployed.
+    `output_replicas` and `output_retention_ms` are None for the defaults.
+
     `tables` are arrays over the source's columns: a row becomes one for each of their items, side by side, which the
     outputs know by the array's name.
     """
@@ -190,6 +197,12 @@ class Query:
     keeps_window: bool = False
     on_error: str = ""
     base64_keys: bool = False
+    from_latest: bool = False
+    start_offsets: tuple[int, ...] = ()
+    output_replicas: int | None = None
+    output_retention_ms: int | None = None
+    on_late: str = ""
+    max_future_ms: int | None = None
 
     @property
     def stateless(self) -> bool:
@@ -225,6 +238,12 @@ _LATER_QUERY = (
     "keeps_window",
     "on_error",
     "base64_keys",
+    "from_latest",
+    "start_offsets",
+    "output_replicas",
+    "output_retention_ms",
+    "on_late",
+    "max_future_ms",
 )
 _LATER_AGGREGATE = ("most", "nulls")
 _LATER_SOURCE = (
@@ -245,23 +264,53 @@ def _used(values: dict[str, Any], kind: type[Query | Source | Aggregate], later:
     return {name: value for name, value in values.items() if name not in later or value != defaults[name]}
 
 
+def _convert_expressions(plan: dict[str, Any], convert: Callable[[Any], Any]) -> list[Any]:
+    """Replace each expression among a plan's plain values, and return the new ones."""
+    places = [(plan, name) for name in ("where", "having", "timestamp")]
+    places += [(each, "expression") for part in ("group_by", "outputs", "tables") for each in plan.get(part, ())]
+    places += [(each, "argument") for each in plan["aggregates"]]
+    places = [(holder, name) for holder, name in places if holder.get(name) is not None]
+    for holder, name in places:
+        holder[name] = convert(holder[name])
+    return [holder[name] for holder, name in places]
+
+
 def query_to_json(query: Query) -> str:
     """The canonical text of a plan: equal plans have equal texts."""
+    return json.dumps(_plain(query), sort_keys=True, separators=(",", ":"))
+
+
+def _plain(query: Query) -> dict[str, Any]:
     used = _used(asdict(query), Query, _LATER_QUERY)
     used["outputs"] = [
         {name: value for name, value in output.items() if value or name != "type"} for output in used["outputs"]
     ]
     used["source"] = _used(used["source"], Source, _LATER_SOURCE)
     used["aggregates"] = [_used(aggregate, Aggregate, _LATER_AGGREGATE) for aggregate in used["aggregates"]]
-    return json.dumps({"version": PLAN_VERSION, **used}, sort_keys=True, separators=(",", ":"))
+    stored = _convert_expressions(used, lambda each: tree_to_json(each.tree) if isinstance(each, Expression) else each)
+    return {"version": 1 if all(isinstance(each, str) for each in stored) else PLAN_VERSION, **used}
+
+
+def same_plan(planned: Query, deployed: Query) -> bool:
+    """Whether a newly planned query is the deployed one.
+
+    A version 1 plan has no trees. Its expressions follow from its statement and source, so those decide.
+    """
+    new, old = _plain(planned), _plain(deployed)
+    if old["version"] == 1:
+        new["version"] = 1
+        for plan in (new, old):
+            _convert_expressions(plan, lambda _: "")
+    return new == old
 
 
 def query_from_json(text: str) -> Query:
     """Inverse of `query_to_json`. Raises ValueError for another version."""
     found: dict[str, Any] = json.loads(text)
     version = found.pop("version", None)
-    if version != PLAN_VERSION:
-        raise ValueError(f"plan has format version {version}, but this Rollforward version reads {PLAN_VERSION}")
+    if version not in (1, PLAN_VERSION):
+        raise ValueError(f"plan has format version {version}, but this Rollforward version reads 1 to {PLAN_VERSION}")
+    _convert_expressions(found, lambda each: each if isinstance(each, str) else Expression(tree_from_json(each)))
     window = found.pop("window", None)
     return Query(
         source=source_from_fields(found.pop("source")),
@@ -269,6 +318,7 @@ def query_from_json(text: str) -> Query:
         aggregates=tuple(Aggregate(**a) for a in found.pop("aggregates")),
         outputs=tuple(Output(**o) for o in found.pop("outputs")),
         tables=tuple(Output(**table) for table in found.pop("tables", ())),
+        start_offsets=tuple(found.pop("start_offsets", ())),
         window=None if window is None else Window(**window),
         **found,
     )

@@ -108,6 +108,7 @@ def stage_of(plan: Query | Stage) -> Stage:
     if isinstance(plan, Stage):
         return plan
     window = plan.window
+    start = {str(partition): offset for partition, offset in enumerate(plan.start_offsets)}
     state = [
         plan.key_format,
         plan.key_delimiter,
@@ -121,7 +122,7 @@ def stage_of(plan: Query | Stage) -> Stage:
         query=plan.name,
         kind=SQL_QUERY,
         definition=plan,
-        inputs=(StageInput(plan.source.topic, source=plan.source),),
+        inputs=(StageInput(plan.source.topic, start, source=plan.source),),
         output=StageOutput(plan.output_topic, plan.output_partitions),
         tasks=plan.tasks,
         retention_ms=None if window is None else window.retention_ms,

@@ -144,12 +144,10 @@ def _cast(parsed: exp.Cast) -> Node:
         digits = parsed.this.name
         if target == "DOUBLE" and not parsed.this.is_string:
             return literal(digits, "double")
-        if target.startswith("DECIMAL") and re.fullmatch(r"\d+\.\d*", digits):
-            whole, _, fraction = digits.partition(".")
-            if target == f"DECIMAL({len(whole + fraction)},{len(fraction)})":
-                # Spark does not count a leading zero as a digit.
-                precision = max(len((whole + fraction).lstrip("0")), len(fraction), 1)
-                return literal(digits, f"decimal({precision},{len(fraction)})")
+        whole, point, fraction = digits.partition(".")
+        if point and (whole + fraction).isdecimal() and target.endswith(f",{len(fraction)})"):
+            precision = max(len((whole + fraction).lstrip("0")), len(fraction), 1)
+            return literal(digits, f"decimal({precision},{len(fraction)})")
         if target == "BIGINT" and digits == str(2**63):
             return _opaque(parsed)
     return Node("cast", target.lower(), (_node(parsed.this),), target)

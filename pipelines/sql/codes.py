@@ -158,8 +158,8 @@ class Code(StrEnum):
     )
     NONDETERMINISTIC_FUNCTION = (
         auto(),
-        "The function would return a different value when a batch is retried.",
-        "Derive the value from the record, for example from ROWTIME.",
+        "A random function is used with GROUP BY, or the current time in HAVING.",
+        "Move the call to a query of its own.",
     )
     NOT_QUERYABLE = (
         auto(),
@@ -194,7 +194,7 @@ class Code(StrEnum):
     )
     READ_ONLY_SOURCE = (
         auto(),
-        "The statement writes to or alters a stream or table that a query maintains.",
+        "The statement writes to or alters a stream or table that a query maintains, or that is a SOURCE.",
         "Change that query or its input.",
     )
     RESERVED_NAME = (

@@ -18,6 +18,14 @@ PLAN_NAME = re.compile(r"[a-z0-9_]+")
 TOPIC_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 AGGREGATE_NAME = re.compile(r"[Aa][0-9]+")
 NAME_LENGTH_MAX = 255
+# The engine's own columns, which share rows with the user's. Spark compares names without regard to case. The first
+# alternative covers generated names such as `__v1_0` and `__s_A0`, so prefer that form for a new one.
+_INTERNAL = re.compile(
+    r"__(?:[a-z][0-9]*(?:_.*)?|result_[0-9]+|at|dead|dropped|emit|error|failure|headers|items|key|last|now|offset"
+    r"|old_time|partition|passed|raw|row|row_state|rows|stream_time|task|time|token|topic|turn|value|verdict|was"
+    r"|existed|foreign_key|half|kind|left_id|match|moved|primary_key|refers|right_id|slot|undone)",
+    re.IGNORECASE,
+)
 
 # Words with a place in the grammar. A column of such a name is written in back-quotes.
 RESERVED = frozenset(
@@ -92,10 +100,6 @@ class Name:
 
 def read_name(written: str, *, quoted: bool, at: int) -> Name:
     """The name that the characters `written` stand for. Refuses what no name may be."""
-    if written.startswith("__"):
-        raise reject(
-            Code.RESERVED_NAME, at, "names that start with __ are reserved for internal columns", "choose another name"
-        )
     if quoted:
         if not written or len(written) > NAME_LENGTH_MAX:
             raise reject(Code.INVALID_NAME, at, f"a name must have 1 to {NAME_LENGTH_MAX} characters")
@@ -121,7 +125,14 @@ def column_name(name: Name) -> str:
     """The name as a column's, which must not be one of ksqlDB's own columns."""
     if name.text.upper() in PSEUDO_COLUMNS:
         raise reject(Code.RESERVED_NAME, name.at, f"{name.text} is the name of a system column", "choose another name")
+    require_free(name.text, name.at)
     return name.text
+
+
+def require_free(name: str, at: int) -> None:
+    """Reject a column name that the engine uses for a column or lambda parameter of its own."""
+    if _INTERNAL.fullmatch(name):
+        raise reject(Code.RESERVED_NAME, at, f"{name} is reserved for an internal column", "choose another name")
 
 
 def written_name(text: str) -> str:

@@ -34,7 +34,7 @@ class SqlType:
     inner: tuple[SqlType, ...] = ()
     names: tuple[str, ...] = ()
 
-    @property
+    @cached_property
     def spark(self) -> str:
         """The type as a plan has it; `parse_type` reads it."""
         return self._written({})

@@ -70,7 +70,9 @@ def _tried(node: Node, operands: list[Values], no_rows: pa.RecordBatch) -> Value
 
 def _described(node: Node, operands: list[Values]) -> str:
     if node.op == "opaque":
-        return ", ".join(node.calls) or "this expression"
+        return node.calls[0] if node.calls else "this expression"
+    if node.op in ("timestamp_millis", "from_utc_timestamp", "date_format"):
+        return "date_format"
     if node.op == "column":
         return f"the column {node.value}"
     types = ", ".join(dict.fromkeys(str(operand.type) for operand in operands))

@@ -12,6 +12,8 @@ from pipelines.operators.expressions.values import Values, constant, require
 from pipelines.plan.expressions import BLANKS
 
 _LIKE_PART = re.compile(r"\\[%_\\]|.", re.DOTALL)
+# Letters that have a case in Arrow's version of Unicode and none in Spark's. A test compares every character.
+_NEWER_THAN_SPARK = "\u0277\u027c\ua7dd\ua7e2\uab4b\uab4c\uab6c\uab6d\U0001df40-\U0001df7f"
 
 
 def _require_text(*values: Values) -> None:
@@ -25,22 +27,28 @@ def _code_point(character: str) -> str:
 
 @cache
 def _special_casing(case: str) -> str:
-    """A pattern for the characters that map to several, or whose mapping depends on their neighbours."""
+    """A pattern for the characters that map to several, depend on their neighbours, or that Spark leaves alone."""
     # Unicode has none of them beyond the first 65,536 code points.
     several = [each for each in map(chr, range(0x80, 0x10000)) if len(getattr(each, case)()) > 1]
-    return f"[{''.join(map(_code_point, [*several, 'Σ']))}]"
+    return f"[{''.join(map(_code_point, [*several, 'Σ']))}{_NEWER_THAN_SPARK}]"
 
 
 def recase(case: str, texts: pa.Array) -> pa.Array:
-    """`upper` or `lower`. Arrow maps one character to one, so Python first maps the rows that need more."""
+    """`upper` or `lower`. Arrow maps one character to one, so Python maps the rows that need more."""
     _require_text(texts)
     if not pc.string_is_ascii(texts).false_count:
         return pc.call_function(f"ascii_{case}", [texts])
+    found = pc.call_function(f"utf8_{case}", [texts])
     special = pc.match_substring_regex(texts, _special_casing(case)).fill_null(False)
-    if special.true_count:
-        mapped = pa.array([getattr(text, case)() for text in texts.filter(special).to_pylist()], pa.string())
-        texts = pc.replace_with_mask(texts, special, mapped)
-    return pc.call_function(f"utf8_{case}", [texts])
+    if not special.true_count:
+        return found
+    mapped = [getattr(text, case)() for text in texts.filter(special).to_pylist()]
+    # Arrow then maps the letters that are newer than Python's version of Unicode.
+    letters = list(set(re.sub(f"[{_NEWER_THAN_SPARK}]", "", "".join(mapped))))
+    recased = pc.call_function(f"utf8_{case}", [pa.array(letters, pa.string())]).to_pylist()
+    newer = {ord(old): new for old, new in zip(letters, recased, strict=True) if old != new}
+    mapped = [text.translate(newer) for text in mapped] if newer else mapped
+    return pc.replace_with_mask(found, special, pa.array(mapped, pa.string()))
 
 
 def trim(texts: Values) -> Values:

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from pipelines.plan.expressions import Expression
+from pipelines.sql.expressions.trees import (
+    applied,
+    constant,
+    converted,
+    null_of,
+    sealed,
+)
 from pipelines.sql.limits import metered
 from pipelines.sql.quoting import quote, string_literal
-from pipelines.sql.types import DATE, STRING, TIMESTAMP, SqlType
+from pipelines.sql.types import BIGINT, DATE, DOUBLE, STRING, TIMESTAMP, SqlType
 
 # What Spark would read without a year is the clock's: `today`, and an hour alone. A batch may run twice.
 _YEAR = "^\\\\s*[-+]?[0-9]{4}"
 
-DAY_MS = "86400000L"
+DAY_MS = constant(86_400_000, BIGINT)
 TIMESTAMP_PATTERN = "yyyy-MM-dd'T'HH:mm:ss.SSS"
 
 
@@ -19,10 +27,13 @@ def cast_text(text: str, source: SqlType, target: SqlType, depth: int = 0) -> st
 
     Which pairs ksqlDB has is `types.castable`'s question. `depth` numbers the variables of nested lambdas.
     """
-    if source == target:
-        return text
+    found = text if source == target else _cast(text, source, target, depth)
+    return sealed(found, target, [text], f"CAST to {target.kind.upper()}") if isinstance(text, Expression) else found
+
+
+def _cast(text: str, source: SqlType, target: SqlType, depth: int) -> str:
     if source.kind == "null":
-        return f"CAST(NULL AS {target.ddl if target.is_nested else target.ddl.upper()})"
+        return null_of(target)
     if target == STRING:
         return _to_string(text, source, depth)
     if target.is_nested:
@@ -30,11 +41,12 @@ def cast_text(text: str, source: SqlType, target: SqlType, depth: int = 0) -> st
     if source == STRING:
         return _from_string(text, target)
     if source == TIMESTAMP:
-        part = f"floor({text} / {DAY_MS})" if target == DATE else f"pmod({text}, {DAY_MS})"
-        return f"CAST({part} AS INT)"
+        if target == DATE:
+            return converted(applied("floor", BIGINT, applied("/", DOUBLE, text, DAY_MS)), target)
+        return converted(applied("pmod", BIGINT, text, DAY_MS), target)
     if source == DATE:
-        return f"(CAST({text} AS BIGINT) * {DAY_MS})"
-    return f"CAST({text} AS {target.ddl.upper()})"
+        return applied("*", target, converted(text, BIGINT), DAY_MS)
+    return converted(text, target)
 
 
 def _to_string(text: str, source: SqlType, depth: int) -> str:
@@ -65,7 +77,7 @@ def _to_string(text: str, source: SqlType, depth: int) -> str:
             )
             shown = f"concat('Struct{{', concat_ws(',', {', '.join(fields)}), '}}')"
             return f"CASE WHEN {text} IS NOT NULL THEN {shown} END"
-    return f"CAST({text} AS STRING)"
+    return converted(text, STRING)
 
 
 def _shown(text: str, type_: SqlType, depth: int) -> str:
@@ -78,7 +90,7 @@ def _from_string(text: str, target: SqlType) -> str:
             told = f"(startswith('true', lower({text})) OR startswith('yes', lower({text})))"
             return f"CASE WHEN {text} IS NOT NULL THEN {told} AND {text} <> '' END"
         case "int" | "bigint":
-            return f"CASE WHEN {text} RLIKE '^\\\\s*[-+]?[0-9]+\\\\s*$' THEN CAST({text} AS {target.ddl.upper()}) END"
+            return applied("parse_integer", target, text, value=target.ddl.upper())
         case "timestamp":
             return f"CASE WHEN {text} RLIKE '{_YEAR}' THEN unix_millis(CAST({text} AS TIMESTAMP)) END"
         case "date":
@@ -90,7 +102,7 @@ def _from_string(text: str, target: SqlType) -> str:
             return (
                 f"CASE WHEN NOT {text} RLIKE '[eE][-+]?0*[1-9][0-9]{{3}}' THEN CAST({text} AS {target.ddl.upper()}) END"
             )
-    return f"CAST({text} AS {target.ddl.upper()})"
+    return converted(text, target)
 
 
 def _nested(text: str, source: SqlType, target: SqlType, depth: int) -> str:

@@ -13,11 +13,15 @@ from decimal import Decimal, InvalidOperation
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
+from pipelines.sql.expressions.trees import (
+    FALSE,
+    TRUE,
+    constant,
+)
 from pipelines.sql.functions.registry import Value
 from pipelines.sql.limits import spend
 from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.parser.printer import print_tree
-from pipelines.sql.quoting import string_literal
 from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
 
 # Beyond any DOUBLE. The digits of a number in a string are written out, and '1e999999999' has a billion.
@@ -84,7 +88,7 @@ def _told(value: Value, node: Node) -> Value:
     literal = isinstance(bare, Number | Truth) or (
         isinstance(bare, Sign) and isinstance(unwrapped(bare.operand), Number)
     )
-    return Value(string_literal(_shown(bare)), STRING, value.at) if literal else value
+    return Value(constant(_shown(bare)), STRING, value.at) if literal else value
 
 
 def _shown(node: Node) -> str:
@@ -100,7 +104,7 @@ def _read(value: Value, beside: SqlType, number: Literal) -> Value:
         whole = exact == exact.to_integral_value() and "." not in words
         return replace(number(f"{exact:f}" if whole or "e" not in words.lower() else words.strip()), at=value.at)
     if beside == BOOLEAN:
-        return Value("true" if _truth(words, value.at) else "false", BOOLEAN, value.at)
+        return Value(TRUE if _truth(words, value.at) else FALSE, BOOLEAN, value.at)
     if beside.is_time:
         return Value(value.cast(beside), beside, value.at)
     return value

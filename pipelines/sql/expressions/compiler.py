@@ -1,4 +1,4 @@
-"""Expressions: from trees to typed Spark SQL text.
+"""Expressions: from syntax trees to the typed trees of a plan, each with its Spark SQL text.
 
 Two kinds of rows are computed over. `RowExpressions` reads the source's columns (WHERE, GROUP BY, arguments of
 aggregates); the result's expressions, in `aggregation.py`, read group keys and aggregates.
@@ -10,19 +10,27 @@ WHEN, under AND and OR) both mean the same, and the text is the plain comparison
 
 from __future__ import annotations
 
-import math
-import re
 from collections.abc import Sequence
 from dataclasses import replace
-from decimal import Decimal
 
 from pipelines.plan import Source
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.expressions.casting import comparable
 from pipelines.sql.expressions.coercion import coerced, fitted
+from pipelines.sql.expressions.literals import computed_pattern, like_pattern, number_literal, signed_literal
 from pipelines.sql.expressions.nested import LAMBDAS, build_lambda_call, build_nested
 from pipelines.sql.expressions.time_literals import with_moments
+from pipelines.sql.expressions.trees import (
+    FALSE,
+    TRUE,
+    UNKNOWN,
+    applied,
+    constant,
+    converted,
+    predicate,
+    sealed,
+)
 from pipelines.sql.functions.binary import BYTE_FUNCTIONS
 from pipelines.sql.functions.collections import COLLECTIONS
 from pipelines.sql.functions.datetime import TIMES, UNIT_FIRST, UNITS
@@ -30,13 +38,15 @@ from pipelines.sql.functions.json import JSON
 from pipelines.sql.functions.math import MATH
 from pipelines.sql.functions.registry import (
     AGGREGATES,
-    NOT_DETERMINISTIC,
+    CLOCK,
+    OTHER_SPELLINGS,
+    RANDOM,
     SCALARS,
     Call,
     Value,
     call_scalar,
+    column_value,
     concat,
-    not_deterministic,
     register,
 )
 from pipelines.sql.functions.strings import TEXT
@@ -69,14 +79,12 @@ from pipelines.sql.parser.nodes import (
 from pipelines.sql.parser.nodes import (
     Call as CallNode,
 )
-from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import (
     BIGINT,
     BOOLEAN,
     DOUBLE,
     INT,
     NULL,
-    PRECISION_MAX,
     STRING,
     SqlType,
     arithmetic,
@@ -84,7 +92,6 @@ from pipelines.sql.types import (
     castable,
     check_type,
     common,
-    decimal,
     named_type,
     parse_type,
 )
@@ -94,77 +101,9 @@ for family in (TEXT, BYTE_FUNCTIONS, JSON, MATH, COLLECTIONS, TIMES):
 
 # What every row of a source has besides its columns.
 ROW_COLUMNS = {ROWTIME: BIGINT, "ROWPARTITION": INT, "ROWOFFSET": BIGINT}
-INT_MAX, BIGINT_MAX = 2**31 - 1, 2**63 - 1
-NUMBER_LENGTH_MAX = 100
+# What EXPLAIN calls the syntax that can need Spark.
+_CONSTRUCTS = {"ArrayOf": "ARRAY[]", "MapOf": "MAP()", "Like": "LIKE with a computed pattern"}
 LAMBDA_HINT = "only TRANSFORM, FILTER and REDUCE take lambdas"
-
-
-def number_literal(text: str, *, negative: bool, at: int) -> Value:
-    """A number: int, else bigint; with a point decimal; with an exponent double."""
-    sign = "-" if negative else ""
-    if len(text) > NUMBER_LENGTH_MAX:
-        raise reject(Code.NUMBER_OUT_OF_RANGE, at, f"the number has more than {NUMBER_LENGTH_MAX} digits", "round it")
-    if "e" in text.lower():
-        double = float(sign + text)
-        if math.isinf(double):
-            raise reject(
-                Code.NUMBER_OUT_OF_RANGE, at, f"{text} is too large for DOUBLE", "the maximum is about 1.79E308"
-            )
-        return Value(f"({double!r}D)" if negative else f"{double!r}D", DOUBLE, at)
-    if "." in text:
-        digits = Decimal(text).as_tuple()
-        scale = -int(digits.exponent)
-        precision = max(len(digits.digits), scale, 1)
-        if precision > PRECISION_MAX:
-            raise reject(
-                Code.NUMBER_OUT_OF_RANGE,
-                at,
-                f"the number has more than {PRECISION_MAX} digits",
-                "append E0 to make it a DOUBLE",
-            )
-        plain = f"{sign}{Decimal(text):f}" + ("" if scale else ".")
-        return Value(f"({plain}BD)" if negative else f"{plain}BD", decimal(precision, scale), at)
-    number = -int(text) if negative else int(text)
-    if not -BIGINT_MAX - 1 <= number <= BIGINT_MAX:
-        raise reject(
-            Code.NUMBER_OUT_OF_RANGE,
-            at,
-            f"{number} is too large for BIGINT",
-            "append .0 for a DECIMAL or E0 for a DOUBLE",
-        )
-    small = -INT_MAX - 1 <= number <= INT_MAX
-    plain = str(number) if small else f"{number}L"
-    return Value(f"({plain})" if negative else plain, INT if small else BIGINT, at, literal=number)
-
-
-def like_pattern(pattern: str, escape: str | None, at: int) -> str:
-    """The pattern with Spark's escape character, the backslash. ksqlDB has none unless ESCAPE names it."""
-    out, index = "", 0
-    while index < len(pattern):
-        char = pattern[index]
-        if char == escape:
-            index += 1
-            if index == len(pattern):
-                raise reject(
-                    Code.INVALID_LITERAL,
-                    at,
-                    "the LIKE pattern ends with its escape character",
-                    "double it to match the character itself",
-                )
-            out += "\\" + pattern[index] if pattern[index] in "%_\\" else pattern[index]
-        else:
-            out += "\\\\" if char == "\\" else char
-        index += 1
-    return out
-
-
-def computed_pattern(text: str, escape: str | None) -> str:
-    """What stands behind LIKE for a pattern that is computed. Before other characters the escape character is nothing."""
-    if escape is None:
-        return f"replace({text}, '\\\\', '\\\\\\\\')"
-    mark = re.escape(escape)
-    meant = string_literal(f"({mark}[%_{mark}])|{mark}")
-    return f"regexp_replace({text}, {meant}, '$1') ESCAPE {string_literal(escape)}"
 
 
 class Expressions:
@@ -176,7 +115,10 @@ class Expressions:
     def __init__(self) -> None:
         self.bound: dict[str, Value] = {}
         self.depth = 0
+        self.allows_random = False
         self.place = "SELECT"
+        # The operands compiled so far of the expression that is being compiled.
+        self._operands: list[str] = []
 
     def column(self, node: Column) -> Value:
         """The value of a column."""
@@ -185,6 +127,19 @@ class Expressions:
     def aggregate(self, node: CallNode) -> Value:
         """The value of a call of an aggregate function."""
         raise NotImplementedError
+
+    def known(self, node: Node) -> Value | None:
+        """The value of a tree that is a column of the rows as a whole, such as a group key."""
+        return None
+
+    def require_allowed(self, call: CallNode) -> None:
+        """Reject a call that is random or reads the clock where its result could not be kept consistent."""
+        if call.function in RANDOM and not self.allows_random:
+            message = f"{call.function}() is allowed only in a query without GROUP BY"
+            raise reject(Code.NONDETERMINISTIC_FUNCTION, call.at, message, "compute it in an earlier query")
+        if call.function in CLOCK and self.place == "HAVING":
+            message = f"{call.function}() is not allowed in HAVING, which is checked only when a row changes"
+            raise reject(Code.NONDETERMINISTIC_FUNCTION, call.at, message, "filter the table in a second query")
 
     def table_function(self, node: CallNode) -> Value:
         """The value of a call of a table function."""
@@ -214,9 +169,16 @@ class Expressions:
     def value(self, node: Node, *, lets_through: bool = False) -> Value:
         """The typed text of the tree, within the limits."""
         spend(STEP, node.at)
-        value = self._value(node, lets_through)
+        siblings, self._operands = self._operands, []
+        try:
+            value = self.known(node) or self._value(node, lets_through)
+        finally:
+            operands, self._operands = self._operands, siblings
         check_expansion(value.text, written=node.length, at=node.at)
         spend(len(value.text) + check_type(value.type, node.at).parts, node.at)
+        name = node.function if isinstance(node, CallNode) else _CONSTRUCTS.get(type(node).__name__, "this expression")
+        value = replace(value, text=sealed(value.text, value.type, operands, name))
+        siblings.append(value.text)
         return value
 
     def _value(self, node: Node, lets_through: bool) -> Value:
@@ -227,13 +189,13 @@ class Expressions:
                 bound = self.bound.get(node.name.text) if node.source is None else None
                 return self.column(node) if bound is None else replace(bound, at=node.at)
             case Text():
-                return Value(string_literal(node.value), STRING, node.at, words=node.value)
+                return Value(constant(node.value), STRING, node.at, words=node.value)
             case Number():
                 return number_literal(node.text, negative=False, at=node.at)
             case Null():
-                return Value("NULL", NULL, node.at)
+                return Value(UNKNOWN, NULL, node.at)
             case Truth():
-                return Value("true" if node.value else "false", BOOLEAN, node.at)
+                return Value(TRUE if node.value else FALSE, BOOLEAN, node.at)
             case CallNode():
                 return self._call(node)
             case Sign():
@@ -258,7 +220,7 @@ class Expressions:
             case Binary():
                 return self._comparison(node, lets_through)
             case IsNull():
-                text = f"({self.value(node.operand).text} IS NULL)"
+                text = predicate("is_null", self.value(node.operand).text)
                 return negated(Value(text, BOOLEAN, node.at), node.negated)
             case Between():
                 return self._between(node, lets_through)
@@ -291,14 +253,16 @@ class Expressions:
                     f"{name} does not take *",
                     "pass a column; only COUNT takes *",
                 )
+        if not node.arguments:
+            self.require_allowed(node)
         arguments = _with_unit(node.arguments) if name in UNIT_FIRST else node.arguments
         return call_scalar(Call(name, node.at, tuple(self.value(argument) for argument in arguments)))
 
     @staticmethod
     def unknown_function(name: str, at: int) -> Refusal:
         """Why there is no such function."""
-        if name in NOT_DETERMINISTIC:
-            return not_deterministic(name, at)
+        if name in OTHER_SPELLINGS:
+            return reject(Code.UNKNOWN_FUNCTION, at, f"unknown function {name}", f"write {OTHER_SPELLINGS[name]}")
         hint = nearest(name, [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, "CAST"])
         return reject(
             Code.UNKNOWN_FUNCTION, at, f"unknown function {name[:50]}", hint or "SHOW FUNCTIONS lists all functions"
@@ -316,12 +280,12 @@ class Expressions:
                     "compare it with a value",
                 )
             texts.append(value.text)
-        return Value(f"({f' {node.word} '.join(texts)})", BOOLEAN, node.at)
+        return Value(predicate(node.word, *texts), BOOLEAN, node.at)
 
     def _arithmetic(self, node: Binary) -> Value:
         operator, left, right = node.operator, self.value(node.left), self.value(node.right)
         if operator == "+" and left.type == right.type == STRING:
-            return Value(f"concat({left.text}, {right.text})", STRING, node.at)
+            return Value(applied("concat", STRING, left.text, right.text), STRING, node.at)
         for value in (left, right):
             if not value.type.is_number:
                 hint = "join strings with ||" if operator == "+" and value.type == STRING else "use CAST"
@@ -332,23 +296,24 @@ class Expressions:
         else:
             texts = left.text, right.text
         if type_ == DOUBLE and operator in ("/", "%") and not right.literal:
-            return Value(_divided(operator, left.cast(DOUBLE), right.cast(DOUBLE)), type_, node.at)
+            op = "ieee_divide" if operator == "/" else "ieee_remainder"
+            return Value(applied(op, DOUBLE, left.cast(DOUBLE), right.cast(DOUBLE)), type_, node.at)
         if operator == "/" and type_.is_integer:
-            divided = f"({texts[0]} div {texts[1]})"  # div is a bigint, whatever its operands
-            return Value(f"CAST({divided} AS INT)" if type_ == INT else divided, type_, node.at)
-        return Value(f"({texts[0]} {operator} {texts[1]})", type_, node.at)
+            divided = applied("div", BIGINT, *texts)
+            return Value(converted(divided, INT) if type_ == INT else divided, type_, node.at)
+        return Value(applied(operator, type_, *texts), type_, node.at)
 
     def _comparison(self, node: Binary, lets_through: bool) -> Value:
         operator, left, right = node.operator, self.value(node.left), self.value(node.right)
         left, right = with_moments((node.left, node.right), (left, right))
         left, right = self._comparable(left, right, ordered=operator not in ("=", "<>"))
-        return condition(f"({left.text} {operator} {right.text})", node.at, lets_through)
+        return condition(predicate(operator, left.text, right.text), node.at, lets_through)
 
     def _distinct(self, node: Distinct) -> Value:
         left, right = self.value(node.left), self.value(node.right)
         if NULL not in (left.type, right.type):
             left, right = self._comparable(left, right, ordered=False)
-        same = Value(f"({left.text} <=> {right.text})", BOOLEAN, node.at)
+        same = Value(predicate("<=>", left.text, right.text), BOOLEAN, node.at)
         return negated(same, not node.negated)
 
     @staticmethod
@@ -390,7 +355,7 @@ class Expressions:
         value = self.value(inner)
         if not value.type.is_number:
             raise reject(Code.TYPE_MISMATCH, value.at, f"- needs a number, not {value.type.sql}", "use CAST")
-        return Value(f"(- {value.text})", value.type, node.at)
+        return Value(applied("negate", value.type, value.text), value.type, node.at)
 
     def _not(self, node: Not) -> Value:
         value = self.value(node.operand)
@@ -409,7 +374,7 @@ class Expressions:
         value, low = self._comparable(value, low, ordered=True)
         value, high = self._comparable(value, high, ordered=True)
         plain = lets_through and not node.negated
-        found = condition(f"({value.text} BETWEEN {low.text} AND {high.text})", node.at, plain)
+        found = condition(predicate("between", value.text, low.text, high.text), node.at, plain)
         return negated(found, node.negated)
 
     def _in(self, node: In, lets_through: bool) -> Value:
@@ -417,12 +382,12 @@ class Expressions:
         items = [fitted(item, operand.type) for item in node.items]
         listed = [(value, item) for item in items if (value := self.value(item)).type != NULL]
         if not listed:
-            return Value("false", BOOLEAN, node.at)
+            return Value(FALSE, BOOLEAN, node.at)
         found, others = zip(*listed, strict=True)
         values, type_ = self.coerced((operand, *found), (node.operand, *others))
         texts = [_as_entries(value, type_).text if type_.is_nested else value.cast(type_) for value in values]
         plain = lets_through and not node.negated
-        return negated(condition(f"({texts[0]} IN ({', '.join(texts[1:])}))", node.at, plain), node.negated)
+        return negated(condition(predicate("in", *texts), node.at, plain), node.negated)
 
     def _like(self, node: Like, lets_through: bool) -> Value:
         escape: str | None = None
@@ -436,7 +401,7 @@ class Expressions:
         if value.type != STRING:
             raise reject(Code.TYPE_MISMATCH, value.at, f"LIKE needs a STRING, not {value.type.sql}", "use CAST")
         if isinstance(pattern, Text):
-            text = string_literal(like_pattern(pattern.value, escape, pattern.at))
+            text: str = constant(like_pattern(pattern.value, escape, pattern.at))
         else:
             computed = self.value(pattern)
             if computed.type != STRING:
@@ -448,7 +413,7 @@ class Expressions:
                 )
             text = computed_pattern(computed.text, escape)
         plain = lets_through and not node.negated
-        return negated(condition(f"({value.text} LIKE {text})", node.at, plain), node.negated)
+        return negated(condition(predicate("LIKE", value.text, text), node.at, plain), node.negated)
 
     def _case(self, node: Case) -> Value:
         conditions = [self.boolean(branch.condition, "WHEN") for branch in node.branches]
@@ -465,9 +430,8 @@ class Expressions:
         nodes = [branch.result for branch in node.branches]
         results, type_ = self.coerced(results, nodes if node.default is None else [*nodes, node.default])
         texts = [result.cast(type_) for result in results]
-        whens = " ".join(f"WHEN {when} THEN {then}" for when, then in zip(conditions, texts, strict=False))
-        otherwise = f" ELSE {texts[-1]}" if node.default is not None else ""
-        return Value(f"CASE {whens}{otherwise} END", type_, node.at)
+        branches = [part for pair in zip(conditions, texts, strict=False) for part in pair]
+        return Value(applied("case", type_, *branches, *texts[len(conditions) :]), type_, node.at)
 
     def _cast(self, node: Cast) -> Value:
         target: SqlType = named_type(node.type)
@@ -495,28 +459,9 @@ def _as_entries(value: Value, type_: SqlType) -> Value:
     return Value(comparable(value.cast(type_), type_), type_, value.at)
 
 
-def _divided(operator: str, left: str, right: str) -> str:
-    """A double by another as Java divides them: by zero it is infinite, or NaN, where Spark has NULL.
-
-    The two are named, so that nested divisions do not repeat their operands.
-    """
-    if operator == "%":
-        zero = "WHEN __d.b = 0 AND __d.a IS NOT NULL THEN DOUBLE('NaN')"
-    else:
-        infinite = "WHEN __d.a > 0 THEN DOUBLE('Infinity') WHEN __d.a < 0 THEN DOUBLE('-Infinity')"
-        zero = f"WHEN __d.b = 0 THEN CASE WHEN isnan(__d.a) THEN __d.a {infinite} WHEN __d.a = 0 THEN DOUBLE('NaN') END"
-    found = f"CASE {zero} ELSE __d.a {operator} __d.b END"
-    return f"transform(array(named_struct('a', {left}, 'b', {right})), __d -> {found})[0]"
-
-
-def signed_literal(text: str, at: int) -> Value:
-    """The number that the text is."""
-    return number_literal(text.lstrip("-+"), negative=text[:1] == "-", at=at)
-
-
 def negated(value: Value, is_negated: bool) -> Value:
     """The condition, or NOT of it."""
-    return Value(f"(NOT {value.text})", BOOLEAN, value.at) if is_negated else value
+    return Value(predicate("not", value.text), BOOLEAN, value.at) if is_negated else value
 
 
 def misplaced_bound(name: str, at: int) -> Refusal:
@@ -543,7 +488,7 @@ def unknown_qualifier(qualifier: str, alias: str, at: int) -> Refusal:
 
 def condition(text: str, at: int, lets_through: bool) -> Value:
     """A comparison, false instead of NULL where the difference shows."""
-    return Value(text if lets_through else f"coalesce({text}, false)", BOOLEAN, at)
+    return Value(text if lets_through else predicate("coalesce", text, FALSE), BOOLEAN, at)
 
 
 class RowExpressions(Expressions):
@@ -570,7 +515,7 @@ class RowExpressions(Expressions):
             return name
         if name in WINDOW_BOUNDS:
             raise misplaced_bound(name, at)
-        if name in NOT_DETERMINISTIC:
+        if name in OTHER_SPELLINGS:
             raise self.unknown_function(name, at)
         by_case = [f"did you mean `{known}`?" for known in self.types if known.upper() == name.upper()]
         hint = by_case[0] if by_case else nearest(name, [*self.types, ROWTIME])
@@ -579,7 +524,7 @@ class RowExpressions(Expressions):
     def column(self, node: Column) -> Value:
         name = self.named(node)
         self.places = self.places or name in ("ROWPARTITION", "ROWOFFSET")
-        return Value(quote(name), self.types.get(name, ROW_COLUMNS.get(name, BIGINT)), node.at)
+        return column_value(name, self.types.get(name, ROW_COLUMNS.get(name, BIGINT)), node.at)
 
     def aggregate(self, node: CallNode) -> Value:
         if self.place == "SELECT":

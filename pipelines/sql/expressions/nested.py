@@ -8,15 +8,21 @@ from typing import TYPE_CHECKING, TypeVar
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.expressions.lambda_errors import failure
+from pipelines.sql.expressions.trees import (
+    applied,
+    constant,
+    null_of,
+    predicate,
+)
 from pipelines.sql.functions.registry import Value, untyped, wrong_type
 from pipelines.sql.parser.nodes import ArrayOf, Call, Field, Index, Lambda, MapOf, Node, StructOf
-from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, duplicate_field, map_of
 
 if TYPE_CHECKING:
     from pipelines.sql.expressions.compiler import Expressions
 
 _Made = TypeVar("_Made")
+_INDEX_MAX = 2**31 - 1
 LAMBDAS = ("TRANSFORM", "FILTER", "REDUCE")
 
 
@@ -40,20 +46,22 @@ def _index(node: Index, over: Expressions) -> Value:
     operand, index = over.value(node.operand), over.value(node.index)
     if operand.type.kind == "map":
         key, value = operand.type.inner
-        return Value(f"element_at({operand.text}, {index.cast(key)})", value, node.at)
+        return Value(applied("element_at", value, operand.text, index.cast(key)), value, node.at)
     if operand.type.kind != "array":
         raise reject(Code.TYPE_MISMATCH, node.at, f"[ ] needs an ARRAY or a MAP, not {operand.type.sql}")
     if not index.type.is_integer:
         raise reject(
             Code.TYPE_MISMATCH, node.index.at, f"an ARRAY index must be an integer, not {index.type.sql}", "use CAST"
         )
-    place = index.cast(INT)
-    found = f"element_at({operand.text}, {place})"
-    if index.literal == 0:
-        found = f"CAST(NULL AS {operand.type.inner[0].ddl})"
+    place, element = index.cast(INT), operand.type.inner[0]
+    found = applied("element_at", element, operand.text, place)
+    if index.literal is not None and not 0 < abs(index.literal) <= _INDEX_MAX:
+        found = null_of(element)
     elif index.literal is None:
-        found = f"CASE WHEN {place} <> 0 THEN {found} END"
-    return Value(found, operand.type.inner[0], node.at)
+        # Spark fails on 0, and with the smallest INT it reads outside the array, which can crash the JVM.
+        in_range = predicate("between", index.text, constant(-_INDEX_MAX), constant(_INDEX_MAX))
+        found = applied("case", element, predicate("AND", predicate("<>", place, constant(0)), in_range), found)
+    return Value(found, element, node.at)
 
 
 def _field(node: Field, over: Expressions) -> Value:
@@ -64,7 +72,8 @@ def _field(node: Field, over: Expressions) -> Value:
     if node.name.text not in fields:
         hint = nearest(node.name.text, fields)
         raise reject(Code.UNKNOWN_FIELD, node.name.at, f"the STRUCT has no field {node.name.text}", hint)
-    return Value(f"{operand.text}.{quote(node.name.text)}", fields[node.name.text], node.at)
+    type_ = fields[node.name.text]
+    return Value(applied("field", type_, operand.text, value=node.name.text), type_, node.at)
 
 
 def _array(node: ArrayOf, over: Expressions) -> Value:
@@ -105,9 +114,8 @@ def _struct(node: StructOf, over: Expressions) -> Value:
             raise untyped(value.at)
     if not names:
         raise reject(Code.UNTYPED_VALUE, node.at, "STRUCT() has no fields", "list at least one, as in STRUCT(a := 1)")
-    pairs = (f"{string_literal(name)}, {value.text}" for name, value in zip(names, values, strict=True))
     type_ = SqlType("struct", inner=tuple(value.type for value in values), names=names)
-    return Value(f"named_struct({', '.join(pairs)})", type_, node.at)
+    return Value(applied("struct", type_, *(value.text for value in values), value=list(names)), type_, node.at)
 
 
 def build_lambda_call(node: Call, over: Expressions) -> Value:

@@ -13,6 +13,9 @@ from datetime import UTC, datetime, timedelta, timezone
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
+from pipelines.sql.expressions.trees import (
+    constant,
+)
 from pipelines.sql.functions.registry import Value
 from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Column, Node, unwrapped
@@ -45,7 +48,7 @@ def _moment(value: Value, words: str) -> Value:
         ms = None
     if ms is None:
         raise reject(Code.INVALID_LITERAL, value.at, f"'{words[:50]}' is not a date or time", HINT)
-    return replace(value, text=f"{ms}L", type=BIGINT, literal=ms, words=None)
+    return replace(value, text=constant(ms, BIGINT), type=BIGINT, literal=ms, words=None)
 
 
 def _milliseconds(found: re.Match[str]) -> int:

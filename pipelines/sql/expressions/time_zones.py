@@ -7,32 +7,37 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
-from zoneinfo import ZoneInfo
+from functools import cache
+from zoneinfo import ZoneInfo, available_timezones
 
+from pipelines.sql.functions.registry import Value
 from pipelines.sql.limits import STEP, metered, spend
 from pipelines.sql.quoting import string_literal
+from pipelines.sql.time_pattern import tokens
 
-# Runs of letters, of which those of a zone are named; text in quotes and all else.
-_PART = re.compile(r"'(?:[^']|'')*'|(?P<zone>VV|z{1,3}(?!z)|X{1,3}(?!X)|x{1,3}(?!x)|Z{1,3}(?!Z))|.", re.DOTALL)
+_ZONE = re.compile(r"VV|z{1,3}|X{1,3}|x{1,3}|Z{1,3}")
+# Listing them reads hundreds of files.
+_regions = cache(available_timezones)
 _YEARS, _MONTHS = range(1970, 2038), (1, 7)
 
 
 def shows_zone(pattern: str) -> bool:
     """Whether the pattern has a letter of this file's."""
-    return any(found["zone"] for found in _PART.finditer(pattern))
+    return any(_ZONE.fullmatch(token) for token in tokens(pattern))
 
 
-def zoned_text(moment: str, ms: str, pattern: str, zone: str) -> str:
+def zoned_text(moment: str, ms: str, pattern: str, zone: Value) -> str:
     """`moment`, which shows the zone's clock, in the pattern. `ms` is the moment itself."""
     offset = f"CAST((unix_millis({moment}) - {ms}) div 60000 AS INT)"
     texts, plain = [], ""
-    for found in _PART.finditer(pattern):
-        if not found["zone"]:
-            plain += found.group()
+    for token in tokens(pattern):
+        if not _ZONE.fullmatch(token):
+            # A timestamp has every field, so optional sections are always written.
+            plain += "" if token in ("[", "]") else token
             continue
         if plain:
             texts.append(f"date_format({moment}, {string_literal(plain)})")
-        texts.append(_zone(found["zone"], offset, zone))
+        texts.append(_zone(token, offset, zone))
         plain = ""
     if plain:
         texts.append(f"date_format({moment}, {string_literal(plain)})")
@@ -40,11 +45,11 @@ def zoned_text(moment: str, ms: str, pattern: str, zone: str) -> str:
 
 
 @metered
-def _zone(letters: str, offset: str, zone: str) -> str:
-    if letters == "VV":
-        return f"CASE WHEN {offset} IS NOT NULL THEN {string_literal(zone)} END"
-    if letters[0] == "z":
-        return _short_name(offset, zone)
+def _zone(letters: str, offset: str, zone: Value) -> str:
+    if letters[0] == "z" and zone.words in _regions():
+        return _short_name(offset, str(zone.words))
+    if letters[0] in "Vz":
+        return f"CASE WHEN {offset} IS NOT NULL THEN {zone.text} END"
     minutes = f"lpad(CAST(abs({offset}) % 60 AS STRING), 2, '0')"
     hours = f"concat(CASE WHEN {offset} < 0 THEN '-' ELSE '+' END, lpad(CAST(abs({offset}) div 60 AS STRING), 2, '0'))"
     if letters in ("X", "x"):

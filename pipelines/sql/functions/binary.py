@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from pipelines.plan.failures import PADDED_MAX
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
+from pipelines.sql.expressions.trees import (
+    applied,
+    constant,
+)
 from pipelines.sql.functions.registry import Call, Scalar, Value, at_most
 from pipelines.sql.types import BIGINT, BYTES, DOUBLE, INT, STRING, SqlType, array_of
 
@@ -19,13 +24,14 @@ _READ = {
     "hex": "CASE WHEN length({0}) % 2 = 0 THEN unhex({0}) END",
     "utf8": "encode({0}, 'UTF-8')",
     "ascii": "encode(regexp_replace({0}, '[^\\\\x00-\\\\x7F]', '?'), 'US-ASCII')",
-    "base64": "unbase64({0})",
+    "base64": "try_to_binary({0}, 'base64')",
 }
 _WRITE = {
     "hex": "hex({0})",
     "utf8": "make_valid_utf8(CAST({0} AS STRING))",
     "ascii": "regexp_replace(decode({0}, 'ISO-8859-1'), '[^\\\\x00-\\\\x7F]', '\ufffd')",
-    "base64": "base64({0})",
+    # Spark starts a new line every 76 characters.
+    "base64": "replace(base64({0}), '\\r\\n', '')",
 }
 # `0x…`, to which a digit may be missing, `x'…'` and plain digits are hex to ENCODE.
 _HEX_DIGITS = (
@@ -33,8 +39,6 @@ _HEX_DIGITS = (
     "WHEN {0} RLIKE '^[xX]\\'.*\\'$' THEN substring({0}, 3, length({0}) - 3) ELSE {0} END"
 )
 BYTE_ORDERS = ("BIG_ENDIAN", "LITTLE_ENDIAN")
-# Characters, or bytes, of a text that LPAD and RPAD make: more than any topic takes as a record.
-PADDED_MAX = 16 * 1024 * 1024
 
 
 def text_or_bytes(call: Call) -> SqlType:
@@ -47,7 +51,7 @@ def _texts(call: Call, kind: str, indices: range) -> list[str]:
 
 
 def _len(call: Call) -> Value:
-    return call.result(f"length({call.want(0, text_or_bytes(call).kind).text})", INT)
+    return call.result(applied("length", INT, call.want(0, text_or_bytes(call).kind).text), INT)
 
 
 def _substring(call: Call) -> Value:
@@ -55,10 +59,13 @@ def _substring(call: Call) -> Value:
     type_ = text_or_bytes(call)
     whole, start = call.want(0, type_.kind).text, call.want(1, "integer")
     place = start.cast(INT)
+    length = [call.want(2, "integer").cast(INT)] if len(call.arguments) == 3 else []
+    if start.literal is not None and start.literal < 0 and start.type == INT:
+        rest = applied("suffix", type_, whole, place)
+        return call.result(applied("substring", type_, rest, constant(1), *length) if length else rest, type_)
     if start.literal is None or start.literal < 0:
         place = f"CASE WHEN {start.text} < -length({whole}) THEN 1 ELSE {place} END"
-    length = f", {call.want(2, 'integer').cast(INT)}" if len(call.arguments) == 3 else ""
-    return call.result(f"substring({whole}, {place}{length})", type_)
+    return call.result(applied("substring", type_, whole, place, *length), type_)
 
 
 def _pad(function: str) -> Callable[[Call], Value]:
@@ -85,7 +92,7 @@ def _concat_ws(call: Call) -> Value:
     texts = []
     for index, value in enumerate(call.arguments):
         texts.append(value.text if value.type == array_of(STRING) and index else call.want(index, "string").text)
-    return call.result(f"concat_ws({', '.join(texts)})", STRING)
+    return call.result(applied("concat_ws", STRING, *texts), STRING)
 
 
 def _split(call: Call) -> Value:
@@ -149,6 +156,15 @@ def _number(width: int, type_: SqlType, read: str) -> Callable[[Call], Value]:
     return build
 
 
+def _uuid(call: Call) -> Value:
+    """A random UUID, or the one that 16 bytes spell."""
+    if not call.arguments:
+        return call.result("uuid()", STRING)
+    raw = call.want(0, "bytes").text
+    grouped = f"regexp_replace(lower(hex({raw})), '(.{{8}})(.{{4}})(.{{4}})(.{{4}})(.+)', '$1-$2-$3-$4-$5')"
+    return call.result(f"CASE WHEN length({raw}) = 16 THEN {grouped} END", STRING)
+
+
 _UNSIGNED = "CAST(conv(hex({}), 16, 10) AS BIGINT)"
 _SIGNED = "CAST(conv(hex({}), 16, -10) AS BIGINT)"
 
@@ -167,4 +183,5 @@ BYTE_FUNCTIONS: dict[str, Scalar] = {
     "SPLIT": Scalar(2, 2, _split),
     "SUBSTRING": Scalar(2, 3, _substring),
     "TO_BYTES": Scalar(2, 2, _to_bytes),
+    "UUID": Scalar(0, 1, _uuid),
 }

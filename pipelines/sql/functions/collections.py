@@ -7,6 +7,10 @@ from collections.abc import Callable
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.casting import comparable
+from pipelines.sql.expressions.trees import (
+    applied,
+    is_not_null,
+)
 from pipelines.sql.functions.registry import Call, Scalar, Value, common_type
 from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 
@@ -151,9 +155,8 @@ def _entries(call: Call) -> Value:
 
 
 def _length(call: Call) -> Value:
-    return call.result(
-        f"CASE WHEN {call.want(0, 'array').text} IS NOT NULL THEN size({call.arguments[0].text}) END", INT
-    )
+    array = call.want(0, "array").text
+    return call.result(applied("case", INT, is_not_null(array), applied("size", INT, array)), INT)
 
 
 COLLECTIONS: dict[str, Scalar] = {

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
-from zoneinfo import available_timezones
+from dataclasses import replace
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.time_zones import shows_zone, zoned_text
-from pipelines.sql.functions.registry import Call, Scalar, Value, not_deterministic, shaped
-from pipelines.sql.time_pattern import spark_problem
+from pipelines.sql.expressions.trees import (
+    applied,
+    constant,
+    converted,
+)
+from pipelines.sql.functions.registry import Call, Scalar, Value
+from pipelines.sql.quoting import string_literal
+from pipelines.sql.time_pattern import DAY_NAMES, for_spark, names_day, without_optional_zone
 from pipelines.sql.types import BIGINT, DATE, INT, STRING, TIME, TIMESTAMP, SqlType
 
 UNITS_MS = {"MILLISECONDS": 1, "SECONDS": 1_000, "MINUTES": 60_000, "HOURS": 3_600_000, "DAYS": 86_400_000}
@@ -18,44 +23,37 @@ UNITS_MS |= {unit.removesuffix("S"): ms for unit, ms in UNITS_MS.items()}
 UNIT_FIRST = ("DATEADD", "DATESUB", "TIMEADD", "TIMESUB", "TIMESTAMPADD", "TIMESTAMPSUB")
 UNITS = (*UNITS_MS, "WEEK", "WEEKS", "MONTH", "MONTHS", "YEAR", "YEARS")
 DAY = 86_400_000
-# Listing them reads hundreds of files.
-_zones = cache(available_timezones)
-
-
-def _in_zone(ms: str, call: Call, index: int) -> str:
-    """The moment as Spark's timestamp, moved so that UTC shows what the zone of argument `index` shows."""
-    moment = f"timestamp_millis({ms})"
-    return f"from_utc_timestamp({moment}, {call.want(index, 'string').text})" if len(call.arguments) > index else moment
-
-
-def _out_of_zone(moment: str, call: Call, index: int) -> str:
-    """Its inverse, as ms."""
-    if len(call.arguments) > index:
-        moment = f"to_utc_timestamp({moment}, {call.want(index, 'string').text})"
-    return f"unix_millis({moment})"
+# Spark's own timestamp, which occurs only inside an expression.
+_INSTANT = SqlType("instant")
+_DAY_NAME = string_literal(f"(?i)(?<![a-z])(?:{'|'.join(DAY_NAMES)})(?![a-z])")
+# Of a computed pattern: an optional section with a zone, and quoted text.
+_OPTIONAL_ZONE, _QUOTED = string_literal(r"\[[^\[\]]*[XxZOVz][^\[\]]*\]"), string_literal("'[^']*'")
 
 
 def _pattern(call: Call, *, reads: bool = False) -> Value:
-    """The second argument. One that is written out is looked at now."""
+    """The second argument. A literal is checked now, and spelled as Spark needs it."""
     pattern = call.want(1, "string")
-    if pattern.words is not None and (problem := spark_problem(pattern.words, reads=reads)):
-        raise reject(
-            Code.INVALID_TIME_PATTERN,
-            pattern.at,
-            problem,
-            "put literal text in doubled quotes, as in 'yyyy-MM-dd''T''HH'",
-        )
-    return pattern
+    if pattern.words is None:
+        return pattern
+    try:
+        words = for_spark(pattern.words, reads=reads)
+    except ValueError as error:
+        hint = "put literal text in doubled quotes, as in 'yyyy-MM-dd''T''HH'"
+        raise reject(Code.INVALID_TIME_PATTERN, pattern.at, str(error), hint) from None
+    return replace(pattern, text=constant(words), words=words)
 
 
 def _format_timestamp(kind: str) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
-        ms = call.want(0, kind).text
-        moment, pattern = _in_zone(ms, call, 2), _pattern(call)
-        zone = call.arguments[2].words if len(call.arguments) > 2 else None
-        if zone is not None and pattern.words is not None and shows_zone(pattern.words) and zone in _zones():
-            return call.result(zoned_text(moment, ms, pattern.words, zone), STRING)
-        return call.result(f"date_format({moment}, {pattern.text})", STRING)
+        ms, pattern = call.want(0, kind).text, _pattern(call)
+        moment = applied("timestamp_millis", _INSTANT, ms)
+        if len(call.arguments) > 2:
+            zone = call.want(2, "string")
+            # Moved so that UTC shows the zone's clock.
+            moment = applied("from_utc_timestamp", _INSTANT, moment, zone.text)
+            if pattern.words is not None and shows_zone(pattern.words):
+                return call.result(zoned_text(moment, ms, pattern.words, zone), STRING)
+        return call.result(applied("date_format", STRING, moment, pattern.text), STRING)
 
     return build
 
@@ -72,16 +70,43 @@ def _format_time(call: Call) -> Value:
     return call.result(f"date_format(timestamp_millis({call.want(0, 'time').text}), {_pattern(call).text})", STRING)
 
 
+def _text_to_parse(call: Call) -> str:
+    """The first argument, without the name of the day if the pattern has one: Spark only writes those."""
+    text, pattern = call.want(0, "string").text, call.want(1, "string").words
+    return f"regexp_replace({text}, {_DAY_NAME}, '')" if pattern and names_day(pattern) else text
+
+
 def _parsed(call: Call) -> str:
     """The moment that the first argument is by the pattern of the second; NULL if it is none."""
-    return f"try_to_timestamp({call.want(0, 'string').text}, {_pattern(call, reads=True).text})"
+    return f"try_to_timestamp({_text_to_parse(call)}, {_pattern(call, reads=True).text})"
 
 
 def _parse_timestamp(type_: SqlType) -> Callable[[Call], Value]:
+    """The zone argument applies only to text that has no zone or offset of its own."""
+
     def build(call: Call) -> Value:
-        return call.result(_out_of_zone(_parsed(call), call, 2), type_)
+        own, pattern = _parsed(call), _pattern(call, reads=True)
+        if len(call.arguments) == 2:
+            return call.result(f"unix_millis({own})", type_)
+        zone = call.want(2, "string").text
+        if pattern.words is None:
+            bare = f"regexp_replace({pattern.text}, {_OPTIONAL_ZONE}, '')"
+            local = f"CASE WHEN NOT regexp_replace({bare}, {_QUOTED}, '') RLIKE '[XxZOVz]' THEN {bare} END"
+        else:
+            words = without_optional_zone(pattern.words)
+            local = "CAST(NULL AS STRING)" if words is None else string_literal(words)
+        found = f"to_utc_timestamp(try_to_timestamp({_text_to_parse(call)}, {local}), {zone})"
+        if local != pattern.text:
+            found = f"coalesce({found}, CASE WHEN {zone} IS NOT NULL THEN {own} END)"
+        return call.result(f"unix_millis({found})", type_)
 
     return build
+
+
+def parsed_timestamp(text: Value, pattern: str, at: int) -> str:
+    """The milliseconds of a text in a Java pattern that stands at offset `at`."""
+    arguments = (text, Value(constant(pattern), STRING, at, words=pattern))
+    return _parse_timestamp(BIGINT)(Call("PARSE_TIMESTAMP", at, arguments)).text
 
 
 def _parse_date(call: Call) -> Value:
@@ -112,7 +137,7 @@ def _added(type_: SqlType, sign: int) -> Callable[[Call], Value]:
                 "use MILLISECONDS, SECONDS, MINUTES, HOURS, DAYS, WEEKS, MONTHS or YEARS",
             )
         if sign < 0:
-            count = f"(- {count})"
+            count = applied("negate", call.want(1, "integer").type, count)
         return call.result(_moved(type_, word.removesuffix("S"), count, value), type_)
 
     return build
@@ -125,12 +150,12 @@ def _moved(type_: SqlType, unit: str, count: str, value: str) -> str:
             return f"unix_date(add_months(date_from_unix_date({value}), {months}))"
         moment = f"timestamp_millis({value})"
         return f"unix_millis({moment} + make_ym_interval(0, CAST({months} AS INT)))"
-    ms = UNITS_MS.get(unit, 7 * DAY)
+    step = applied("*", BIGINT, count, constant(UNITS_MS.get(unit, 7 * DAY), BIGINT))
     if type_ == DATE:
-        return f"CAST({value} + {count} * CAST({ms} AS BIGINT) div {DAY} AS INT)"
+        return converted(applied("+", BIGINT, value, applied("div", BIGINT, step, constant(DAY))), DATE)
     if type_ == TIME:
-        return f"CAST(pmod({value} + {count} * CAST({ms} AS BIGINT), {DAY}) AS INT)"
-    return f"({value} + {count} * CAST({ms} AS BIGINT))"
+        return converted(applied("pmod", BIGINT, applied("+", BIGINT, value, step), constant(DAY)), TIME)
+    return applied("+", TIMESTAMP, value, step)
 
 
 def _convert_tz(call: Call) -> Value:
@@ -142,15 +167,25 @@ def _convert_tz(call: Call) -> Value:
 
 
 def _unix_timestamp(call: Call) -> Value:
+    """Without an argument, the batch's processing time, which a retry sees unchanged."""
     if not call.arguments:
-        raise not_deterministic("UNIX_TIMESTAMP()", call.at)
-    return call.result(f"({call.want(0, 'timestamp').text})", BIGINT)
+        return call.result(applied("now", BIGINT), BIGINT)
+    return call.result(applied("copy", BIGINT, call.want(0, "timestamp").text), BIGINT)
 
 
 def _unix_date(call: Call) -> Value:
     if not call.arguments:
-        raise not_deterministic("UNIX_DATE()", call.at)
-    return call.result(f"({call.want(0, 'date').text})", INT)
+        return call.result(converted(applied("div", BIGINT, applied("now", BIGINT), constant(DAY)), INT), INT)
+    return call.result(applied("copy", INT, call.want(0, "date").text), INT)
+
+
+def _from_days(call: Call) -> Value:
+    days = call.want(0, "integer")
+    return call.result(applied("copy", DATE, days.cast(INT)), DATE)
+
+
+def _from_unixtime(call: Call) -> Value:
+    return call.result(converted(call.want(0, "integer").text, TIMESTAMP), TIMESTAMP)
 
 
 TIMES: dict[str, Scalar] = {
@@ -161,8 +196,8 @@ TIMES: dict[str, Scalar] = {
     "FORMAT_DATE": Scalar(2, 2, _format_date("date")),
     "FORMAT_TIME": Scalar(2, 2, _format_time),
     "FORMAT_TIMESTAMP": Scalar(2, 3, _format_timestamp("timestamp")),
-    "FROM_DAYS": shaped("({0})", DATE, "integer"),
-    "FROM_UNIXTIME": shaped("CAST({0} AS BIGINT)", TIMESTAMP, "integer"),
+    "FROM_DAYS": Scalar(1, 1, _from_days),
+    "FROM_UNIXTIME": Scalar(1, 1, _from_unixtime),
     "PARSE_DATE": Scalar(2, 2, _parse_date),
     "PARSE_TIME": Scalar(2, 2, _parse_time),
     "PARSE_TIMESTAMP": Scalar(2, 3, _parse_timestamp(TIMESTAMP)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pipelines.plan.failures import SERIES_MAX
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.functions.registry import Call, Scalar, Value, at_most, logarithm, shaped
@@ -10,8 +11,6 @@ from pipelines.sql.types import DOUBLE, array_of, decimal
 MILES = ("mi", "mile", "miles")
 KILOMETRE_RADIUS, MILE_RADIUS = "6371.0D", "3959.0D"
 KILOMETRES = ("", "km", "kilometer", "kilometers", "kilometre", "kilometres")
-# Steps of a GENERATE_SERIES.
-SERIES_MAX = 1_000_000
 
 
 def _log(call: Call) -> Value:
@@ -102,5 +101,6 @@ MATH: dict[str, Scalar] = {
     "LOG": Scalar(1, 2, _log),
     "PI": Scalar(0, 0, lambda call: call.result("pi()", DOUBLE)),
     "POWER": shaped("power({0}, {1})", DOUBLE, "double", "double"),
+    "RANDOM": Scalar(0, 0, lambda call: call.result("rand()", DOUBLE)),
     "TRUNC": Scalar(1, 2, _trunc),
 }

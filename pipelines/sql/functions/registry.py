@@ -1,7 +1,7 @@
 """The scalar functions a statement may call, each with its types and its Spark SQL text.
 
-All are deterministic, since a batch may run twice. Where Spark's function of the same name means something else, the
-text is built so that the result is ksqlDB's.
+Where Spark's function of the same name means something else, the expression is built so that the result is ksqlDB's.
+A function that is built with `applied` can run in Arrow; one that formats text runs in Spark.
 """
 
 from __future__ import annotations
@@ -13,6 +13,15 @@ from pipelines.operators.aggregate.registry import AGGREGATES as AGGREGATES
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.casting import cast_text
+from pipelines.sql.expressions.trees import (
+    UNKNOWN,
+    applied,
+    column_of,
+    constant,
+    converted,
+    predicate,
+    sealed,
+)
 from pipelines.sql.limits import SPLIT_HINT
 from pipelines.sql.types import (
     BIGINT,
@@ -29,24 +38,18 @@ from pipelines.sql.types import (
     decimal,
 )
 
-NOT_DETERMINISTIC = frozenset(
-    [
-        "CURRENT_DATE",
-        "CURRENT_TIME",
-        "CURRENT_TIMESTAMP",
-        "LOCALTIME",
-        "LOCALTIMESTAMP",
-        "NOW",
-        "RAND",
-        "RANDOM",
-        "UUID",
-    ]
-)
+# Called without arguments, these give a random value, or the batch's processing time.
+RANDOM, CLOCK = ("RANDOM", "UUID"), ("UNIX_DATE", "UNIX_TIMESTAMP")
+# Names that other dialects have for them.
+OTHER_SPELLINGS = {
+    **dict.fromkeys(("CURRENT_TIMESTAMP", "LOCALTIMESTAMP", "NOW"), "FROM_UNIXTIME(UNIX_TIMESTAMP())"),
+    **dict.fromkeys(("CURRENT_TIME", "LOCALTIME"), "CAST(FROM_UNIXTIME(UNIX_TIMESTAMP()) AS TIME)"),
+    "CURRENT_DATE": "FROM_DAYS(UNIX_DATE())",
+    "RAND": "RANDOM()",
+}
 # Below this, a double's whole part is exact as a bigint; above, a double has no digits after the point.
-DOUBLE_WHOLE = "9.0E15D"
+DOUBLE_WHOLE = 9.0e15
 TEXT_LENGTH_MAX = 20_000
-# What Java's `trim` takes off: control characters as well.
-_BLANKS = "".join(f"\\u{code:04x}" for code in range(33))
 
 
 def at_most(value: str, limit: int, what: str, *, count: str = "") -> str:
@@ -59,7 +62,7 @@ def at_most(value: str, limit: int, what: str, *, count: str = "") -> str:
 
 @dataclass(frozen=True)
 class Value:
-    """An expression in Spark SQL with its type. `literal` is the number if it is a literal whole number, `words` the
+    """An expression with its type; see `expressions.trees` for `text`. `literal` is the number if it is a literal whole number, `words` the
     text if it is a literal string."""
 
     text: str
@@ -71,6 +74,11 @@ class Value:
     def cast(self, to: SqlType) -> str:
         """The text with type `to`."""
         return cast_text(self.text, self.type, to)
+
+
+def column_value(name: str, type_: SqlType, at: int) -> Value:
+    """A column of the rows."""
+    return Value(column_of(name, type_), type_, at)
 
 
 KINDS: dict[str, Callable[[SqlType], bool]] = {
@@ -111,13 +119,8 @@ class Call:
         return value
 
     def result(self, text: str, type_: SqlType) -> Value:
-        return Value(text, type_, self.at)
-
-
-def not_deterministic(name: str, at: int) -> Refusal:
-    """The error for a function that reads the clock or is random."""
-    message = f"{name} would return a different value when a batch is retried"
-    return reject(Code.NONDETERMINISTIC_FUNCTION, at, message, "derive the value from the record, such as ROWTIME")
+        """The call's value."""
+        return Value(sealed(text, type_, (each.text for each in self.arguments), self.name), type_, self.at)
 
 
 def untyped(at: int, what: str = "NULL") -> Refusal:
@@ -160,10 +163,11 @@ def _whole(function: str) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
         x = call.want(0, "number")
         if x.type.is_integer:
-            return call.result(f"({x.text})", x.type)
+            return call.result(applied("copy", x.type, x.text), x.type)
         if x.type == DOUBLE:
-            small = f"abs({x.text}) < {DOUBLE_WHOLE}"
-            return call.result(f"CASE WHEN {small} THEN CAST({function}({x.text}) AS DOUBLE) ELSE {x.text} END", DOUBLE)
+            small = predicate("<", applied("abs", DOUBLE, x.text), constant(DOUBLE_WHOLE))
+            whole = converted(applied(function, BIGINT, x.text), DOUBLE)
+            return call.result(applied("case", DOUBLE, small, whole, x.text), DOUBLE)
         type_ = decimal(x.type.precision - x.type.scale + 1, 0)
         return call.result(f"CAST({function}({x.text}) AS {type_.spark.upper()})", type_)
 
@@ -175,9 +179,9 @@ def _round(call: Call) -> Value:
     x = call.want(0, "number")
     if len(call.arguments) == 1:
         if x.type.is_integer:
-            return call.result(f"({x.text})", x.type)
+            return call.result(applied("copy", x.type, x.text), x.type)
         if x.type == DOUBLE:
-            return call.result(f"floor({x.text} + 0.5D)", BIGINT)
+            return call.result(applied("floor", BIGINT, applied("+", DOUBLE, x.text, constant(0.5))), BIGINT)
         type_ = decimal(x.type.precision - x.type.scale + 1, 0)
         return call.result(f"CAST(floor({x.text} + 0.5BD) AS {type_.spark.upper()})", type_)
     scale = call.want(1, "integer").literal
@@ -208,16 +212,13 @@ def _rounded(x: Value, scale: int) -> str:
 def _same(function: str) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
         x = call.want(0, "number")
-        return call.result(f"{function}({x.text})", x.type)
+        return call.result(applied(function, x.type, x.text), x.type)
 
     return build
 
 
-def _double(function: str) -> Callable[[Call], Value]:
-    def build(call: Call) -> Value:
-        return call.result(f"{function}({call.want(0, 'number').cast(DOUBLE)})", DOUBLE)
-
-    return build
+def _sqrt(call: Call) -> Value:
+    return call.result(applied("sqrt", DOUBLE, call.want(0, "number").cast(DOUBLE)), DOUBLE)
 
 
 def logarithm(text: str) -> str:
@@ -229,7 +230,7 @@ def logarithm(text: str) -> str:
 def _string(function: str, type_: SqlType = STRING) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
         texts = [call.want(index, "string").text for index in range(len(call.arguments))]
-        return call.result(f"{function}({', '.join(texts)})", type_)
+        return call.result(applied(function, type_, *texts), type_)
 
     return build
 
@@ -244,13 +245,13 @@ def concat(call: Call) -> Value:
         parts = [f"coalesce({call.want(index, 'bytes').text}, X'')" for index in range(len(call.arguments))]
         return call.result(f"concat({', '.join(parts)})", BYTES)
     texts = [call.want(index, "string").text for index in range(len(call.arguments))]
-    return call.result(f"concat_ws('', {', '.join(texts)})", STRING)
+    return call.result(applied("concat_ws", STRING, constant(""), *texts), STRING)
 
 
 def _first_of(function: str) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
         type_ = common_type(call.arguments, call.name)
-        return call.result(f"{function}({', '.join(value.cast(type_) for value in call.arguments)})", type_)
+        return call.result(applied(function, type_, *(value.cast(type_) for value in call.arguments)), type_)
 
     return build
 
@@ -265,7 +266,7 @@ def _extreme(function: str) -> Callable[[Call], Value]:
         type_ = common_type(call.arguments, call.name)
         if type_.kind == "boolean":
             raise wrong_type(call.name, call.arguments[0], "numbers, strings or times")
-        return call.result(f"{function}({', '.join(value.cast(type_) for value in call.arguments)})", type_)
+        return call.result(applied(function, type_, *(value.cast(type_) for value in call.arguments)), type_)
 
     return build
 
@@ -275,12 +276,14 @@ def _nullif(call: Call) -> Value:
     type_ = common_type(call.arguments, call.name)
     if left.type.kind == "null":
         raise untyped(left.at, "the first argument of NULLIF")
-    return call.result(f"CASE WHEN {left.cast(type_)} = {right.cast(type_)} THEN NULL ELSE {left.text} END", left.type)
+    same = predicate("=", left.cast(type_), right.cast(type_))
+    return call.result(applied("case", left.type, same, UNKNOWN, left.text), left.type)
 
 
 def _as_value(call: Call) -> Value:
-    """AS_VALUE copies a key column into the value. The parentheses keep it from being taken for the key itself."""
-    return call.result(f"({call.arguments[0].text})", call.arguments[0].type)
+    """AS_VALUE copies a key column into the value."""
+    (value,) = call.arguments
+    return call.result(applied("copy", value.type, value.text), value.type)
 
 
 def shaped(template: str, type_: SqlType | None, *kinds: str) -> Scalar:
@@ -313,7 +316,7 @@ SCALARS: dict[str, Scalar] = {
     "CEIL": Scalar(1, 1, _whole("ceil")),
     "COALESCE": Scalar(1, None, _first_of("coalesce")),
     "CONCAT": Scalar(2, None, concat),
-    "EXP": Scalar(1, 1, _double("exp")),
+    "EXP": shaped("exp({0})", DOUBLE, "double"),
     "FLOOR": Scalar(1, 1, _whole("floor")),
     "GREATEST": Scalar(2, None, _extreme("greatest")),
     "IFNULL": Scalar(2, 2, _first_of("coalesce")),
@@ -325,8 +328,8 @@ SCALARS: dict[str, Scalar] = {
     "REPLACE": Scalar(3, 3, _string("replace")),
     "ROUND": Scalar(1, 2, _round),
     "SIGN": Scalar(1, 1, _sign),
-    "SQRT": Scalar(1, 1, _double("sqrt")),
-    "TRIM": shaped(f"trim(BOTH '{_BLANKS}' FROM {{0}})", STRING, "string"),
+    "SQRT": Scalar(1, 1, _sqrt),
+    "TRIM": Scalar(1, 1, _string("trim")),
     "UCASE": Scalar(1, 1, _string("upper")),
     "UPPER": Scalar(1, 1, _string("upper")),
 }

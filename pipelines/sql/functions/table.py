@@ -8,18 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pipelines.plan import Output
+from pipelines.plan.failures import CUBED_MAX
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
-from pipelines.sql.functions.registry import Call, Value, at_most, wrong_count
+from pipelines.sql.functions.registry import Call, Value, at_most, column_value, wrong_count
 from pipelines.sql.limits import spend
 from pipelines.sql.parser.nodes import Call as CallNode
 from pipelines.sql.parser.nodes import Node, walk
-from pipelines.sql.quoting import quote
 from pipelines.sql.types import array_of
 
 PREFIX = "__t_"
-# Items of a CUBE_EXPLODE: twice as many rows for each.
-CUBED_MAX = 16
 
 
 def _explode(call: Call) -> Value:
@@ -73,4 +71,4 @@ class TableCalls:
         spend(len(array.text))
         made = Output(f"{PREFIX}{len(self._arrays)}", array.text, array.type.ddl)
         found = self._arrays.setdefault(array.text, made)
-        return Value(quote(found.name), array.type.inner[0], node.at)
+        return column_value(found.name, array.type.inner[0], node.at)

@@ -22,24 +22,20 @@ from pipelines.sql.parser.tree import (
 )
 from pipelines.sql.parser.types import read_type
 
-REFUSED = {
-    "SOURCE": "CREATE SOURCE is not supported",
-    "SINK": "connectors are not supported",
-}
-
 
 def read_create(cursor: Cursor, at: int) -> Statement:
-    """CREATE [OR REPLACE] STREAM|TABLE [IF NOT EXISTS] name …; the cursor stands behind CREATE."""
+    """CREATE [OR REPLACE] [SOURCE] STREAM|TABLE [IF NOT EXISTS] name …; the cursor stands behind CREATE."""
     if cursor.accept("TYPE"):
         return _create_type(cursor, at)
     or_replace = cursor.accept("OR", "REPLACE")
-    if (refused := REFUSED.get(cursor.word())) is not None:
+    if cursor.word() == "SINK" or (cursor.word(), cursor.word(1)) == ("SOURCE", "CONNECTOR"):
         raise reject(
             Code.UNSUPPORTED_FEATURE,
             cursor.at,
-            refused,
+            "connectors are not supported",
             "declare a stream or table over a topic with CREATE STREAM or CREATE TABLE",
         )
+    source_at, read_only = cursor.at, cursor.accept("SOURCE")
     kind = cursor.word()
     if kind not in ("STREAM", "TABLE"):
         hint = nearest(kind, ["STREAM", "TABLE"])
@@ -52,6 +48,8 @@ def read_create(cursor: Cursor, at: int) -> Statement:
     end = cursor.at
     properties = read_properties_if_any(cursor)
     if cursor.accept("AS"):
+        if read_only:
+            raise reject(Code.SYNTAX_ERROR, source_at, "CREATE SOURCE cannot have a query", "remove SOURCE")
         if columns is not None:
             raise reject(
                 Code.SYNTAX_ERROR,
@@ -68,7 +66,7 @@ def read_create(cursor: Cursor, at: int) -> Statement:
     if cursor.token is not None:
         raise cursor.unexpected("WITH")
     return CreateSource(
-        kind, name, columns, properties, or_replace, if_not_exists, columns_at=columns_at, end=end, at=at
+        kind, name, columns, properties, or_replace, if_not_exists, read_only, columns_at=columns_at, end=end, at=at
     )
 
 

@@ -137,7 +137,8 @@ def _with(properties: t.Properties | None) -> str:
 
 def _head(node: t.CreateSource | t.CreateAs) -> str:
     replace = "OR REPLACE " if node.or_replace else ""
-    return f"CREATE {replace}{node.kind} {'IF NOT EXISTS ' if node.if_not_exists else ''}{_name(node.name)}"
+    source = "SOURCE " if isinstance(node, t.CreateSource) and node.read_only else ""
+    return f"CREATE {replace}{source}{node.kind} {'IF NOT EXISTS ' if node.if_not_exists else ''}{_name(node.name)}"
 
 
 def _create_source(node: t.CreateSource) -> str:

@@ -134,7 +134,7 @@ class Statement(Node):
 
 @dataclass(frozen=True)
 class CreateSource(Statement):
-    """CREATE STREAM or TABLE over a topic. `columns` is None if none are given."""
+    """CREATE STREAM or TABLE over a topic. `columns` is None if none are given; `read_only` is SOURCE."""
 
     kind: str
     name: Name
@@ -142,6 +142,7 @@ class CreateSource(Statement):
     properties: Properties | None
     or_replace: bool = False
     if_not_exists: bool = False
+    read_only: bool = False
     columns_at: int = place(default=0, compare=False)
     end: int = place(default=0, compare=False)
 

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from pipelines.plan import Aggregate
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
-from pipelines.sql.functions.registry import Value, untyped, wrong_count
+from pipelines.sql.expressions.trees import (
+    sealed,
+)
+from pipelines.sql.functions.registry import Value, column_value, untyped, wrong_count
 from pipelines.sql.parser.nodes import Call, Node, Number, Star, unwrapped
-from pipelines.sql.quoting import quote
 from pipelines.sql.types import NULL, SqlType
 
 
@@ -21,6 +23,9 @@ class AggregateCall:
     ) -> None:
         self.name, self.at, self.nodes = node.function, node.at, node.arguments
         self._row_value, self._shared = row_value, shared
+        # The arguments compiled so far, and the results of `state`. Plain text is made from these.
+        self._arguments: list[str] = []
+        self.results: list[str] = []
 
     @property
     def takes_all_rows(self) -> bool:
@@ -38,7 +43,9 @@ class AggregateCall:
         if isinstance(node, Star):
             hint = "pass a column; only COUNT takes *"
             raise reject(Code.WRONG_ARGUMENT_TYPE, node.at, f"{self.name} does not take *", hint)
-        return self._row_value(node)
+        value = self._row_value(node)
+        self._arguments.append(value.text)
+        return value
 
     def only(self) -> Value:
         """The argument of a function that takes exactly one."""
@@ -67,13 +74,19 @@ class AggregateCall:
         *,
         most: int | None = None,
         nulls: bool = False,
+        argument_type: SqlType | None = None,
     ) -> Value:
         """Add an aggregate to the plan, and return its result.
 
-        `kept` becomes `Aggregate.type`. `function` is this call's own unless it is given.
+        `kept` becomes `Aggregate.type`. `function` is this call's own unless it is given. An `argument` that is plain
+        text has the type `argument_type`, by default `kept`.
         """
+        if argument is not None:
+            argument = sealed(argument, argument_type or kept, self._arguments, self.name)
         named = self._shared(Aggregate("", function or self.name.lower(), argument, kept.spark, most, nulls))
-        return Value(quote(named.name), result, self.at)
+        value = column_value(named.name, result, self.at)
+        self.results.append(value.text)
+        return value
 
 
 def require_typed(name: str, argument: Value) -> Value:

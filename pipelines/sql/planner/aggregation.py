@@ -9,13 +9,15 @@ from pipelines.plan import Aggregate, GroupKey
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import Expressions, RowExpressions
-from pipelines.sql.functions.registry import Value
+from pipelines.sql.expressions.trees import (
+    sealed,
+)
+from pipelines.sql.functions.registry import Value, column_value
 from pipelines.sql.limits import spend
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Call, Column, Node, Null, Number, Paren, Text, Truth, walk
 from pipelines.sql.parser.tree import Item, Select
 from pipelines.sql.planner.aggregate_call import AggregateCall
-from pipelines.sql.quoting import quote
 from pipelines.sql.types import BIGINT, parse_type
 
 CONSTANTS = (Text, Number, Null, Truth)
@@ -70,14 +72,14 @@ class ResultExpressions(Expressions):
             return None
         return self.keys.get(self.rows.value(node).text)
 
-    def value(self, node: Node, *, lets_through: bool = False) -> Value:
+    def known(self, node: Node) -> Value | None:
         if not isinstance(node, (*CONSTANTS, Paren)) and (key := self.key(node)):
-            return Value(quote(key.name), parse_type(key.type), node.at)
-        return super().value(node, lets_through=lets_through)
+            return column_value(key.name, parse_type(key.type), node.at)
+        return None
 
     def _is_parameter(self, node: Node) -> bool:
-        """Whether the node names a parameter of an enclosing lambda, and no column of the rows."""
-        return isinstance(node, Column) and node.name.text in self.bound and node.name.text not in self.rows.types
+        """Whether the node names a parameter of an enclosing lambda, which hides a column of that name."""
+        return isinstance(node, Column) and node.source is None and node.name.text in self.bound
 
     def is_bound(self, node: Node) -> bool:
         """Whether the node is the start or the end of the window."""
@@ -87,7 +89,7 @@ class ResultExpressions(Expressions):
 
     def column(self, node: Column) -> Value:
         if self.is_bound(node):
-            return Value(quote(node.name.text), BIGINT, node.at)
+            return column_value(node.name.text, BIGINT, node.at)
         name = self.rows.named(node)
         raise reject(
             Code.UNGROUPED_COLUMN,
@@ -101,7 +103,9 @@ class ResultExpressions(Expressions):
             self._require_row(argument, node)
             return self.rows.value(argument)
 
-        return aggregator_class(node.function).plan(AggregateCall(node, row_value, self._shared))
+        call = AggregateCall(node, row_value, self._shared)
+        value = aggregator_class(node.function).plan(call)
+        return replace(value, text=sealed(value.text, value.type, call.results, node.function))
 
     def _shared(self, wanted: Aggregate) -> Aggregate:
         """The aggregate that is like this one apart from its name, made if there is none."""

@@ -17,7 +17,8 @@ class Relation:
     """A stream or table. `kind` is STREAM or TABLE; `source` is how its topic is read, its key columns included.
 
     `key_format` is `kafka`, `json`, or empty for records without a key that anybody reads. `sql` is the statement that
-    made it, and `query` names the query that fills it, empty for a topic that others write.
+    made it, and `query` names the query that fills it, empty for a topic that others write. CREATE SOURCE makes it
+    `read_only`.
     """
 
     name: str
@@ -27,6 +28,7 @@ class Relation:
     sql: str
     query: str = ""
     windowed: bool = False
+    read_only: bool = False
 
 
 class Catalogue(Protocol):
@@ -69,3 +71,10 @@ def require(catalogue: Catalogue, name: Name, what: str = "stream or table") -> 
             nearest(name.text, catalogue.names()) or "create it first",
         )
     return found
+
+
+def require_writable(relation: Relation, at: int) -> None:
+    """Reject a change to the topic of a relation that CREATE SOURCE declared."""
+    if relation.read_only:
+        message = f"{relation.name} is read-only, because it was declared with CREATE SOURCE"
+        raise reject(Code.READ_ONLY_SOURCE, at, message, "declare it without SOURCE to change its topic")

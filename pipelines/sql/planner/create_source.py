@@ -18,11 +18,13 @@ from pipelines.sql.planner.properties import (
     Properties,
     check_properties,
     read_partitions,
+    read_replicas,
+    read_retention,
     read_topic,
     read_window,
     text_property,
 )
-from pipelines.sql.time_pattern import python_pattern
+from pipelines.sql.time_pattern import for_spark
 from pipelines.sql.types import CASE_HINT, named_type, parse_type
 
 DEFAULT_KEY = "kafka"
@@ -61,6 +63,8 @@ def define(statement: CreateSource) -> Relation:
     formats, kind = replace(formats, key=formats.key or DEFAULT_KEY), statement.kind.lower()
     formats = checked(formats, columns, properties, at, kind, computed=False)
     read_partitions(properties)
+    read_replicas(properties)
+    read_retention(properties)
     timestamp, pattern = read_timestamp(properties, columns)
     window_type, window_ms = read_window(properties)
     if window_type and not any(column.key for column in columns):
@@ -84,7 +88,9 @@ def define(statement: CreateSource) -> Relation:
         window_type=window_type,
         window_ms=window_ms,
     )
-    return Relation(source.name, statement.kind, source, formats.key, print_tree(statement))
+    return Relation(
+        source.name, statement.kind, source, formats.key, print_tree(statement), read_only=statement.read_only
+    )
 
 
 def read_timestamp(properties: Properties, columns: tuple[Column, ...]) -> tuple[str | None, str | None]:
@@ -128,7 +134,7 @@ def read_timestamp(properties: Properties, columns: tuple[Column, ...]) -> tuple
         )
     if pattern is not None:
         try:
-            python_pattern(pattern[0])
+            for_spark(pattern[0], reads=True)
         except ValueError as error:
             raise reject(Code.INVALID_TIME_PATTERN, pattern[1], str(error)) from error
     return name, None if pattern is None else pattern[0]

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import TypeVar
 
-from pipelines.sql import Parsed
 from pipelines.sql.parser.nodes import Call, Number, Text
 from pipelines.sql.parser.printer import print_tree
-from pipelines.sql.parser.tree import CreateAs, CreateSource, Properties, Property
+from pipelines.sql.parser.statements import Parsed
+from pipelines.sql.parser.tree import CreateAs, CreateSource, InsertSelect, Properties, Property, Statement
 from pipelines.sql.planner.formats import BARE_IF_SINGLE
 
 FORMATS = {
@@ -20,6 +20,7 @@ FORMATS = {
     "ksql.persistence.default.format.value": "VALUE_FORMAT",
 }
 LIMITS = {f"ksql.functions.{name.lower()}.limit": name for name in ("COLLECT_LIST", "COLLECT_SET")}
+OFFSET_RESET = "auto.offset.reset"
 PREFIX = "ksql.output.topic.name.prefix"
 WRAPPING = "ksql.persistence.wrap.single.values"
 
@@ -27,12 +28,17 @@ _Tree = TypeVar("_Tree")
 
 
 def with_defaults(parsed: Parsed, settings: Mapping[str, str]) -> str:
-    """The statement's text; a CREATE with what the settings say where its WITH says nothing."""
-    statement = parsed.statement
-    if not isinstance(statement, CreateSource | CreateAs):
-        return parsed.text
+    """The text of `defaulted`."""
+    changed = defaulted(parsed.statement, settings)
+    return parsed.text if changed == parsed.statement else print_tree(changed)
+
+
+def defaulted(statement: Statement, settings: Mapping[str, str]) -> Statement:
+    """The statement with what the settings say where its WITH says nothing."""
+    if not isinstance(statement, CreateSource | CreateAs | InsertSelect):
+        return statement
     if statement.properties is None and isinstance(statement, CreateSource):  # it is refused as it is
-        return parsed.text
+        return statement
     limits = _limits(settings)
     changed = _limited(statement, limits) if limits else statement
     written = changed.properties or Properties((), at=changed.at)
@@ -40,12 +46,19 @@ def with_defaults(parsed: Parsed, settings: Mapping[str, str]) -> str:
     if missing:
         added = tuple(Property(name, Text(value, at=written.at), at=written.at) for name, value in missing.items())
         changed = replace(changed, properties=replace(written, items=written.items + added))
-    return parsed.text if changed == statement else print_tree(changed)
+    return changed
 
 
-def _missing(statement: CreateSource | CreateAs, given: set[str], settings: Mapping[str, str]) -> dict[str, str]:
+def _missing(
+    statement: CreateSource | CreateAs | InsertSelect, given: set[str], settings: Mapping[str, str]
+) -> dict[str, str]:
     """Properties that the settings say and WITH does not."""
     missing = {}
+    is_query = not isinstance(statement, CreateSource)
+    if is_query and settings.get(OFFSET_RESET) == "latest" and "AUTO_OFFSET_RESET" not in given:
+        missing["AUTO_OFFSET_RESET"] = "latest"
+    if isinstance(statement, InsertSelect):
+        return missing
     if isinstance(statement, CreateAs):
         if PREFIX in settings and "KAFKA_TOPIC" not in given:
             missing["KAFKA_TOPIC"] = settings[PREFIX] + statement.name.text

@@ -9,10 +9,13 @@ from pipelines.plan import Aggregate, Column, GroupKey, Output, Window
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.compiler import RowExpressions, unknown_qualifier
+from pipelines.sql.expressions.trees import (
+    converted,
+)
 from pipelines.sql.functions.registry import Value, untyped
 from pipelines.sql.functions.table import table_calls
 from pipelines.sql.limits import WINDOWS_PER_RECORD_MAX, check_columns
-from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, WINDOW_BOUNDS, Name
+from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, WINDOW_BOUNDS, Name, require_free
 from pipelines.sql.parser import tree
 from pipelines.sql.parser.nodes import Column as ColumnNode
 from pipelines.sql.parser.nodes import Field, Node, Sign, unwrapped
@@ -193,6 +196,8 @@ def name_columns(items: tuple[Item, ...], rows: RowExpressions, bounds: tuple[st
                 f"{name} is a system column and cannot name a result column",
                 "give it another name with AS",
             )
+        if name is not None:
+            require_free(name, at)
         if name is not None and name.upper() in taken:
             raise reject(Code.DUPLICATE_COLUMN, at, f"column {name} is in the result twice", CASE_HINT)
         taken.update([name.upper()] if name else [])
@@ -261,7 +266,7 @@ def group_keys(
                 "to aggregate all rows together, group by a constant such as 1",
             )
         # A bare literal would be read as a position by Spark's GROUP BY.
-        constant = isinstance(unwrapped(node), (*CONSTANTS, Sign))
-        text = f"CAST({value.text} AS {value.type.spark.upper()})" if constant else value.text
+        is_constant = isinstance(unwrapped(node), (*CONSTANTS, Sign))
+        text = converted(value.text, value.type) if is_constant else value.text
         keys.append(GroupKey(named[value.text], text, value.type.spark))
     return tuple(keys)

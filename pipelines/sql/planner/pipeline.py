@@ -13,11 +13,13 @@ from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.statement import NOT_YET, READERS, read_statement
 from pipelines.sql.parser.tokens import BOM, Cursor, read_statements
-from pipelines.sql.parser.tree import CreateAs, CreateSource, CreateType, InsertSelect
+from pipelines.sql.parser.tree import CreateAs, CreateSource, CreateType, InsertSelect, SetProperty
 from pipelines.sql.planner.catalog import Relations
 from pipelines.sql.planner.create_source import define
+from pipelines.sql.planner.defaults import defaulted
 from pipelines.sql.planner.named_types import OWN, with_types
 from pipelines.sql.planner.query import Planned, plan_create, plan_insert, plan_name
+from pipelines.sql.planner.session_settings import apply_setting
 from pipelines.sql.types import CASE_HINT, named_type
 
 TOPIC_LENGTH_MAX = 249
@@ -28,17 +30,17 @@ OTHER_STATEMENTS = {
     "DEFINE": "variables work only in `rollforward sql`",
     "DROP": "use `rollforward drop`, or run it in `rollforward sql`",
     "SELECT": "put CREATE STREAM name AS or CREATE TABLE name AS before it",
-    "SET": "write the setting as a WITH property",
 }
 
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Streams and queries that are deployed together, in the order of the text."""
+    """Streams and queries that are deployed together, in the order of the text. `notices` are for the user."""
 
     name: str
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
+    notices: tuple[str, ...] = ()
 
 
 def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
@@ -72,6 +74,8 @@ class _Reader:
         self.queries: list[Query] = []
         self.places: list[int] = []
         self.types: dict[str, str] = {}
+        self.settings: dict[str, str] = {}
+        self.notices: list[str] = []
 
     def read(self, text: str) -> Pipeline:
         for cursor in read_statements(text):
@@ -84,11 +88,15 @@ class _Reader:
                 "add a CREATE STREAM or CREATE TABLE ... AS SELECT statement",
             )
         self._check_own_topics()
-        return Pipeline(self.pipeline, tuple(self.sources), tuple(self.queries))
+        return Pipeline(self.pipeline, tuple(self.sources), tuple(self.queries), tuple(dict.fromkeys(self.notices)))
 
     def _statement(self, cursor: Cursor) -> None:
         _check_words(cursor)
-        statement = with_types(read_statement(cursor), self.types)
+        statement = defaulted(with_types(read_statement(cursor), self.types), self.settings)
+        if isinstance(statement, SetProperty):
+            if notice := apply_setting(statement, self.settings):
+                self.notices.append(notice)
+            return
         if isinstance(statement, InsertSelect):
             number = sum(query.name.startswith("insert_") for query in self.queries)
             self._query(plan_insert(statement, self.relations, name=f"insert_{number}"), statement.name.at)
@@ -100,7 +108,7 @@ class _Reader:
             raise reject(
                 Code.STATEMENT_NOT_ALLOWED,
                 statement.at,
-                "a pipeline file may contain only CREATE and INSERT INTO ... SELECT",
+                "a pipeline file may contain only CREATE, SET and INSERT INTO ... SELECT",
                 SHELL_HINT,
             )
         name = statement.name
@@ -188,7 +196,7 @@ class _Reader:
 def _check_words(cursor: Cursor) -> None:
     """Refuse at once what a file that is its own definition does not hold."""
     at, word = cursor.at, cursor.word()
-    if word not in ("CREATE", "INSERT"):
+    if word not in ("CREATE", "INSERT", "SET", "UNSET"):
         if word in NOT_YET:
             raise reject(Code.UNSUPPORTED_FEATURE, at, *NOT_YET[word])
         if word in READERS:
@@ -207,8 +215,9 @@ def _check_words(cursor: Cursor) -> None:
             "OR REPLACE is not allowed in a pipeline file",
             "remove it; a file is always deployed as a whole",
         )
-    if cursor.word(2) == "IF" and cursor.word(3) == "NOT":
-        place = cursor.tokens[2].start
+    after_kind = 3 if cursor.word(1) == "SOURCE" else 2
+    if cursor.word(after_kind) == "IF" and cursor.word(after_kind + 1) == "NOT":
+        place = cursor.tokens[after_kind].start
         raise reject(
             Code.STATEMENT_NOT_ALLOWED,
             place,

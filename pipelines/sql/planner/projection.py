@@ -6,7 +6,7 @@ from pipelines.plan import Column, GroupKey, Output
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
-from pipelines.sql.functions.registry import Value
+from pipelines.sql.functions.registry import Value, column_value
 from pipelines.sql.functions.table import TableCalls
 from pipelines.sql.limits import check_columns
 from pipelines.sql.names import PSEUDO_COLUMNS, Name
@@ -31,6 +31,8 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
             "add GROUP BY and an aggregate, or remove WINDOW",
         )
     rows.tables = TableCalls()
+    # A retry may compute other values, which is safe only where they cannot move a row to another task.
+    rows.allows_random = True
     rows.place = "WHERE"
     where = rows.boolean(select.where, "WHERE") if select.where is not None else None
     rows.place = "PARTITION BY"
@@ -79,7 +81,7 @@ def _keys(select: Select, rows: RowExpressions) -> list[tuple[Value, int]]:
     clause = select.partition_by
     if clause is None:
         keys = [column for column in rows.source.columns if column.key]
-        return [(Value(quote(column.name), parse_type(column.type), select.at), select.at) for column in keys]
+        return [(column_value(column.name, parse_type(column.type), select.at), select.at) for column in keys]
     if len(clause.expressions) == 1 and isinstance(unwrapped(clause.expressions[0]), Null):
         return []
     check_columns(len(clause.expressions), clause.at)

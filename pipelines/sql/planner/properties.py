@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from pipelines.sql.codes import Code
@@ -14,12 +15,13 @@ from pipelines.sql.parser.types import whole_number
 
 FORMAT_PROPERTIES = ("FORMAT", "KEY_FORMAT", "VALUE_FORMAT", "KEY_DELIMITER", "VALUE_DELIMITER", "WRAP_SINGLE_VALUE")
 TIME_PROPERTIES = ("TIMESTAMP", "TIMESTAMP_FORMAT")
-RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
+RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", "REPLICAS", "RETENTION_MS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
 SOURCE_PROPERTIES = (*RESULT_PROPERTIES, "WINDOW_TYPE", "WINDOW_SIZE")
-QUERY_PROPERTIES = (*RESULT_PROPERTIES, "EMIT", "ON_ERROR")
-INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR")
+QUERY_PROPERTIES = (*RESULT_PROPERTIES, "EMIT", "ON_ERROR", "AUTO_OFFSET_RESET")
+INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR", "AUTO_OFFSET_RESET")
 WINDOW_TYPES = ("SESSION", "HOPPING", "TUMBLING")
 EMISSIONS = ("commit", "every-record")
+OFFSET_RESETS = ("earliest", "latest")
 ON_ERRORS = ("dead-letter", "stop")
 NOT_YET = frozenset(
     [
@@ -36,6 +38,7 @@ NOT_YET = frozenset(
 )
 FORMATS = ("AVRO", "DELIMITED", "JSON", "JSON_SR", "KAFKA", "NONE", "PROTOBUF", "PROTOBUF_NOSR")
 PARTITIONS_MAX = 1024
+REPLICAS_MAX = 32_767
 
 
 @dataclass(frozen=True)
@@ -66,12 +69,14 @@ def check_properties(properties: TreeProperties | None, known: tuple[str, ...]) 
             )
         if item.name in found:
             raise reject(Code.CONFLICTING_PROPERTIES, item.at, f"property {item.name} is set twice", "remove one")
-        found[item.name] = Given(_plain(item.value), item.at, item.value.at)
+        found[item.name] = Given(_plain(item.name, item.value), item.at, item.value.at)
     return found
 
 
-def _plain(value: Node) -> str | int | None:
+def _plain(name: str, value: Node) -> str | int | None:
     if isinstance(value, Number):
+        if name == "RETENTION_MS":
+            return int(value.text) if re.fullmatch(r"-?[0-9]{1,19}", value.text) else None
         return whole_number(value.text, value.at)
     if isinstance(value, Truth):
         return str(value.value).lower()
@@ -112,12 +117,37 @@ def read_format(properties: Properties, name: str, supported: tuple[str, ...]) -
 
 def read_partitions(properties: Properties) -> int | None:
     """PARTITIONS, None if it is not given."""
-    found = properties.get("PARTITIONS")
+    return _integer(properties, "PARTITIONS", 1, PARTITIONS_MAX)
+
+
+def read_replicas(properties: Properties) -> int | None:
+    """REPLICAS, None if it is not given."""
+    return _integer(properties, "REPLICAS", 1, REPLICAS_MAX)
+
+
+def read_retention(properties: Properties) -> int | None:
+    """RETENTION_MS, -1 for no limit; None if it is not given."""
+    return _integer(properties, "RETENTION_MS", -1, 2**63 - 1)
+
+
+def read_from_latest(properties: Properties) -> bool:
+    """Whether AUTO_OFFSET_RESET says that the query skips the records that exist when it is deployed."""
+    return _one_of(properties, "AUTO_OFFSET_RESET", OFFSET_RESETS) == "latest"
+
+
+def _integer(properties: Properties, name: str, least: int, most: int) -> int | None:
+    """ksqlDB scripts also write numbers in quotes."""
+    found = properties.get(name)
     if found is None:
         return None
-    if not isinstance(found.value, int) or not 1 <= found.value <= PARTITIONS_MAX:
-        raise reject(Code.INVALID_PROPERTY, found.value_at, f"PARTITIONS must be an integer from 1 to {PARTITIONS_MAX}")
-    return found.value
+    value = (
+        int(found.value)
+        if isinstance(found.value, str) and re.fullmatch(r"-?[0-9]{1,19}", found.value)
+        else found.value
+    )
+    if not isinstance(value, int) or not least <= value <= most:
+        raise reject(Code.INVALID_PROPERTY, found.value_at, f"{name} must be an integer from {least} to {most}")
+    return value
 
 
 def read_window(properties: Properties) -> tuple[str, int]:

@@ -1,4 +1,4 @@
-"""From the tree of a statement to a plan: names are looked up in a catalogue, expressions become Spark SQL."""
+"""From the tree of a statement to a plan: names are looked up in a catalogue, expressions become typed trees."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.casting import cast_text
 from pipelines.sql.expressions.compiler import RowExpressions, ungrouped_aggregate
-from pipelines.sql.functions.registry import AGGREGATES
+from pipelines.sql.functions.datetime import parsed_timestamp
+from pipelines.sql.functions.registry import AGGREGATES, Value
 from pipelines.sql.functions.table import table_calls
 from pipelines.sql.limits import check_plan, planning_budget
 from pipelines.sql.names import PLAN_NAME, Name, plan_word
@@ -18,7 +19,7 @@ from pipelines.sql.parser.nodes import Call, walk
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, CreateAs, InsertSelect, Item, Select
 from pipelines.sql.planner.aggregation import require_undoable
-from pipelines.sql.planner.catalog import Catalogue, Relation, require
+from pipelines.sql.planner.catalog import Catalogue, Relation, require, require_writable
 from pipelines.sql.planner.create_source import read_timestamp
 from pipelines.sql.planner.formats import checked, formats_of, read_formats
 from pipelines.sql.planner.group_by import Computation, plan_table
@@ -29,14 +30,15 @@ from pipelines.sql.planner.properties import (
     Properties,
     check_properties,
     read_emission,
+    read_from_latest,
     read_on_error,
     read_partitions,
+    read_replicas,
+    read_retention,
     read_topic,
     text_property,
 )
-from pipelines.sql.quoting import string_literal
-from pipelines.sql.time_pattern import spark_problem
-from pipelines.sql.types import SqlType, common, parse_type
+from pipelines.sql.types import STRING, SqlType, common, parse_type
 from statestore.spaces.base import OWN_SPACES
 
 
@@ -89,6 +91,9 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         keeps_window=bool(kept_type),
         on_error=read_on_error(properties),
         base64_keys=_in_base64(formats.key, computed),
+        from_latest=read_from_latest(properties),
+        output_replicas=read_replicas(properties),
+        output_retention_ms=_retention(properties, statement.kind, computed, kept_type),
     )
     check_plan(query, statement.query.at)
     window = computed.window
@@ -107,6 +112,14 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
     windowed = bool(result.window_type)
     relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
     return Planned(query, relation)
+
+
+def _retention(properties: Properties, kind: str, computed: Computation, kept_window: str) -> int | None:
+    retention = read_retention(properties)
+    if retention is not None and kind == TABLE and computed.window is None and not kept_window:
+        message = "RETENTION_MS does not apply to a table without a window, whose topic keeps every key"
+        raise reject(Code.CONFLICTING_PROPERTIES, properties["RETENTION_MS"].at, message, "remove it")
+    return retention
 
 
 def _kept_window(select: Select, source: Source) -> tuple[str, int]:
@@ -131,15 +144,15 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
     texts |= {key.name: key.expression for key in computed.keys}
     if pattern is None:
         return texts[name]
-    if problem := spark_problem(pattern, reads=True):
-        raise reject(Code.INVALID_TIME_PATTERN, properties["TIMESTAMP_FORMAT"].at, problem)
-    return f"unix_millis(try_to_timestamp({texts[name]}, {string_literal(pattern)}))"
+    at = properties["TIMESTAMP_FORMAT"].value_at
+    return parsed_timestamp(Value(texts[name], STRING, at), pattern, at)
 
 
 @planning_budget()
 def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> Planned:
     """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given."""
     target = require(catalogue, statement.name, "stream")
+    require_writable(target, statement.name.at)
     if target.kind == TABLE:
         raise reject(
             Code.WRONG_SOURCE_KIND,
@@ -183,6 +196,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
         keeps_window=bool(sink.window_type),
         on_error=read_on_error(properties),
         base64_keys=_in_base64(target.key_format, computed),
+        from_latest=read_from_latest(properties),
     )
     check_plan(query, statement.query.at)
     return Planned(query, target)
