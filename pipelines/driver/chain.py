@@ -89,7 +89,10 @@ class Chain:
         self._backfills: BackfillTurns | None = None
         if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:
             self._backfills = BackfillTurns(first, requests, limit=self._settings.max_records_per_batch)
-        self._lag = 0
+        # By slot, after the newest batch.
+        self.last_lags: dict[int, int] = {}
+        # Whether `launch` has opened the tasks.
+        self.is_open = False
         self._thread: threading.Thread | None = None
         # When the newest round began that left nothing to do, by the monotonic clock.
         self._caught_up_at = -1.0
@@ -99,10 +102,11 @@ class Chain:
 
     # Starting.
 
-    def launch(self, *, until_end: bool = False, once: bool = False) -> None:
+    def launch(self, *, until_end: bool = False, once: bool = False, triggered: bool = True) -> None:
         """Own, open, resume and start the query, all in its thread. `error` holds what any of it fails with.
 
         once: run at most one new batch, over all records that exist now.
+        triggered: whether batches keep to the first stage's interval.
         """
 
         def work() -> None:
@@ -111,6 +115,7 @@ class Chain:
             self.own()
             for driver in self.stages:
                 driver.tasks.open("start")
+            self.is_open = True
             self._resume()
             if once:
                 self._first.take_in()
@@ -118,7 +123,7 @@ class Chain:
                 self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=False, whole=True), started)
                 self._lockstep.trim()
             else:
-                self._follow(self._goal(until_end))
+                self._follow(self._goal(until_end), triggered=triggered)
 
         self._spawn(work)
 
@@ -180,8 +185,8 @@ class Chain:
 
     # The stream.
 
-    def _follow(self, goal: dict[int, int] | None) -> None:
-        first, trigger_s = self._first, self._first.stage.interval_s if goal is None else None
+    def _follow(self, goal: dict[int, int] | None, *, triggered: bool = True) -> None:
+        first, trigger_s = self._first, self._first.stage.interval_s if goal is None and triggered else None
         kept_up = time.monotonic()
         behind, live_until = False, 0.0
         # Timers that are set after the goal is reached do not keep the query running.
@@ -250,7 +255,7 @@ class Chain:
         seconds, last, is_whole = time.monotonic() - started, runs[-1], len(runs) == len(self.stages)
         planned = self._first.newest or last.planned
         try:
-            self._lag = sum(self.lags().values())
+            self.last_lags = self.lags()
         except Unavailable as error:
             self._log.warning("could not determine the lag", batch=planned.batch, error=str(error))
         written = sum(result.rows for result in last.staged.results)
@@ -263,7 +268,7 @@ class Chain:
             changed_keys=last.staged.records if self.stages[-1].stager.is_sink else written,
             seconds=seconds,
             commit_seconds=sum(run.commit_seconds for run in runs),
-            lag=self._lag,
+            lag=sum(self.last_lags.values()),
             state_keys=sum(task.get("keys", 0) for run in runs for task in run.figures),
             state_bytes=sum(task.get("bytes", 0) for run in runs for task in run.figures),
             offsets={slot_label(r.slot): [r.start, r.end] for r in planned.ranges},
@@ -284,6 +289,11 @@ class Chain:
     def following(self) -> bool:
         """Whether the query's thread is running; `error` says why it is not, if it should be."""
         return self._thread is not None and self._thread.is_alive()
+
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the caller runs in the query's thread, as a sink's callback does."""
+        return threading.current_thread() is self._thread
 
     @property
     def is_recomputing(self) -> bool:

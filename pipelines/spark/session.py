@@ -56,6 +56,10 @@ class SparkStart:
             raise SparkNotStarted("spark has not started", error=error) from error
         return self._session.result()
 
+    def stage_session(self) -> SparkSession:
+        """A session of its own for one stage, which may change its settings. Waits and raises as `session` does."""
+        return self.session().newSession()
+
     def give_up(self) -> None:
         """Let nobody wait for it any longer. One that is up stays; one that was not asked for will not start."""
         with self._asking:
