@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import Any
@@ -23,11 +23,11 @@ from typing import Any
 import psutil
 
 from infra.process import MARK
-from ops.environment import Progress, driver_environment, with_spark
+from ops.environment import Progress, driver_environment, with_jars, with_spark
 from pipelines.home import in_home
 from pipelines.metastore.embedded import want
 from pipelines.processes import runs
-from pipelines.registry import RUNNING, STOPPED, BatchRow, DriverRow, Registry
+from pipelines.registry import FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
 from pipelines.settings import Settings
 from statestore.errors import Unavailable
 
@@ -62,6 +62,8 @@ class PipelineStatus:
     newest_batches: dict[str, int]
     metrics_url: str | None = None
     spark_url: str | None = None
+    # Of a script: where each query runs, where its state is, and what its sink guarantees.
+    queries: tuple[dict[str, str], ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Plain values."""
@@ -98,7 +100,10 @@ def status(registry: Registry, name: str) -> PipelineStatus:
     """Desired and observed state of one pipeline."""
     row = registry.pipeline(name)
     driver = counting(registry.driver(name), row.deployed_at)
-    return _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
+    found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
+    shown = ("engine", "state", "sink", "guarantee")
+    queries = () if row.script is None else row.script["queries"]
+    return replace(found, queries=tuple({"query": q["name"], **{field: q[field] for field in shown}} for q in queries))
 
 
 def statuses(
@@ -216,20 +221,20 @@ def launch(
     accept_loss: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> int:
-    """Start the pipeline's driver, detached, unless it runs; gives its pid once it is running.
+    """Start the pipeline's driver, detached, unless it runs; gives its pid once it is running or has finished.
 
     A process of an earlier driver whose heartbeat is stale, or of an earlier deployment, is ended first; one that is
     stopping may end by itself, and is killed after a minute. Raises
     `Unavailable` with the end of the log if the driver does not come up, and while one lives on another machine.
     """
-    registry.pipeline(name)
+    row = registry.pipeline(name)
     with _launching(settings, name):
         running = _running(registry, name, on_progress)
         if running is not None:
             return running
         on_progress("driver", "looking for Java")
         settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
-        environment = driver_environment(with_spark(settings, on_progress))
+        environment = driver_environment(with_jars(with_spark(settings, on_progress), row, on_progress))
         # Whoever ends the local stack's processes, as Dagster's, must not take a driver that one of them started.
         environment.pop(MARK, None)
         in_home(settings.home, _LOGS)
@@ -237,7 +242,7 @@ def launch(
         earlier = registry.driver(name)
         with log.open("ab") as output:
             process = subprocess.Popen(
-                [sys.executable, "-m", "pipelines.driver", name],
+                [sys.executable, "-m", "pipelines.driver", name, *(["--script"] if row.script else [])],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -291,14 +296,14 @@ def _await_running(
     before = None if earlier is None else earlier.started_at
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        driver = registry.driver(name)
+        # In this order: a driver writes its last state before it exits.
+        code, driver = process.poll(), registry.driver(name)
         if driver is not None and (driver.pid != process.pid or driver.started_at == before or is_elsewhere(driver)):
             driver = None
         if driver is not None:
             on_progress("driver", driver_text(driver))
-            if driver.state == "running":
+            if driver.state in ("running", FINISHED):
                 return process.pid
-        code = process.poll()
         if code is not None:
             reason = "" if driver is None else driver.error
             raise Unavailable(

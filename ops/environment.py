@@ -9,6 +9,7 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from infra import jars, packages
 from infra.jars import default_cache
@@ -18,6 +19,9 @@ from infra.stack import Stack
 from pipelines.child_environment import child_environment
 from pipelines.settings import Settings, load_settings
 from statestore.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from pipelines.registry import PipelineDefinition
 
 Progress = Callable[[str, str], None]
 
@@ -84,6 +88,16 @@ def script_jars(
     java = find_java(cache_folder())
     named = packages.resolve(coordinates, java, repositories=repositories, excludes=excludes)
     return [*jars.resolve("connector", java), *named]
+
+
+def with_jars(
+    settings: Settings, row: PipelineDefinition, on_progress: Progress = lambda _step, _detail: None
+) -> Settings:
+    """Settings with the jars that the pipeline's driver needs. Only a script needs any. Raises `InfraError`."""
+    if row.script is None:
+        return settings
+    on_progress("jars", "resolving the script's packages")
+    return settings.model_copy(update={"spark_jars": [*script_jars(**row.script["packages"]), *settings.spark_jars]})
 
 
 def cache_folder() -> Path:

@@ -18,6 +18,7 @@ FOREIGN_SPARK = (
     "PYSPARK_GATEWAY_PORT",
     "PYSPARK_GATEWAY_SECRET",
 )
+_kept: dict[str, str] = {}
 
 
 def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
@@ -31,9 +32,14 @@ def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
         environment.pop(name, None)
 
 
+def keep_environment() -> None:
+    """Give later children the environment as it is now, whatever a user's script sets in this process."""
+    _kept.update(os.environ)
+
+
 def child_environment(**added: str) -> dict[str, str]:
     """This process's environment for a child started with `python -m`, with the given variables added."""
     # Python would search the working directory first, and it may hold the user's own `pipelines` or `ops`.
-    environment = {**os.environ, **added, "PYTHONSAFEPATH": "1"}
+    environment = {**(_kept or os.environ), **added, "PYTHONSAFEPATH": "1"}
     remove_foreign_spark(environment)
     return environment

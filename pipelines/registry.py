@@ -34,7 +34,8 @@ from pipelines.database import Base, open_database
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, unknown_pipeline
 
-__all__ = ["RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
+__all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
+FINISHED = "finished"
 # Of the figures that grow with every batch and every start; the oldest go, a thousand at a time.
 ROWS_KEPT = 20_000
 _ROWS_GO = 1_000

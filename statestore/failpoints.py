@@ -46,6 +46,8 @@ DRIVER_POINTS = (
 )
 # Met only by a query of several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
+# Of a script: around the registration of a query that deploy did not see, and before its end is recorded.
+SCRIPT_POINTS = ("script.before-register", "script.registered", "script.ended")
 # Before each of a pipeline's stages is owned.
 START_POINTS = ("driver.before-own",)
 # Of a Spark worker: the server has the whole attempt, and Spark does not know it yet.
@@ -179,6 +181,7 @@ WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "w
 ALL_POINTS = (
     *DELIVERY_POINTS,
     *WRITE_POINTS,
+    *SCRIPT_POINTS,
     *PART_POINTS,
     *LARGE_BATCH_POINTS,
     *SMALL_POINTS,

@@ -1,4 +1,4 @@
-"""`deploy`: a file of SQL becomes a pipeline."""
+"""`deploy`: a PySpark script or a file of SQL becomes a pipeline."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from ops.cli import schedule
+from ops.cli import deploy_script, schedule
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
 from ops.cli.output import answer, say, table
@@ -16,17 +16,25 @@ from ops.cli.output import answer, say, table
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
-        epilog="[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
+        epilog="[bold]rollforward deploy job.py --pipeline orders --require exactly-once -- config.yaml[/]\n\n"
+        "[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
         "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
-        "Deploying the same statements again is safe, and changes only the backfill schedule if you give one. "
-        "Different statements need a new pipeline name."
+        "Deploying a script runs its code, up to its first wait for a query.\n\n"
+        "Deploying the same code again is safe, and changes only the backfill schedule if you give one. "
+        "Different code needs a new pipeline name."
     )(deploy)
 
 
 def deploy(
     file: Annotated[
         Path,
-        typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=True, help="SQL statements in UTF-8."),
+        typer.Argument(
+            metavar="FILE",
+            exists=True,
+            dir_okay=False,
+            readable=True,
+            help="A PySpark script (.py), or SQL statements in UTF-8.",
+        ),
     ],
     pipeline: Annotated[
         str, typer.Option("--pipeline", "-p", help="Pipeline name, from a-z, 0-9 and _. It prefixes the topic names.")
@@ -42,14 +50,32 @@ def deploy(
     tables: Annotated[
         list[str] | None, typer.Option("--backfill-query", metavar="TABLE", help=schedule.QUERY_HELP)
     ] = None,
+    arguments: deploy_script.Arguments = None,
+    py_files: deploy_script.PyFiles = None,
+    files: deploy_script.Files = None,
+    env: deploy_script.Variables = None,
+    require: deploy_script.Require = None,
+    start_from: deploy_script.StartFrom = None,
+    deterministic: deploy_script.Deterministic = False,
 ) -> None:
-    """Check a SQL file, create its topics, and register it as a pipeline."""
+    """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.earliest import check_start
     from pipelines.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.textfiles import read_text
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
+    for_script = (arguments, py_files, files, env, require, start_from, deterministic)
+    if file.suffix.lower() == ".py":
+        if backfill is not None:
+            raise typer.BadParameter("backfill schedules are for SQL pipelines")
+        deploy_script.deploy(deploy_script.request_of(pipeline, file, *for_script), json=json)
+        return
+    # Every SQL pipeline is exactly-once.
+    if any((arguments, py_files, files, env, start_from, deterministic)):
+        raise typer.BadParameter(
+            "arguments, --py-files, --files, --env, --start-from and --deterministic need a .py file"
+        )
     sql = read_text(file)
     settings = settings_of_here()
     with registry_of(settings) as registry:

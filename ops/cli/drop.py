@@ -36,7 +36,8 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
                 hint=f"run `rollforward stop {pipeline}` first",
             )
     outcome = execute(drop_pipeline(pipeline), settings)
-    shutil.rmtree(settings.states / pipeline, ignore_errors=True)
+    for folder in (settings.states, settings.home / "scripts", settings.home / "checkpoints"):
+        shutil.rmtree(folder / pipeline, ignore_errors=True)
     if json:
         answer({"pipeline": pipeline, **outcome.to_json()})
     else:

@@ -53,8 +53,11 @@ def start(pipeline: PipelineName, accept_loss: AcceptLoss = False, json: Json = 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Starting {pipeline}") as tell:
         pid = control.start(settings, registry, pipeline, accept_loss=accept_loss, on_progress=tell)
+        has_finished = control.status(registry, pipeline).state == "finished"
     if json:
-        answer({"pipeline": pipeline, "pid": pid, "state": "running"})
+        answer({"pipeline": pipeline, "pid": pid, "state": "finished" if has_finished else "running"})
+    elif has_finished:
+        say(f"Pipeline {pipeline} has run and finished. See its output with: rollforward logs {pipeline}")
     else:
         say(
             f"Pipeline {pipeline} is running (driver {pid}). Watch it with: rollforward top, or rollforward logs {pipeline} -f"
@@ -95,17 +98,17 @@ def run(
     unless it was started in between.
     """
     from ops import control
-    from ops.environment import with_spark
+    from ops.environment import with_jars, with_spark
 
     settings = settings_of_here()
     settings.kafka_config()
     with registry_of(settings) as registry:
-        registry.pipeline(pipeline)
+        row = registry.pipeline(pipeline)
         driver = registry.driver(pipeline)
         if driver is not None and control.is_alive(driver):
             note(f"driver {driver.pid} is already running; this one takes over and fences it")
     with progress(f"Preparing {pipeline}") as tell:
-        settings = with_spark(settings, tell)
+        settings = with_jars(with_spark(settings, tell), row, tell)
     settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
     _log_to_stderr()
     with _stdout_alone() as stdout:
@@ -115,6 +118,9 @@ def run(
             figures = run_pipeline(pipeline, settings, until_end=until_end)
         if until_end:
             stdout.write(json.dumps(figures) + "\n")
+    if row.script is not None:
+        # Python would wait for the threads that the script has left running.
+        os._exit(0)
 
 
 @contextmanager

@@ -132,6 +132,9 @@ def status(json: Json = False) -> None:
             ("pipeline", "desired", "state", "pid", "heartbeat", "records", "lag", "newest batches", "note"),
             [_pipeline_row(pipeline) for pipeline in pipelines],
         )
+        if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
+            say()
+            table(("pipeline", "query", "runs on", "state", "sink", "guarantee"), queries)
     elif stack.bootstrap_servers or settings.bootstrap_servers:
         say("\nNo pipeline is deployed: rollforward deploy FILE --pipeline NAME")
 

@@ -73,7 +73,7 @@ def picture(lines: Sequence[PipelineLine]) -> Group:
 
 
 def _heading(line: PipelineLine) -> Text:
-    colour = "green" if line.state == line.desired else "yellow" if line.state in _STARTING else "red"
+    colour = "green" if line.state in (line.desired, "finished") else "yellow" if line.state in _STARTING else "red"
     parts = [styled(line.pipeline, "bold"), styled(line.state, colour)]
     if line.pid is not None:
         usage = f", {_size(line.memory_bytes)}, {counted(line.servers, 'store server')}" if line.memory_bytes else ""

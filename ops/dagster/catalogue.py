@@ -30,7 +30,7 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
     writers: dict[str, list[dg.AssetKey]] = defaultdict(list)
     readers: dict[str, dict[str, Deployed]] = defaultdict(dict)
     for pipeline in pipelines:
-        for result in pipeline.outline.results:
+        for result in (result for result in pipeline.outline.results if result.topic):
             writers[result.topic].append(pipeline.outline.keys.tables[result.name])
         for topic in _topics(pipeline):
             readers[topic][pipeline.name] = pipeline
@@ -42,7 +42,8 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
         for result in pipeline.outline.results:
             specs.append(_result(pipeline, result, _inputs(result, upstream), drawn))
             specs += [_store(pipeline, result, store) for store in result.stores]
-        specs.append(_dead_letters(pipeline, {key for topic in _topics(pipeline) for key in upstream[topic]}))
+        if pipeline.outline.has_stages:
+            specs.append(_dead_letters(pipeline, {key for topic in _topics(pipeline) for key in upstream[topic]}))
     return specs + [_broken(pipeline) for pipeline in broken]
 
 
@@ -103,10 +104,10 @@ def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], d
     outline = pipeline.outline
     key, language = outline.keys.tables[result.name], result.program.language
     topics = [source.topic for source in result.sources]
+    read = ", ".join(map(markdown.code, topics)) or "a source other than the service's Kafka"
     paragraphs = [
-        f"{'Table' if result.is_table else 'Stream'} computed from {', '.join(map(markdown.code, topics))}.",
-        f"Each batch writes its {'changed' if result.is_table else 'new'} rows to Kafka topic "
-        f"{markdown.code(result.topic)}. Read it with `isolation.level=read_committed` to see each of them exactly once.",
+        f"{'Table' if result.is_table else 'Stream'} computed from {read}.",
+        _written(result),
         "The running pipeline materializes this asset; the data version is the last committed batch. To start or stop "
         f"it, open [the job asset](/assets/{outline.keys.job.to_user_string()}).",
         *(
@@ -121,24 +122,39 @@ def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], d
         deps=[*drawn[key], outline.keys.job],
         description="\n\n".join(paragraphs),
         group_name=pipeline.name,
-        kinds={"kafka", language},
+        kinds={"kafka" if result.topic else "spark", language},
         code_version=result.version,
         metadata={
             "SQL" if language == "sql" else "code": program_metadata(result.program),
             "pipeline's file": program_metadata(outline.program),
             "source topic": ", ".join(topics),
-            "result topic": result.topic,
+            **({"result topic": result.topic} if result.topic else {}),
             **result.details,
-            "tasks": result.tasks,
+            **({"tasks": result.tasks} if result.tasks else {}),
             "deployed at": dg.MetadataValue.timestamp(pipeline.deployed_at),
             "dagster/column_schema": table_schema(result.columns),
         },
     )
 
 
+def _written(result: Result) -> str:
+    rows = f"Each batch writes its {'changed' if result.is_table else 'new'} rows to"
+    if result.sink:
+        facts = (
+            f"- **{name}**: {markdown.text(str(result.details[name]))}" for name in ("runs on", "state", "guarantee")
+        )
+        return "\n".join([f"{rows} {markdown.code(result.sink)}.\n", *facts])
+    return (
+        f"{rows} Kafka topic {markdown.code(result.topic)}. Read it with `isolation.level=read_committed` to see each of "
+        "them exactly once."
+    )
+
+
 def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
     keys, name = pipeline.outline.keys, markdown.code(result.name)
-    what = f"State store of {name}." if store.columns else f"Task positions of {name}, which keeps no other state."
+    stage = store.name if store.name in result.stage_tasks else result.name
+    has_state = store.columns or store.holds_state
+    what = f"State store of {name}." if has_state else f"Task positions of {name}, which keeps no other state."
     return dg.AssetSpec(
         keys.stores[store.name],
         deps=[keys.tables[result.name]],
@@ -153,8 +169,8 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
         metadata={
             "store": store.name,
             "changelog topic": store.changelog_topic,
-            "batches topic": names.batches_topic(pipeline.name, result.name),
-            "tasks": result.tasks,
+            "batches topic": names.batches_topic(pipeline.name, stage),
+            "tasks": result.stage_tasks[stage],
             **({"dagster/column_schema": table_schema(store.columns)} if store.columns else {}),
         },
     )

@@ -43,7 +43,7 @@ def observe_dead_letters(context: dg.SensorEvaluationContext) -> dg.SensorResult
     with opened(settings) as registry:
         pipelines = showable(registry)
         started = {name for name, _ in newest_batches(registry, pipelines)}
-    pipelines = [pipeline for pipeline in pipelines if pipeline.name in started]
+    pipelines = [pipeline for pipeline in pipelines if pipeline.name in started and pipeline.outline.has_stages]
     reported = latest(context.instance, [pipeline.outline.keys.dead_letters for pipeline in pipelines])
 
     @cache

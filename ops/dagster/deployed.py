@@ -11,26 +11,36 @@ from sqlalchemy import func, select
 
 from ops.dagster.keys import key_part
 from ops.dagster.outline import Outline
+from ops.dagster.script_outline import script_outline
 from ops.dagster.sql_outline import sql_outline
 from pipelines.metastore.embedded import refresh
-from pipelines.plan import Query, query_from_json
+from pipelines.plan import Query
+from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.scripts.definition import Script
 from pipelines.settings import Settings
 
 
 @dataclass(frozen=True)
 class Deployed:
-    """A pipeline whose definition reads. `sources` are (stream, topic), also those that no query reads."""
+    """A pipeline whose definition reads.
+
+    `sources` are (stream, topic), also those that no query reads. `queries` are the SQL queries among its `stages`.
+    """
 
     name: str
     sql: str
     deployed_at: float
     sources: tuple[tuple[str, str], ...]
     queries: tuple[Query, ...]
+    stages: tuple[Stage, ...] = ()
+    script: Script | None = None
 
     @cached_property
     def outline(self) -> Outline:
         """What its assets are made from."""
+        if self.script is not None:
+            return script_outline(self.name, self.script, self.stages)
         return sql_outline(self.name, self.sql, self.queries)
 
 
@@ -110,10 +120,13 @@ def newest_batch_id(settings: Settings) -> int:
 
 def deployed(row: PipelineDefinition) -> Deployed:
     """A row's definition. Raises whatever is wrong with it."""
+    stages = tuple(stage_from_json(query["plan"]) for query in row.queries)
     return Deployed(
         name=row.name,
         sql=str(row.sql),
         deployed_at=float(row.deployed_at),
         sources=tuple((str(source["name"]), str(source["topic"])) for source in row.sources),
-        queries=tuple(query_from_json(query["plan"]) for query in row.queries),
+        queries=tuple(stage.definition for stage in stages if isinstance(stage.definition, Query)),
+        stages=stages,
+        script=None if row.script is None else Script.from_json(row.script),
     )

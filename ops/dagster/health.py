@@ -19,7 +19,7 @@ from ops.dagster.verification import VERIFICATION as VERIFICATION
 from ops.dagster.verification import sample_check
 from ops.environment import settings_now
 from ops.runbooks import pointer
-from pipelines.plan import Query
+from pipelines.plan.stage import Stage
 
 if TYPE_CHECKING:
     from ops.health import Finding
@@ -42,7 +42,7 @@ LOOK_JOB, VERIFY_JOB = "check_health", "verify_sample"
 ANSWER_S = 10.0
 _LOOKS = "Runs the health checks of every table and stream."
 _VERIFIES = "Compares a sample of every store with its changelog."
-_Tables = Mapping[dg.AssetKey, tuple[str, Query]]
+_Tables = Mapping[dg.AssetKey, tuple[str, Stage]]
 
 
 def health_checks(
@@ -50,9 +50,10 @@ def health_checks(
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
     """The checks of what is deployed, with the schedules that run them; none without a pipeline."""
     tables: _Tables = {
-        pipeline.outline.keys.tables[query.name]: (pipeline.name, query)
+        pipeline.outline.keys.tables[stage.query]: (pipeline.name, stage)
         for pipeline in pipelines
-        for query in pipeline.queries
+        for stage in pipeline.stages
+        if not stage.upstream
     }
     if not tables:
         return [], []

@@ -98,7 +98,7 @@ def find_incident(
         return Incident(Action.RECOVER, f"recover-{process}", status.needs_recovery)
     if driver is None:
         return Incident(Action.LAUNCH, f"launch-{process}", "was never started")
-    if driver.state == "stopped" and not status.alive:
+    if driver.state in ("stopped", "finished") and not status.alive:
         return Incident(Action.LAUNCH, f"launch-{process}", f"driver {driver.pid} has stopped but should be running")
     return None
 

@@ -1,7 +1,7 @@
 """What Dagster needs to know about a pipeline, independent of the language that it is written in.
 
 Asset definitions and sensors read an `Outline`, never a query plan. A result may have any number of sources and stores.
-`sql_outline.py` makes the outline of a SQL pipeline.
+`sql_outline.py` and `script_outline.py` make them.
 """
 
 from __future__ import annotations
@@ -42,11 +42,12 @@ class Source:
 
 @dataclass(frozen=True)
 class Store:
-    """A state store. One without columns holds only its tasks' positions."""
+    """A state store. One that has no columns and no `holds_state` holds only its tasks' positions."""
 
     name: str
     changelog_topic: str
     columns: tuple[Column, ...] = ()
+    holds_state: bool = False
 
 
 class Rows(Enum):
@@ -54,6 +55,7 @@ class Rows(Enum):
 
     STATE_KEYS = "state keys"
     WRITTEN = "rows written"
+    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,8 @@ class Result:
     """The table or stream that one query writes. `details` are shown as metadata.
 
     `rows_exact` is False where `rows` gives only an upper bound, as with a filter after the aggregation.
+    `sink` describes where a script's query writes; its `topic` may then be empty. `stages` gives the number of tasks of
+    each stage, unless the query is one stage of its own name. A query that Spark runs as written has none.
     """
 
     name: str
@@ -75,6 +79,13 @@ class Result:
     rows: Rows
     rows_exact: bool = True
     details: Mapping[str, str | int] = field(default_factory=dict)
+    sink: str = ""
+    stages: Mapping[str, int] | None = None
+
+    @property
+    def stage_tasks(self) -> Mapping[str, int]:
+        """The number of tasks of each stage."""
+        return {self.name: self.tasks} if self.stages is None else self.stages
 
 
 @dataclass(frozen=True)
@@ -84,6 +95,11 @@ class Outline:
     name: str
     program: Program
     results: tuple[Result, ...]
+
+    @property
+    def has_stages(self) -> bool:
+        """Whether any query runs on our engine, and so has snapshots and dead letters."""
+        return any(result.stage_tasks for result in self.results)
 
     @cached_property
     def keys(self) -> PipelineKeys:

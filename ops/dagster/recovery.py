@@ -204,7 +204,7 @@ def _report(
     context.add_output_metadata({**told, **figures, **_work(plans), **spark_page(registry, pipeline)})
     outline = deployed(registry.pipeline(pipeline)).outline
     for result in outline.results:
-        mine = [plan for plan in plans if query_of(plan) == result.name]
+        mine = [plan for plan in plans if query_of(plan) in result.stage_tasks]
         for store in result.stores if mine else ():
             context.log_event(dg.AssetObservation(outline.keys.stores[store.name], metadata={**figures, **_work(mine)}))
 

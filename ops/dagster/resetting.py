@@ -68,6 +68,7 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
 def _target(config: ResetConfig) -> "Target":
     """Raises `InvalidInput` where the field that `to` names was forgotten: nothing of it would mean all that there is."""
     from pipelines.admin.reset import Target
+    from statestore.log.batch_log import slot_of_label
 
     if config.to == "time":
         if config.at_ms <= 0:
@@ -76,7 +77,7 @@ def _target(config: ResetConfig) -> "Target":
     if config.to == "offsets":
         if not config.offsets:
             raise InvalidInput("offsets is missing", to=config.to, hint='set offsets, for example {"0": 1200}')
-        return Target(offsets={int(partition): offset for partition, offset in config.offsets.items()})
+        return Target(offsets={slot_of_label(partition): offset for partition, offset in config.offsets.items()})
     return Target(config.to)
 
 

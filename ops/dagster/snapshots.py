@@ -35,6 +35,7 @@ _COLUMNS = {
 
 def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[dg.AssetsDefinition]:
     """One definition with the snapshots assets of all pipelines; none when snapshots are turned off."""
+    pipelines = [pipeline for pipeline in pipelines if pipeline.outline.has_stages]
     by_key = {pipeline.outline.keys.snapshots: pipeline.name for pipeline in pipelines}
     if not by_key or settings.snapshot_config() is None:
         return []
@@ -85,7 +86,7 @@ def take(context: dg.OpExecutionContext, registry: Registry, row: PipelineDefini
     context.log.info(f"{row.name}: tasks with a current snapshot: {len(taken)}")
     outline = deployed(row).outline
     for result in outline.results:
-        mine = [one for one in taken if query_of(one) == result.name]
+        mine = [one for one in taken if query_of(one) in result.stage_tasks]
         for store in result.stores if mine else ():
             metrics = {
                 "snapshot seconds": max(float(one.get("seconds", 0.0)) for one in mine),
@@ -166,7 +167,8 @@ def observe_snapshots(context: dg.SensorEvaluationContext) -> dg.SensorResult:
                 saved.get(f"{result.name}-{task}", -1) < batch.batch
                 for result in pipeline.outline.results
                 if (batch := batches.get((pipeline.name, result.name))) is not None
-                for task in range(result.tasks)
+                # A later stage commits in the same batches.
+                for task in range(result.stage_tasks.get(result.name, 0))
             )
             found = newest_snapshots(settings, registry.pipeline(pipeline.name), last) if behind else None
             return [] if found is None else [found]

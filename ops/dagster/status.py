@@ -47,10 +47,10 @@ class Status:
         return metadata
 
     def check(self) -> dict[str, Any]:
-        """The fields of the check's result: green while running, red when failed, and yellow otherwise."""
+        """The fields of the check's result: green while running or finished, red when failed, and yellow otherwise."""
         return {
             "check_name": CHECK,
-            "passed": self.state == RUNNING,
+            "passed": self.state in (RUNNING, desired.FINISHED),
             "severity": dg.AssetCheckSeverity.ERROR if self.state == FAILED else dg.AssetCheckSeverity.WARN,
             "description": markdown.text(f"{self.state.capitalize()}. {self.detail}"),
             "metadata": {STATE: dg.MetadataValue.text(self.state)},
@@ -80,11 +80,13 @@ def _state(seen: control.PipelineStatus, *, recovering: bool) -> tuple[str, str]
     if seen.desired != desired.RUNNING:
         if seen.alive:
             return STOPPING, "The driver is finishing its batch."
+        if seen.state == desired.FINISHED:
+            return desired.FINISHED, "The script has ended. Materialize the job asset to run it again."
         if seen.state == NEVER_STARTED:
             return NEVER_STARTED, "Materialize the job asset to start it."
         return STOPPED, f"Materialize the job asset to start it again.{error}"
     if seen.state == RUNNING and not seen.needs_recovery:
-        return RUNNING, f"The driver has pid {seen.pid}."
+        return RUNNING, f"The driver has pid {seen.pid}.{error}"
     if recovering:
         return RECOVERING, f"A run of {RECOVER_JOB} is restarting the driver and restoring its stores."
     if seen.state == "fenced":

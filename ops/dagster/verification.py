@@ -31,8 +31,13 @@ class VerifyConfig(dg.Config):
 
 
 def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
-    """The check `verification` of every result."""
-    tables = {key: pipeline.name for pipeline in pipelines for key in pipeline.outline.keys.tables.values()}
+    """The check `verification` of every result that has local stores."""
+    tables = {
+        pipeline.outline.keys.tables[result.name]: pipeline.name
+        for pipeline in pipelines
+        for result in pipeline.outline.results
+        if result.stage_tasks
+    }
     description = f"A sample of {VERIFY_PERCENT:g}% of the keys in the local stores matches the changelog."
     specs = [dg.AssetCheckSpec(VERIFICATION, asset=key, description=description) for key in tables]
 
@@ -86,8 +91,8 @@ def verify_pipeline() -> None:
 
 
 def _results(pipeline: Deployed, found: "Verification") -> Iterator[dg.AssetCheckResult]:
-    for query, key in pipeline.outline.keys.tables.items():
-        mine = found.of_query(query)
+    for result in (result for result in pipeline.outline.results if result.stage_tasks):
+        key, mine = pipeline.outline.keys.tables[result.name], found.of_query(*result.stage_tasks)
         yield dg.AssetCheckResult(
             passed=mine.passed,
             asset_key=key,

@@ -62,6 +62,8 @@ def _row_count(
     registry: Registry, pipeline: Deployed, result: Result, batch: BatchRow, last: Reported
 ) -> dict[str, Any]:
     """The row count, with its accuracy unless it is exact."""
+    if result.rows is Rows.UNKNOWN:
+        return {}
     if result.rows is Rows.STATE_KEYS:
         count, accuracy = batch.state_keys, _ESTIMATE if batch.state_keys > _EXACT_KEYS_MAX else ""
     else:

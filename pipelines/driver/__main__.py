@@ -25,11 +25,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="rollforward-driver")
     parser.add_argument("pipeline")
     parser.add_argument("--until-end", action="store_true")
+    parser.add_argument("--script", action="store_true", help="the pipeline is a script, which launches the JVM itself")
     arguments = parser.parse_args()
     logs.json_to_stderr()
     code = 0
     try:
-        run(arguments.pipeline, until_end=arguments.until_end)
+        run(arguments.pipeline, until_end=arguments.until_end, is_script=arguments.script)
     except Fenced as error:
         log.warning("fenced", pipeline=arguments.pipeline, error=str(error))
         code = EXIT_FENCED
@@ -49,7 +50,7 @@ def main() -> None:
     os._exit(code)
 
 
-def run(name: str, *, until_end: bool) -> None:
+def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
     """Launch the JVM, import the driver meanwhile, run it and print the figures. Raises what ended it early.
 
     The JVM is launched later, or never, where Spark starts when it is needed.
@@ -57,7 +58,7 @@ def run(name: str, *, until_end: bool) -> None:
     settings = load_settings()
     allocator.give_back_often()
     work = spark_folder(settings.home, require_name(name, "pipeline"))
-    if settings.spark_start == AT_ONCE:
+    if settings.spark_start == AT_ONCE and not is_script:
         jvm.launch(settings, work)
     try:
         # Takes about as long as the JVM.

@@ -95,7 +95,14 @@ class PipelineDriver:
         self._spark = SparkStart(self._start_spark)
         self._begun: list[Future[None]] = []
         self.signals = StopSignals(self.request_stop)
-        self._heart = Heart(pipeline.name, registry, self._look, self._stop_if_wanted, deployed_at=pipeline.deployed_at)
+        self._heart = Heart(
+            pipeline.name,
+            registry,
+            self._look,
+            self._stop_if_wanted,
+            deployed_at=pipeline.deployed_at,
+            trouble=self._trouble,
+        )
         self._drivers: list[Chain] = []
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers(
@@ -165,12 +172,10 @@ class PipelineDriver:
             hint = "committed batches are kept; run the command again to continue"
             raise Unavailable("driver was stopped before the end of its input", pipeline=self.name, hint=hint)
 
-    def _start(self) -> None:
-        settings = self._settings
+    def _prepare(self) -> None:
         self._servers.launch()
         early("JIT compilation", jit_warmup.ready)
-        chains = deployed_chains(self._row)
-        admin = Admin(settings.kafka_config())
+        admin = Admin(self._settings.kafka_config())
         admin.check()
         # Before any query is taken from an earlier driver.
         for deployed in deployed_queries(self._row):
@@ -178,6 +183,10 @@ class PipelineDriver:
         self._servers.sweep()
         remove_left(self._work.parent, f"{self.name}-")
         self._watcher.start()
+
+    def _start(self) -> None:
+        settings, chains = self._settings, deployed_chains(self._row)
+        self._prepare()
         # Spark takes longest to start, and owning, recovering and small batches do not need it.
         if settings.spark_start == AT_ONCE:
             self._spark.ask()
@@ -279,7 +288,7 @@ class PipelineDriver:
         if not self._hurried.is_set():
             for driver in self._drivers:
                 self._attempt(driver.close)
-        if failed is None and self._begun and self._stop.is_set() and not self._aborted.is_set():
+        if failed is None and self._wants_snapshot() and not self._aborted.is_set():
             self._attempt(self._last_snapshot)
         self._attempt(lambda: self._metrics.close(planned=failed is None))
         self._attempt(lambda: self._servers.close(_SERVERS_S[min(self._asked, 3)]))
@@ -287,10 +296,17 @@ class PipelineDriver:
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
         if failed is None:
-            self._heart.end("stopped", "")
+            self._heart.end(self._final_state(), "")
         else:
             self._heart.end("fenced" if isinstance(failed, Fenced) else "failed", text_of(failed))
         return failed
+
+    def _wants_snapshot(self) -> bool:
+        return bool(self._begun) and self._stop.is_set()
+
+    def _final_state(self) -> str:
+        """The state after an end without an error."""
+        return "stopped"
 
     def _error(self) -> BaseException | None:
         """What the first query that has failed has failed of, at its start or in a batch."""
@@ -375,6 +391,9 @@ class PipelineDriver:
         state = self._seen_state()
         return state, self._servers.describe(restoring=state == "recovering")
 
+    def _trouble(self) -> str:
+        return "; ".join(filter(None, (driver.waiting_for for driver in list(self._drivers))))
+
     def _seen_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state
 
@@ -408,7 +427,13 @@ def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str,
     """Run in this process; gives figures. Raises what ended it early."""
     registry = Registry(settings.metastore)
     refresh(settings)
-    driver = PipelineDriver(registry.pipeline(name), settings, registry, until_end=until_end)
+    row, kind = registry.pipeline(name), PipelineDriver
+    if row.script is not None:
+        # A subclass, with imports that a SQL pipeline does not need.
+        from pipelines.scripts.driver import ScriptDriver
+
+        kind = ScriptDriver
+    driver = kind(row, settings, registry, until_end=until_end)
     driver.signals.listen()
     started = time.monotonic()
     try:

@@ -1,4 +1,4 @@
-"""Statements that deploy a PySpark script, and that add a query which the script starts later.
+"""Statements that deploy a PySpark script, and that add or update a query while it runs.
 
 A script is a `pipeline` definition with empty `sql`, its stages in `queries`, and a `script` (see
 `pipelines.scripts.definition`). Its files and arguments may hold secrets, so they are a separate `code` definition that
@@ -46,7 +46,10 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
-    if not added and not changes:
+    # Of a known query, only the list of its writes may change.
+    writes = {query["name"]: query["writes"] for query in job.script["queries"] if statement.kind != DEPLOY_JOB}
+    kept = [{**query, "writes": writes.get(query["name"], query["writes"])} for query in body["script"]["queries"]]
+    if not added and not changes and kept == body["script"]["queries"]:
         return Accepted(())
     names = tuple(query["name"] for query in added)
     written = [query["topic"] for query in added if query["topic"]]
@@ -58,7 +61,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
         **body,
         "sources": [{"name": topic, "topic": topic} for topic in read],
         "queries": [*body["queries"], *stages],
-        "script": {**body["script"], "queries": [*body["script"]["queries"], *added]},
+        "script": {**body["script"], "queries": [*kept, *added]},
     }
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
 

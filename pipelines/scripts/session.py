@@ -23,7 +23,7 @@ def start_script_session(
     return SparkSession.builder.config(conf=conf).getOrCreate()
 
 
-def script_conf(settings: Settings, work: Path, jars: Iterable[Path], options: Mapping[str, str]) -> SparkConf:
+def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], options: Mapping[str, str]) -> SparkConf:
     """The configuration of a script's context. Launches the JVM if there is none, and puts the jars on its class path."""
     SparkContext._ensure_initialized(conf=jvm.spark_conf(settings, work, SCRIPT_OPTIONS))
     java: Any = SparkContext._jvm
@@ -34,7 +34,7 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path], options: M
     # What spark-submit does with --jars. Doing it here lets the JVM start before the script has named its packages.
     loader = java.Thread.currentThread().getContextClassLoader()
     for path in paths:
-        loader.addURL(java.java.io.File(path).toURI().toURL())
+        loader.addURL(java.java.net.URL(path if "://" in path else Path(path).as_uri() + "/" * Path(path).is_dir()))
     conf = jvm.spark_conf(settings, work, {**SCRIPT_OPTIONS, **options})
     if not settings.spark_master.startswith("local"):
         conf.set("spark.jars", ",".join(paths))

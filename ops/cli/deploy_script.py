@@ -1,0 +1,138 @@
+"""The part of `deploy` that is for PySpark scripts: its options and its report."""
+
+from __future__ import annotations
+
+import os
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ops.cli import schedule
+from ops.cli.context import registry_of, settings_of_here
+from ops.cli.output import answer, say
+
+if TYPE_CHECKING:
+    from pipelines.scripts.definition import QueryRecord, Request
+
+
+class Guarantee(StrEnum):
+    """Values of `--require`."""
+
+    EXACTLY_ONCE = "exactly-once"
+
+
+class Start(StrEnum):
+    """Values of `--start-from`."""
+
+    EARLIEST = "earliest"
+    CHECKPOINT = "checkpoint"
+    LATEST = "latest"
+
+
+Arguments = Annotated[
+    list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", show_default=False, help="The script's arguments.")
+]
+PyFiles = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FILES", help="Comma-separated .py, .zip, .egg or .whl files for the script to import."),
+]
+Files = Annotated[
+    list[str] | None,
+    typer.Option("--files", metavar="FILES", help="Comma-separated files or folders to store with the script."),
+]
+Variables = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME[=VALUE]",
+        help="An environment variable for the script. Those that its files mention are taken from this shell anyway.",
+    ),
+]
+Require = Annotated[Guarantee | None, typer.Option(help="Reject a script whose sinks have a weaker guarantee.")]
+StartFrom = Annotated[
+    Start | None,
+    typer.Option(help="Where a stateful query with a Spark checkpoint starts. Spark's state is not imported."),
+]
+Deterministic = Annotated[
+    bool,
+    typer.Option(
+        "--deterministic",
+        help="Declare that the script's UDFs and static tables give the same result on a retry. This saves a stage.",
+    ),
+]
+
+
+def request_of(
+    pipeline: str,
+    file: Path,
+    arguments: list[str] | None,
+    py_files: list[str] | None,
+    files: list[str] | None,
+    env: list[str] | None,
+    require: Guarantee | None,
+    start_from: Start | None,
+    deterministic: bool,
+) -> Request:
+    """The options as a request. Raises `typer.BadParameter`."""
+    from pipelines.scripts.definition import Request
+
+    variables = {}
+    for name, has_value, value in (each.partition("=") for each in env or ()):
+        if not name or not (has_value or name in os.environ):
+            raise typer.BadParameter(f"the variable `{name}` is not set; write NAME=VALUE", param_hint="--env")
+        variables[name] = value if has_value else os.environ[name]
+    return Request(
+        pipeline,
+        file.resolve(),
+        tuple(arguments or ()),
+        _paths(py_files, "--py-files"),
+        _paths(files, "--files"),
+        variables,
+        str(require or ""),
+        str(start_from or ""),
+        deterministic,
+    )
+
+
+def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
+    paths = tuple(Path(name).resolve() for each in lists or () for name in each.split(",") if name)
+    for path in paths:
+        if not path.exists():
+            raise typer.BadParameter(f"{path} does not exist", param_hint=option)
+    return paths
+
+
+def deploy(request: Request, *, json: bool) -> None:
+    """Deploy the script and report how each of its queries will run."""
+    from ops.scripts.deploy import deploy_script
+
+    settings, pipeline = settings_of_here(), request.pipeline
+    with registry_of(settings) as registry:
+        done = deploy_script(request, settings, registry)
+    script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
+    if json:
+        shown = script.to_json()
+        queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
+        about = {"queries": queries, "script": shown, "warnings": list(done.notices), "dagster": dagster or None}
+        answer({"pipeline": pipeline, "changed": done.changed, **about})
+        return
+    say(f"Pipeline {pipeline} {'is deployed' if done.changed else 'was deployed before, nothing changed'}.")
+    say(f"Stored: {', '.join(script.files[:8])}{', ...' if script.files[8:] else ''} (code {script.code[:12]})")
+    if script.variables:
+        say(f"Variables, saved on this machine only: {', '.join(script.variables)}")
+    for query in script.queries:
+        say("\n" + describe(query))
+    say()
+    for notice in done.notices:
+        say(f"Notice: {notice}.")
+    if dagster:
+        say(f"Dagster {dagster}")
+    if done.row.desired != "running":
+        say(f"Next: rollforward start {pipeline}")
+
+
+def describe(query: QueryRecord) -> str:
+    """Where a query runs, where its state lives and what its sink guarantees."""
+    lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
+    return "\n".join([f"Query {query.name}", *(f"  {label:<11}{text}" for label, text in lines.items())])

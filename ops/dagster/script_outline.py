@@ -1,0 +1,53 @@
+"""The outline of a PySpark script. It names the script's files and never shows them: they may hold passwords."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
+from pipelines import names
+from pipelines.plan.stage import Stage
+from pipelines.scripts.definition import QueryRecord, Script
+
+
+def script_outline(pipeline: str, script: Script, stages: Sequence[Stage]) -> Outline:
+    """One result for each query."""
+    program = Program("python", "\n".join([f"# code {script.code[:12]}", *(f"# {name}" for name in script.files)]))
+    results = tuple(
+        _result(pipeline, query, [stage for stage in stages if stage.query == query.name], program, script.code)
+        for query in script.queries
+    )
+    return Outline(pipeline, program, results)
+
+
+def _result(pipeline: str, query: QueryRecord, stages: Sequence[Stage], program: Program, code: str) -> Result:
+    topics = [each.topic for each in stages[0].inputs] if stages else query.topics
+    stores = tuple(
+        Store(stage.name, names.changelog_topic(pipeline, stage.name), holds_state=True)
+        for stage in stages
+        if stage.state_schema
+    )
+    writes = {f"writes {kind} {target}": f"{level}: {reason}" for kind, target, level, reason in query.writes}
+    return Result(
+        name=query.name,
+        is_table=query.output_mode != "append",
+        topic=query.topic,
+        sources=tuple(map(Source, topics)),
+        stores=stores,
+        columns=tuple(Column(*column) for column in query.columns),
+        program=program,
+        version=code[:12],
+        tasks=max((stage.tasks for stage in stages), default=0),
+        rows=Rows.WRITTEN if stages else Rows.UNKNOWN,
+        # An updated row is written again.
+        rows_exact=query.output_mode == "append",
+        details={
+            "runs on": query.runs_on,
+            "state": query.state,
+            "sink": query.sink,
+            "guarantee": query.guarantees,
+            **writes,
+        },
+        sink=query.sink,
+        stages={stage.name: stage.tasks for stage in stages},
+    )

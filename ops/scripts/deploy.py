@@ -1,0 +1,77 @@
+"""Deploys a PySpark script: inspects it in a process of its own, then stores what was found."""
+
+from __future__ import annotations
+
+import base64
+import pickle
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from ops.environment import Progress, driver_environment, with_spark
+from pipelines.deploy import deployed_chains
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.jobs import require_same_code
+from pipelines.metastore.statement import Job, deploy_job
+from pipelines.names import require_name
+from pipelines.registry import PipelineDefinition, Registry
+from pipelines.scripts import variables
+from pipelines.scripts.definition import Inspection, Request, Script
+from pipelines.settings import Settings
+from statestore.errors import InvalidInput
+from statestore.kafka.admin import Admin
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention."""
+
+    row: PipelineDefinition
+    script: Script
+    changed: bool
+    notices: tuple[str, ...]
+
+
+def deploy_script(
+    request: Request, settings: Settings, registry: Registry, on_progress: Progress = lambda _step, _detail: None
+) -> Deployment:
+    """Run the script up to its first wait and register it. Its output goes to stderr. Raises `RollforwardError`."""
+    pipeline = require_name(request.pipeline, "pipeline")
+    Admin(settings.kafka_config()).check()
+    before = registry.find(pipeline)
+    if before is not None and before.script is None:
+        require_same_code(pipeline, None, {})
+    found = _inspect(request, with_spark(settings, on_progress), before)
+    # First: a driver may start as soon as the pipeline is registered.
+    variables.save(settings.home, pipeline, found.script.code, found.variables)
+    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode())
+    outcome = execute(deploy_job(pipeline, job), settings)
+    row = registry.pipeline(pipeline)
+    assert row.script is not None
+    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(dict.fromkeys(found.notices)))
+
+
+def _inspect(request: Request, settings: Settings, before: PipelineDefinition | None) -> Inspection:
+    deployed = None if before is None or before.script is None else Script.from_json(before.script)
+    chains = {} if before is None else deployed_chains(before)
+    stored = {name: [each.stage for each in stages] for name, stages in chains.items()}
+    with tempfile.TemporaryDirectory() as folder:
+        result = Path(folder, "result")
+        # Arguments and variables may be secrets, so they go through stdin.
+        ended = subprocess.run(
+            [sys.executable, "-m", "ops.scripts.inspect", str(result)],
+            input=pickle.dumps((request, deployed, stored)),
+            stdout=2,
+            env=driver_environment(settings),
+            check=False,
+        )
+        if not result.exists():
+            raise InvalidInput(
+                "the script ended its process before its first wait", file=request.script, exit_code=ended.returncode
+            )
+        found: Inspection | Exception = pickle.loads(result.read_bytes())
+    if isinstance(found, Exception):
+        raise found
+    return found

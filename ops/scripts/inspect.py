@@ -1,0 +1,47 @@
+"""The process in which `rollforward deploy` runs a script. It reads its request from stdin and writes one result file."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+from pathlib import Path
+
+from infra.errors import InfraError
+from ops.cli.output import log_to_stderr
+from ops.environment import script_jars
+from pipelines.scripts.definition import Inspection, Packages
+from pipelines.scripts.inspection import Inspector
+from pipelines.settings import load_settings
+from pipelines.spark import jvm
+from statestore.errors import InvalidInput, RollforwardError
+
+
+def main() -> None:
+    """Inspect the script, then exit without running any more of it."""
+    log_to_stderr()
+    result, settings = Path(sys.argv[1]), load_settings()
+    request, deployed, stored = pickle.load(sys.stdin.buffer)
+
+    def jars(packages: Packages) -> list[Path]:
+        try:
+            return [*script_jars(packages.coordinates, packages.repositories, packages.excludes), *settings.spark_jars]
+        except InfraError as error:
+            raise InvalidInput(str(error).removesuffix(f" hint: {error.hint}"), hint=error.hint) from None
+
+    inspector = Inspector(request, settings, jars, deployed, stored)
+    found: Inspection | Exception
+    try:
+        found = inspector.run()
+    except RollforwardError as error:
+        found = error
+    finally:
+        jvm.end()
+        jvm.remove_files(inspector.work)
+    result.write_bytes(pickle.dumps(found))
+    sys.stdout.flush()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

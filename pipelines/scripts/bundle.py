@@ -1,0 +1,181 @@
+"""A script's code, as it is stored: the script, the local modules that it imports, named files, and its arguments.
+
+The stored form is a ZIP archive whose top level is an import root, so Spark can ship it to its workers as it is.
+Everything else is under `__rollforward__/`.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import io
+import json
+import sys
+import sysconfig
+import zipfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+from statestore.errors import DataCorrupted, InvalidInput
+
+OWN = "__rollforward__"
+MAIN, FILES, PY_FILES = f"{OWN}/main.py", f"{OWN}/files/", f"{OWN}/py-files/"
+_MANIFEST = f"{OWN}/manifest.json"
+# In base64 it must fit in one command of the metastore, with room for the plans.
+BYTES_MAX = 4 * 1024 * 1024
+_OUR_PACKAGES = ("pipelines", "statestore", "ops", "infra")
+_OUR_ROOT = Path(__file__).resolve().parents[2]
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """The code of one script.
+
+    script, directory: the script's path and the working directory on the machine that deployed it.
+    origins: the folder that each top-level module came from.
+    """
+
+    contents: Mapping[str, bytes] = field(repr=False)
+    arguments: tuple[str, ...] = field(repr=False)
+    script: str
+    directory: str
+    origins: Mapping[str, str]
+
+    @property
+    def fingerprint(self) -> str:
+        """SHA-256 of the files and arguments. It does not depend on where they were."""
+        hashes = {name: hashlib.sha256(data).hexdigest() for name, data in self.contents.items()}
+        return hashlib.sha256(json.dumps([hashes, self.arguments], sort_keys=True).encode()).hexdigest()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The stored files, as a user knows them."""
+        others = sorted(name.removeprefix(FILES).removeprefix(PY_FILES) for name in self.contents if name != MAIN)
+        return (Path(self.script).name, *others)
+
+    def packed(self) -> bytes:
+        """The archive. Raises `InvalidInput` if it is too large."""
+        manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
+        # Without an entry for a folder, Python finds no namespace package in an archive.
+        folders = {f"{parent}/": b"" for name in self.contents for parent in Path(name).parents[:-1]}
+        entries = {**folders, **self.contents, _MANIFEST: json.dumps(manifest).encode()}
+        buffer = io.BytesIO()
+        with zipfile.ZipFile(buffer, "w") as archive:
+            for name, data in sorted(entries.items()):
+                archive.writestr(zipfile.ZipInfo(name), data, zipfile.ZIP_DEFLATED)
+        if buffer.tell() > BYTES_MAX:
+            raise _too_large(max(self.contents, key=lambda name: len(self.contents[name])))
+        return buffer.getvalue()
+
+    @classmethod
+    def unpacked(cls, packed: bytes, fingerprint: str) -> Bundle:
+        """Inverse of `packed`. Raises `DataCorrupted` unless the content has this fingerprint."""
+        with zipfile.ZipFile(io.BytesIO(packed)) as archive:
+            contents = {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
+        manifest = json.loads(contents.pop(_MANIFEST))
+        bundle = cls(contents, tuple(manifest.pop("arguments")), **manifest)
+        if bundle.fingerprint != fingerprint:
+            raise DataCorrupted("the stored code does not match its fingerprint", hint="restore the metastore")
+        return bundle
+
+
+def collect(
+    script: Path,
+    arguments: Sequence[str],
+    search_path: Iterable[str],
+    *,
+    py_files: Sequence[Path] = (),
+    files: Sequence[Path] = (),
+    imported: Iterable[str] = (),
+) -> Bundle:
+    """The script with every module that it can import from `search_path`, except installed ones.
+
+    Imports are read from the source, so those inside functions count too. `imported` adds modules that were imported
+    dynamically. A package is stored whole. Raises `InvalidInput`.
+    """
+    contents, origins = {MAIN: _read(script)}, {}
+    for path in py_files:
+        if path.suffix not in (".py", ".zip", ".egg", ".whl"):
+            raise InvalidInput("--py-files takes .py, .zip, .egg and .whl files", file=path)
+        contents[path.name if path.suffix == ".py" else PY_FILES + path.name] = _read(path)
+        if path.suffix == ".py":
+            origins[path.stem] = str(path.parent)
+    for path in files:
+        base = script.parent if path.is_relative_to(script.parent) else path.parent
+        for each in sorted(path.rglob("*")) if path.is_dir() else [path]:
+            if not each.is_dir():
+                contents[FILES + each.relative_to(base).as_posix()] = _read(each)
+    folders = [str(Path(folder).resolve()) for folder in search_path]
+    waiting = [*imported, *(name for file, data in contents.items() if file.endswith(".py") for name in _imports(data))]
+    seen = set(origins)
+    while waiting:
+        name = waiting.pop().partition(".")[0]
+        if name in seen:
+            continue
+        seen.add(name)
+        for root, path in _local_files(name, folders):
+            data = contents[path.relative_to(root).as_posix()] = _read(path)
+            origins[name] = str(root)
+            waiting += _imports(data)
+    for name in set(origins) & set(_OUR_PACKAGES):
+        raise InvalidInput(
+            "the script imports a module that has the name of one of Rollforward's packages",
+            module=name,
+            folder=origins[name],
+            hint=f"rename it; {', '.join(_OUR_PACKAGES)} are taken",
+        )
+    return Bundle(contents, tuple(arguments), str(script), str(Path.cwd()), origins)
+
+
+def _local_files(name: str, folders: list[str]) -> Iterator[tuple[Path, Path]]:
+    """The import root and each source file of a top-level module, unless it is installed."""
+    spec = None if name in (*sys.builtin_module_names, "__main__") else PathFinder.find_spec(name, folders)
+    if spec is None:
+        return
+    places = [Path(place) for place in spec.submodule_search_locations or [spec.origin or ""]]
+    # Python prefers our package to a plain folder of that name, which the script means all the same.
+    if name in _OUR_PACKAGES:
+        places += [Path(folders[0], name)]
+    for place in places:
+        if is_installed(place) or (name in _OUR_PACKAGES and place.parent == _OUR_ROOT):
+            continue
+        for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
+            if path.suffix == ".py" and path.is_file():
+                yield place.parent, path
+
+
+def is_installed(path: Path) -> bool:
+    """Whether the path is part of Python or of an installed distribution."""
+    parts = set(path.parts)
+    standard = Path(sysconfig.get_path("stdlib")).resolve()
+    return bool(parts & {"site-packages", "dist-packages"}) or path.is_relative_to(standard)
+
+
+def _imports(source: bytes) -> Iterator[str]:
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError):
+        # Python reports it, with its place, if the file is ever imported.
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module
+
+
+def _read(path: Path) -> bytes:
+    # Text compresses about tenfold at best.
+    if path.stat().st_size > 16 * BYTES_MAX:
+        raise _too_large(path)
+    return path.read_bytes()
+
+
+def _too_large(largest: object) -> InvalidInput:
+    return InvalidInput(
+        f"the script's files exceed {BYTES_MAX >> 20} MiB when compressed",
+        largest=largest,
+        hint="install large dependencies with pip, and read models and data from shared storage",
+    )

@@ -1,0 +1,91 @@
+"""Creates the Spark context that a script asks for, on the service's master and with the script's code on the workers.
+
+The JVM starts only then, so that it inherits the variables that the script has set or loaded.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pyspark import SparkConf, SparkContext
+
+from pipelines.scripts.definition import Packages
+from pipelines.scripts.session import SCRIPT_OPTIONS, script_conf
+from pipelines.scripts.spark_options import sort_options, submit_options
+from pipelines.scripts.variables import Secrets
+from pipelines.settings import Settings
+from pipelines.spark import jvm
+
+# A driver's JVM needs our options too.
+_APPENDED = "spark.driver.extraJavaOptions"
+
+
+class ScriptContext:
+    """The Spark of one script.
+
+    jars: gives the Kafka connector and the jars of the packages.
+    archives: gives the script's modules for the workers.
+    notice: tells the user what was overridden.
+    on_created: called with each new context.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        pipeline: str,
+        work: Path,
+        secrets: Secrets,
+        *,
+        jars: Callable[[Packages], Sequence[Path]],
+        archives: Callable[[], Sequence[Path]],
+        notice: Callable[[str], None],
+        on_created: Callable[[SparkContext], None] = lambda _context: None,
+    ) -> None:
+        self.packages = Packages()
+        self._settings, self._pipeline, self._work, self._secrets = settings, pipeline, work, secrets
+        self._jars, self._archives, self._notice, self._on_created = jars, archives, notice, on_created
+        self._submitted: dict[str, str] = {}
+
+    def launch_jvm(self, options: Mapping[str, str]) -> None:
+        """Launch the JVM unless it runs."""
+        self._read_submit_args()
+        jvm.launch(self._settings, self._work, {**SCRIPT_OPTIONS, **options}).result()
+
+    def _read_submit_args(self) -> None:
+        self._submitted |= submit_options(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""))
+
+    def conf(self, asked: Mapping[str, str]) -> SparkConf:
+        """The configuration for a context that the script creates with these options. Raises `InvalidInput`."""
+        self._read_submit_args()
+        asked = {**self._submitted, **asked}
+        self._secrets.learn(asked)
+        service = dict(jvm.spark_conf(self._settings, self._work, SCRIPT_OPTIONS).getAll())
+        # A `SparkConf` that is made after the JVM has started includes the service's values.
+        service["spark.submit.deployMode"] = "client"
+        wanted = sort_options({name: value for name, value in asked.items() if value != service.get(name)}, service)
+        for notice in wanted.notices:
+            self._notice(notice)
+        self.packages = wanted.packages
+        jars = [*self._jars(wanted.packages), *wanted.jars]
+        # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
+        options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}
+        if jvm.JAVA_OPTIONS not in options.get(_APPENDED, jvm.JAVA_OPTIONS):
+            options[_APPENDED] = f"{jvm.JAVA_OPTIONS} {options[_APPENDED]}"
+        # Only these must be known at launch. Everything on the JVM's command line is visible to other users.
+        self.launch_jvm({name: options[name] for name in (_APPENDED, "spark.driver.memory") if name in options})
+        java: Any = SparkContext._jvm
+        java.System.setProperty("derby.system.home", os.getcwd())
+        conf = script_conf(self._settings, self._work, jars, options)
+        return conf.setIfMissing("spark.app.name", f"rollforward-{self._pipeline}")
+
+    def created(self, context: SparkContext) -> None:
+        """Finish a context that was made with `conf`."""
+        for archive in self._archives():
+            context.addFile(str(archive))
+            # Not addPyFile: in the driver, imports must not find a second copy of the code.
+            assert context._python_includes is not None
+            context._python_includes.append(archive.name)
+        self._on_created(context)

@@ -1,0 +1,138 @@
+"""A script as `rollforward deploy` is given it, and as the metastore shows it. A `Script` never holds a secret."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pipelines.plan.stage import Stage
+from statestore.errors import InvalidInput
+
+ROLLFORWARD, SPARK = "rollforward", "spark"
+EXACTLY_ONCE = "exactly-once"
+# Where a stateful query starts if Spark has left a checkpoint for it.
+CHECKPOINT, EARLIEST, LATEST = "checkpoint", "earliest", "latest"
+
+
+class ScriptFailed(InvalidInput):
+    """The script or one of its queries raised an error."""
+
+
+@dataclass(frozen=True)
+class Packages:
+    """Maven packages, as `ops.environment.script_jars` takes them."""
+
+    coordinates: tuple[str, ...] = ()
+    repositories: tuple[str, ...] = ()
+    excludes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class QueryRecord:
+    """One streaming query of a script.
+
+    engine: `ROLLFORWARD` or `SPARK`; `reason` says why it runs on Spark.
+    state: where its state and position are kept, in words.
+    topics: the topics of the service's cluster that it reads; `topic` is the one that it writes, if any.
+    checkpoint: a hash of its `checkpointLocation`, by which an unnamed query is recognised.
+    columns: name and type of each output column.
+    stages: the names of its stages, in order. None for a query on Spark.
+    is_bounded: its trigger is `once` or `availableNow`.
+    writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
+    """
+
+    name: str
+    engine: str
+    reason: str
+    state: str
+    sink: str
+    guarantee: str
+    guarantee_reason: str
+    topics: tuple[str, ...] = ()
+    topic: str = ""
+    output_mode: str = "append"
+    checkpoint: str = ""
+    columns: tuple[tuple[str, str], ...] = ()
+    stages: tuple[str, ...] = ()
+    is_bounded: bool = False
+    writes: tuple[tuple[str, str, str, str], ...] = ()
+
+    @property
+    def runs_on(self) -> str:
+        """The engine, for people."""
+        return "Rollforward" if self.engine == ROLLFORWARD else f"Spark, as written, because {self.reason}"
+
+    @property
+    def guarantees(self) -> str:
+        """The guarantee with its reason, for people."""
+        return ": ".join(filter(None, (self.guarantee, self.guarantee_reason)))
+
+
+@dataclass(frozen=True)
+class Script:
+    """A deployed script.
+
+    code: the fingerprint of its `files` and arguments.
+    variables: names of the environment variables that it was deployed with.
+    tasks, require, start_from, deterministic: as at `rollforward deploy`. They also apply to queries that start later.
+    """
+
+    file: str
+    code: str
+    files: tuple[str, ...] = ()
+    variables: tuple[str, ...] = ()
+    packages: Packages = field(default_factory=Packages)
+    tasks: int = 4
+    require: str = ""
+    start_from: str = ""
+    deterministic: bool = False
+    queries: tuple[QueryRecord, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """As the metastore returns it: with lists for tuples."""
+        plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
+        return plain
+
+    @classmethod
+    def from_json(cls, fields: dict[str, Any]) -> Script:
+        """Inverse of `to_json`."""
+        parts = {
+            "packages": Packages(**_tupled(fields["packages"])),
+            "queries": tuple(QueryRecord(**_tupled(query)) for query in fields["queries"]),
+        }
+        return cls(**{**_tupled(fields), **parts})
+
+
+@dataclass(frozen=True)
+class Request:
+    """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`."""
+
+    pipeline: str
+    script: Path
+    arguments: tuple[str, ...] = field(default=(), repr=False)
+    py_files: tuple[Path, ...] = ()
+    files: tuple[Path, ...] = ()
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+    require: str = ""
+    start_from: str = ""
+    deterministic: bool = False
+
+
+@dataclass(frozen=True)
+class Inspection:
+    """What to store. `script` has the queries that were started, and `stages` their stages."""
+
+    script: Script
+    stages: tuple[Stage, ...]
+    archive: bytes = field(repr=False)
+    variables: Mapping[str, str] = field(repr=False)
+    notices: tuple[str, ...]
+
+
+def _tupled(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _tupled(each) for name, each in value.items()}
+    return tuple(map(_tupled, value)) if isinstance(value, list) else value

@@ -1,0 +1,267 @@
+"""The driver of a pipeline that is a PySpark script.
+
+The script runs in a thread of its own and starts its queries. The driver supervises: it fails if the script or a query
+does, so that it is recovered, and it finishes when the script has ended and no query is left.
+"""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import os
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+from pyspark import SparkContext
+from pyspark.sql import DataFrame
+from pyspark.sql.streaming import DataStreamWriter
+
+from pipelines.child_environment import keep_environment
+from pipelines.driver.pipeline import PipelineDriver
+from pipelines.driver.services import Services
+from pipelines.metastore.command import CODE
+from pipelines.metastore.embedded import want
+from pipelines.metastore.projection import Snapshot
+from pipelines.registry import FINISHED, STOPPED, PipelineDefinition, Registry
+from pipelines.scripts import program, variables
+from pipelines.scripts.bundle import Bundle
+from pipelines.scripts.context import ScriptContext
+from pipelines.scripts.definition import Packages, Script, ScriptFailed
+from pipelines.scripts.host import Host, report
+from pipelines.scripts.intercept import intercept_process, intercept_queries
+from pipelines.scripts.launcher import Launcher
+from pipelines.scripts.live import LiveQuery, Queries
+from pipelines.scripts.query import Writer
+from pipelines.settings import Settings
+from pipelines.spark.background import beside
+from statestore.errors import Fenced, InvalidConfig, RollforwardError
+from statestore.failpoints import reach
+
+log = structlog.get_logger()
+_POLL_S = 0.1
+# How long the script may take to restart a failed query, and to clean up after an interrupt.
+_GRACE_S = 5.0
+# A script that starts no query for so long is taken to be waiting.
+_QUIET_S = 10.0
+_TAKEOVER_S = 90.0
+
+
+class ScriptDriver(PipelineDriver):
+    """Runs a script and its queries in this process."""
+
+    def __init__(
+        self, pipeline: PipelineDefinition, settings: Settings, registry: Registry, *, until_end: bool
+    ) -> None:
+        super().__init__(pipeline, settings, registry, until_end=until_end)
+        assert pipeline.script is not None
+        self._script = Script.from_json(pipeline.script)
+        self._queries, self._secrets = Queries(), variables.Secrets()
+        self._folder = variables.script_folder(settings.home, self.name)
+        self._host = Host(self._run_script, self._queries, self._secrets)
+        services = Services(settings, self._servers, self._spark, self._traces)
+        self._launcher = Launcher(
+            *(pipeline, self._script, registry, services, self._queries, self._secrets, self._drivers, self._done),
+            hurries=until_end,
+        )
+        self._is_replaced = self._has_finished = self._was_cut_short = self._is_at_end = False
+        self._start_error: RollforwardError | None = None
+
+    # Starting.
+
+    def _start(self) -> None:
+        self._prepare()
+        keep_environment()
+        self._folder.mkdir(exist_ok=True)
+        self._await_predecessor()
+        if not self._stop.is_set():
+            self._host.start()
+
+    def _await_predecessor(self) -> None:
+        """Kafka fences neither the script nor its queries on Spark. The old driver sees our registry row and exits."""
+        self._lock = (self._folder / "driver.lock").open("w")
+        deadline = time.monotonic() + _TAKEOVER_S
+        while not self._stop.is_set() and time.monotonic() < deadline:
+            with suppress(BlockingIOError):
+                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return
+            time.sleep(_POLL_S)
+        log.warning("the previous driver has not exited", pipeline=self.name)
+
+    def _run_script(self) -> None:
+        script = self._script
+        with self._registry.engine.connect() as connection:
+            packed = base64.b64decode(Snapshot(connection).get(CODE, self.name)["archive"])
+        bundle = Bundle.unpacked(packed, script.code)
+        values = variables.load(self._settings.home, self.name, script.code, script.variables)
+        self._secrets.learn(values)
+        os.environ.update(values)
+        folder = self._folder / script.code[:16]
+        archives = program.unpack(bundle, folder)
+        context = ScriptContext(
+            *(self._settings, self.name, self._work, self._secrets),
+            jars=self._jars,
+            archives=lambda: archives,
+            notice=log.warning,
+            on_created=self._context_created,
+        )
+        intercept_process(context, self._queries)
+        intercept_queries(self._queries, self._start_query, self._secrets.learn)
+        program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
+
+    def _jars(self, packages: Packages) -> Sequence[Path]:
+        """Whoever launched this process has resolved the deployed packages into `spark_jars`."""
+        if missing := set(packages.coordinates) - set(self._script.packages.coordinates):
+            raise InvalidConfig(
+                "the script asks for packages that it did not name when it was deployed",
+                packages=", ".join(sorted(missing)),
+                hint="restore its environment variables and configuration files, or deploy it under another name",
+            )
+        return self._settings.spark_jars
+
+    def _context_created(self, context: SparkContext) -> None:
+        self._watcher.also_jvm(SparkContext._gateway)
+        self._heart.show_spark(context.uiWebUrl)
+        log.info("spark is up", pipeline=self.name)
+
+    def _start_query(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
+        before = self._queries.all()
+        try:
+            query = self._launcher.start(frame, writer, native)
+        except RollforwardError as error:
+            # Many scripts log every error and exit with status 0.
+            self._start_error = error
+            raise
+        earlier = before.get(query.record.name)
+        if self._until_end and earlier is not None and (self._was_cut_short or not earlier.records):
+            # The script starts this query over and over.
+            self._was_cut_short = self._is_at_end = True
+        return query
+
+    # Supervising.
+
+    def _watch(self) -> bool:
+        ending = beside("until-end", self._run_to_end) if self._until_end else None
+        while not self._stop.wait(_POLL_S if self._until_end or self._state != "running" else 5 * _POLL_S):
+            self._watcher.require_jvm()
+            self._servers.replace_dead()
+            self._update_state()
+            # In this order: a query has its failure before it is inactive, and the script its error before it has ended.
+            is_over = self._host.has_ended and not self._queries.active()
+            if (failed := self._error(patient=not is_over)) is not None:
+                raise failed
+            if is_over and not self._was_cut_short:
+                self._finish()
+            if is_over or self._is_at_end:
+                return True
+            if ending is not None and ending.done():
+                ending.result()
+        return False
+
+    def _update_state(self) -> None:
+        if self._state == "running":
+            self._servers.keep_spare()
+            return
+        started = self._queries.all().keys()
+        is_complete = {query.name for query in self._script.queries} <= started or self._host.is_waiting(_QUIET_S)
+        is_open = all(chain.is_open for chain in list(self._drivers))
+        is_well = not self._host.has_ended or bool(self._queries.active())
+        state = "recovering" if not is_open else "running" if started and is_complete and is_well else self._state
+        if state != self._state:
+            self._state = state
+            self._heart.beat_now()
+
+    def _error(self, *, patient: bool = False) -> BaseException | None:
+        """What the driver fails with. If `patient`, the script still has time to restart a query that has just failed."""
+        if self._is_replaced:
+            return Fenced("a newer driver has taken over the pipeline", pipeline=self.name)
+        script_failed = self._host.error is not None
+        for name, query in self._queries.all().items():
+            error, ended = query.failure, query.terminated_at
+            if error is None or ended is None:
+                continue
+            if isinstance(error, Fenced):
+                return error
+            if patient and not script_failed and time.monotonic() < ended + _GRACE_S:
+                continue
+            summary = report(error, self._secrets)
+            is_safe = isinstance(error, RollforwardError) and self._secrets.masked(str(error)) == str(error)
+            return error if is_safe else ScriptFailed("a query failed", query=name, error=summary)
+        # What the script does after we have interrupted it is no failure.
+        return None if self._queries.is_closing else self._start_error or self._host.failure()
+
+    def _finish(self) -> None:
+        """Record in the command log that the pipeline is not to run, so that no machine restarts it."""
+        if not self._queries.all():
+            raise ScriptFailed("the script ended without starting a query", hint="see its output in the driver's log")
+        reach("script.ended")
+        want(self.name, STOPPED, self._settings, self._registry)
+        self._has_finished = True
+        log.info("the script has finished", pipeline=self.name)
+
+    def _run_to_end(self) -> None:
+        """Whenever the script waits, process all input and stop its queries. It may then go on and start others."""
+        queries, idle_s, last_start = self._queries, 0.0, None
+        while not self._quiet.wait(_POLL_S):
+            if queries.last_start != last_start:
+                idle_s, last_start = 0.0, queries.last_start
+            if not self._host.is_waiting(_QUIET_S):
+                continue
+            if active := self._unbounded():
+                self._catch_up(active)
+                self._was_cut_short = True
+                for query in active:
+                    query.stop()
+            elif not queries.active():
+                idle_s += _POLL_S
+                self._is_at_end |= idle_s > _GRACE_S
+
+    def _unbounded(self) -> list[LiveQuery]:
+        return [query for query in self._queries.active() if not query.record.is_bounded]
+
+    def _catch_up(self, active: list[LiveQuery]) -> None:
+        """One query may read what another writes, and the script may start more meanwhile."""
+        rounds = 0
+        while rounds < len(active):
+            before = sum(query.records for query in active)
+            for query in active:
+                query.catch_up()
+            added = [query for query in self._unbounded() if query not in active]
+            active += added
+            rounds += 1
+            if rounds > 1 and not added and sum(query.records for query in active) == before:
+                return
+
+    def _stop_if_wanted(self) -> None:
+        super()._stop_if_wanted()
+        row = self._registry.driver(self.name)
+        self._is_replaced = row is not None and (row.pid, row.host) != (os.getpid(), socket.gethostname())
+
+    # Stopping.
+
+    def _await_batches(self, patience_s: float) -> None:
+        queries = self._queries
+        was_waiting = queries.close()
+        for query in queries.active():
+            query.request_stop()
+        super()._await_batches(patience_s)
+        self._launcher.writes.close(_GRACE_S)
+        queries.flush(_GRACE_S)
+        queries.interrupt()
+        if was_waiting and not self._aborted.is_set():
+            self._host.join(_GRACE_S)
+
+    def _open_ones(self) -> list[str]:
+        if self._aborted.is_set():
+            return super()._open_ones()
+        return [query.record.name for query in self._queries.active()]
+
+    def _wants_snapshot(self) -> bool:
+        has_stores = any(query.record.stages for query in self._queries.all().values())
+        return has_stores and (self._has_finished or self._stop.is_set())
+
+    def _final_state(self) -> str:
+        return FINISHED if self._has_finished else super()._final_state()

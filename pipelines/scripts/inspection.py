@@ -1,0 +1,205 @@
+"""Runs a script up to its first wait, with queries that read nothing, to learn what to deploy.
+
+The script takes over the process, which must exit afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame
+from pyspark.sql.streaming import DataStreamWriter
+
+from pipelines.metastore.jobs import require_same_code
+from pipelines.names import spark_folder
+from pipelines.plan.stage import Stage
+from pipelines.scripts import program, variables
+from pipelines.scripts.bundle import Bundle, collect, is_installed
+from pipelines.scripts.context import ScriptContext
+from pipelines.scripts.definition import Inspection, Packages, Request, Script
+from pipelines.scripts.host import Host
+from pipelines.scripts.intercept import intercept_process, intercept_queries
+from pipelines.scripts.live import LiveQuery, Queries
+from pipelines.scripts.planner import PlannedQuery, Planner
+from pipelines.scripts.query import Writer
+from pipelines.settings import Settings
+from statestore.errors import InvalidInput, RollforwardError
+
+_QUIET_S = 10.0
+# Spark's errors for output that a query would have created by now, had it run.
+_NO_OUTPUT_YET = (
+    *("TABLE_OR_VIEW_NOT_FOUND", "PATH_NOT_FOUND", "UNABLE_TO_INFER_SCHEMA"),
+    *("DELTA_SCHEMA_NOT_SET", "DELTA_PATH_DOES_NOT_EXIST", "DELTA_TABLE_NOT_FOUND", "DELTA_MISSING_DELTA_TABLE"),
+)
+
+
+class Inspector:
+    """One run of a script at deploy. `deployed` and `stored` are what the pipeline already has."""
+
+    def __init__(
+        self,
+        request: Request,
+        settings: Settings,
+        jars: Callable[[Packages], Sequence[Path]],
+        deployed: Script | None,
+        stored: Mapping[str, Sequence[Stage]],
+    ) -> None:
+        self._request, self._settings, self._deployed, self._stored = request, settings, deployed, stored
+        self._environment = {**os.environ, **request.variables}
+        self.work = spark_folder(settings.home, request.pipeline)
+        self._secrets, self._queries = variables.Secrets(), Queries(self._pause)
+        self._notices: list[str] = []
+        self._context = ScriptContext(
+            *(settings, request.pipeline, self.work, self._secrets),
+            jars=jars,
+            archives=lambda: program.unpack(self._collect(), self.work / "code"),
+            notice=self._notices.append,
+        )
+        self._paused, self._lock = threading.Event(), threading.RLock()
+        self._planned: list[PlannedQuery] = []
+        self._rejected: RollforwardError | None = None
+        self._first: tuple[Bundle, Script, Planner] | None = None
+        self._directory = os.getcwd()
+        self._opened: set[str] = set()
+        self._loaded = set(sys.modules)
+
+    def run(self) -> Inspection:
+        """Raises `ScriptFailed`, `InvalidInput` and `InvalidConfig`."""
+        host = Host(self._main, self._queries, self._secrets)
+        host.start()
+        while not self._paused.wait(0.05) and not host.is_waiting(_QUIET_S):
+            pass
+        with self._lock:
+            self._paused.set()
+        error = host.error
+        if self._rejected is not None:
+            # Even if the script has caught it.
+            raise self._rejected
+        if self._planned and isinstance(error, AnalysisException) and any(map(str(error).__contains__, _NO_OUTPUT_YET)):
+            summary = self._secrets.masked(str(error).splitlines()[0][:200])
+            self._notices.append(f"the script seems to read its own output, so its rest was not checked: {summary}")
+        elif (failure := host.failure()) is not None:
+            # A module with one of our names shows up as an ImportError. This raises the real reason.
+            self._collect()
+            raise failure
+        if self._first is None or not self._planned:
+            raise InvalidInput(
+                "the script started no streaming query",
+                file=self._request.script,
+                hint="it must call writeStream.start() or toTable(); its output is above",
+            )
+        bundle, script, _ = self._first
+        script = replace(script, queries=tuple(each.record for each in self._planned))
+        stages = tuple(stage for each in self._planned for stage in each.stages)
+        values = {name: self._environment[name] for name in script.variables}
+        return Inspection(script, stages, bundle.packed(), values, (*self._notices, *self._unstored(bundle)))
+
+    def _main(self) -> None:
+        request = self._request
+        os.environ.update(request.variables)
+        sys.path.insert(0, str(request.script.parent))
+        bundle = self._collect()
+        self._secrets.learn(variables.mentioned(bundle, self._environment) | dict(request.variables))
+        folder = self.work / "code"
+        script = program.enter(bundle, folder, program.unpack(bundle, folder)[1:])
+        self._loaded = set(sys.modules)
+        intercept_process(self._context, self._queries)
+        intercept_queries(self._queries, self._start, self._secrets.learn)
+        sleep = time.sleep
+
+        def pause_or_sleep(seconds: float) -> None:
+            if self._planned and threading.current_thread().name == "script" and self._is_user_code():
+                self._pause()
+            sleep(seconds)
+
+        time.sleep = pause_or_sleep  # type: ignore[assignment]
+        sys.addaudithook(self._audit)
+        program.run_main(bundle, script)
+
+    def _is_user_code(self) -> bool:
+        """Whether the caller of our caller is neither a library nor Rollforward."""
+        frame = sys._getframe(2)
+        is_ours = frame.f_globals.get("__name__", "").startswith(("pipelines.", "statestore.", "infra.", "ops."))
+        return not is_ours and not is_installed(Path(frame.f_code.co_filename))
+
+    def _pause(self) -> None:
+        """The script goes no further, not even into its `finally` blocks."""
+        self._paused.set()
+        threading.Event().wait()
+
+    def _collect(self) -> Bundle:
+        request = self._request
+        search_path = [entry for entry in sys.path if not Path(entry).is_relative_to(self.work)]
+        bundle = collect(
+            request.script,
+            request.arguments,
+            search_path,
+            py_files=request.py_files,
+            files=request.files,
+            imported=[name for name in sys.modules.copy() if name not in self._loaded and "." not in name],
+        )
+        # The script may have changed its directory by now.
+        return replace(bundle, directory=self._directory)
+
+    def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
+        with self._lock:
+            if not self._paused.is_set():
+                try:
+                    return self._plan(frame, writer)
+                except RollforwardError as error:
+                    self._rejected = error
+        self._pause()
+        raise AssertionError
+
+    def _plan(self, frame: DataFrame, writer: Writer) -> LiveQuery:
+        _, _, planner = self._first = self._first or self._describe()
+        planned = planner.plan(frame, writer, self._queries)
+        self._planned.append(planned)
+        self._notices += planned.notices
+        query = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
+        self._queries.add(query)
+        return query
+
+    def _describe(self) -> tuple[Bundle, Script, Planner]:
+        """At the first query, when the script has set up its imports and its session."""
+        request, bundle = self._request, self._collect()
+        script = Script(
+            file=request.script.name,
+            code=bundle.fingerprint,
+            files=bundle.names,
+            variables=tuple(sorted({*variables.mentioned(bundle, self._environment), *request.variables})),
+            packages=self._context.packages,
+            tasks=self._settings.tasks,
+            require=request.require,
+            start_from=request.start_from,
+            deterministic=request.deterministic,
+        )
+        if (deployed := self._deployed) is not None:
+            require_same_code(request.pipeline, deployed.to_json(), script.to_json())
+            script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
+        return bundle, script, Planner(request.pipeline, script, self._stored, self._settings, self._secrets)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and isinstance(arguments[0], str | os.PathLike) and arguments[1] in ("r", "rb"):
+            self._opened.add(os.path.abspath(os.fsdecode(arguments[0])))
+
+    def _unstored(self, bundle: Bundle) -> list[str]:
+        """A notice about the files near the script that it has read and that another machine would lack."""
+        near = (Path(bundle.directory), Path(bundle.script).parent)
+        stored = (*self._request.files, *self._request.py_files, self._settings.home)
+        paths = [
+            str(path)
+            for path in map(Path, sorted(self._opened.copy()))
+            if any(map(path.is_relative_to, near)) and not any(map(path.is_relative_to, stored))
+            if path.suffix != ".py" and path.parent.name != "__pycache__" and path.is_file() and not is_installed(path)
+        ]
+        listed = ", ".join(paths[:5])
+        return [f"the script reads {listed}; store with --files what another machine would lack"] if paths else []

@@ -1,0 +1,246 @@
+"""The `StreamingQuery` objects that a script gets, and the registry on which all its waits block."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import structlog
+from pyspark.errors import PySparkValueError, StreamingQueryException
+from pyspark.sql.streaming.listener import (
+    QueryProgressEvent,
+    QueryStartedEvent,
+    QueryTerminatedEvent,
+    StreamingQueryListener,
+    StreamingQueryProgress,
+)
+from pyspark.sql.streaming.query import StreamingQuery
+
+from pipelines.scripts.definition import QueryRecord
+
+log = structlog.get_logger()
+_PROGRESS_KEPT = 100
+
+
+class Queries:
+    """The queries of one script. `on_wait` is called whenever the script is about to wait for one."""
+
+    def __init__(self, on_wait: Callable[[], None] = lambda: None) -> None:
+        self.on_wait = on_wait
+        self.listeners: list[StreamingQueryListener] = []
+        self.last_terminated: LiveQuery | None = None
+        self.last_start: float | None = None
+        self.waiters = 0
+        self.is_closing = self.is_interrupted = False
+        self.changed = threading.Condition()
+        self._newest: dict[str, LiveQuery] = {}
+        self._events: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        threading.Thread(target=self._dispatch, daemon=True, name="listeners").start()
+
+    def all(self) -> dict[str, LiveQuery]:
+        """The newest run of each query, by its name in the pipeline."""
+        with self.changed:
+            return dict(self._newest)
+
+    def active(self) -> list[LiveQuery]:
+        """Those that have not terminated."""
+        return [query for query in self.all().values() if query.isActive]
+
+    def add(self, query: LiveQuery) -> None:
+        """Register a query that is about to run."""
+        with self.changed:
+            self._newest[query.record.name] = query
+            self.last_start = time.monotonic()
+
+    def wait(self, until: Callable[[], bool], timeout_s: float | None = None) -> bool:
+        """Block the script until the condition holds; False after the timeout. Raises KeyboardInterrupt if the driver stops."""
+        self.on_wait()
+        with self.changed:
+            self.waiters += 1
+            try:
+                held = self.changed.wait_for(
+                    lambda: self.is_interrupted or (not self.is_closing and until()), timeout_s
+                )
+            finally:
+                self.waiters -= 1
+        if self.is_interrupted:
+            raise KeyboardInterrupt
+        return held
+
+    def await_any(self, timeout_s: float | None) -> bool:
+        """Wait until a query has terminated since the last reset. Raises what it failed with."""
+        if not self.wait(lambda: self.last_terminated is not None, timeout_s):
+            return False
+        if (query := self.last_terminated) is not None:
+            query.raise_failure()
+        return True
+
+    def close(self) -> bool:
+        """The driver is about to stop the queries, which must not end the script's waits. Returns whether it waits."""
+        with self.changed:
+            self.is_closing = True
+            return self.waiters > 0
+
+    def interrupt(self) -> None:
+        """End the script's waits as Ctrl-C would."""
+        with self.changed:
+            self.is_interrupted = True
+            self.changed.notify_all()
+
+    def stop_all(self) -> None:
+        """Stop every query after its open batch."""
+        active = self.active()
+        for query in active:
+            query.request_stop()
+        for query in active:
+            query.stop()
+
+    def notify(self, method: str, event: object) -> None:
+        """Call the listeners now. As in Spark, a failing listener does not affect the query."""
+        for listener in list(self.listeners):
+            try:
+                getattr(listener, method)(event)
+            except Exception as error:
+                log.warning("a streaming query listener failed", method=method, kind=type(error).__name__)
+
+    def post(self, method: str, event: object) -> None:
+        """Call the listeners from their own thread, in which they may stop the query."""
+        self._events.put(lambda: self.notify(method, event))
+
+    def flush(self, timeout_s: float) -> None:
+        """Wait until the listeners have had the events posted so far."""
+        delivered = threading.Event()
+        self._events.put(delivered.set)
+        delivered.wait(timeout_s)
+
+    def _dispatch(self) -> None:
+        while True:
+            self._events.get()()
+
+
+class LiveQuery(StreamingQuery):
+    """A query that reads nothing, as at deploy. Subclasses run it.
+
+    failure: what it terminated with. `records` counts its input.
+    """
+
+    def __init__(self, queries: Queries, record: QueryRecord, name: str | None, identity: str) -> None:
+        self.record = record
+        self.records = 0
+        self.failure: BaseException | None = None
+        self.terminated_at: float | None = None
+        self._queries, self._name = queries, name
+        self._id, self._run_id = uuid.uuid5(uuid.NAMESPACE_OID, identity), uuid.uuid4()
+        self._progress: deque[StreamingQueryProgress] = deque(maxlen=_PROGRESS_KEPT)
+        self._message = ""
+
+    # What the host calls.
+
+    def begin(self) -> None:
+        """Start to run."""
+        self._queries.add(self)
+        event = QueryStartedEvent(self._id, self._run_id, self._name, timestamp(time.time()), set())
+        self._queries.notify("onQueryStarted", event)
+
+    def request_stop(self) -> None:
+        """Ask it to stop after the open batch, without waiting."""
+
+    def catch_up(self) -> None:
+        """Return when it has processed the input that exists now, or has terminated."""
+
+    def raise_failure(self) -> None:
+        """Raise what it failed with, if it failed."""
+        if (error := self.exception()) is not None:
+            raise error from self.failure
+
+    def _progressed(self, progress: dict[str, Any]) -> None:
+        identity = {"id": str(self._id), "runId": str(self._run_id), "name": self._name}
+        self._progress.append(StreamingQueryProgress.fromJson({**identity, **progress}))
+        self._queries.post("onQueryProgress", QueryProgressEvent(self._progress[-1]))
+
+    def _terminate(self, failure: BaseException | None = None, message: str = "") -> None:
+        self._queries.post("onQueryTerminated", QueryTerminatedEvent(self._id, self._run_id, message or None, None))
+        self._mark_terminated(failure, message)
+
+    def _mark_terminated(self, failure: BaseException | None, message: str) -> None:
+        queries = self._queries
+        with queries.changed:
+            self.failure, self._message, self.terminated_at = failure, message, time.monotonic()
+            if queries.last_terminated is None or failure is not None:
+                queries.last_terminated = self
+            queries.changed.notify_all()
+
+    def _await_end(self) -> None:
+        with self._queries.changed:
+            self._queries.changed.wait_for(lambda: not self.isActive)
+
+    # PySpark's interface.
+
+    @property
+    def id(self) -> str:
+        return str(self._id)
+
+    @property
+    def runId(self) -> str:
+        return str(self._run_id)
+
+    @property
+    def name(self) -> str:
+        return self._name  # type: ignore[return-value]
+
+    @property
+    def isActive(self) -> bool:
+        return self.terminated_at is None
+
+    @property
+    def status(self) -> dict[str, Any]:
+        ended = f"Terminated with exception: {self._message}" if self.failure else "Stopped"
+        message = "Waiting for data to arrive" if self.isActive else ended
+        return {"message": message, "isDataAvailable": False, "isTriggerActive": False}
+
+    @property
+    def recentProgress(self) -> list[StreamingQueryProgress]:
+        return list(self._progress)
+
+    @property
+    def lastProgress(self) -> StreamingQueryProgress | None:
+        return self._progress[-1] if self._progress else None
+
+    def awaitTermination(self, timeout: float | None = None) -> bool | None:
+        if timeout is not None and (not isinstance(timeout, int | float) or timeout <= 0):
+            parameters = {"arg_name": "timeout", "arg_value": str(timeout)}
+            raise PySparkValueError(errorClass="VALUE_NOT_POSITIVE", messageParameters=parameters)
+        ended = self._queries.wait(lambda: not self.isActive, timeout)
+        self.raise_failure()
+        return None if timeout is None else ended
+
+    def processAllAvailable(self) -> None:
+        self._queries.on_wait()
+        self.catch_up()
+        self.raise_failure()
+
+    def stop(self) -> None:
+        # What follows a stop usually expects results, so a deploy ends here.
+        self._queries.on_wait()
+        if self.isActive:
+            self._terminate()
+
+    def explain(self, extended: bool = False) -> None:
+        record = self.record
+        print(f"Query {record.name} runs on {record.engine} in the stages {', '.join(record.stages) or '(none)'}.")
+
+    def exception(self) -> StreamingQueryException | None:
+        if self.failure is None:
+            return None
+        return StreamingQueryException(f"Query {self.record.name} terminated with exception: {self._message}")
+
+
+def timestamp(seconds: float) -> str:
+    """A time as Spark's progress reports spell it."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,0 +1,297 @@
+"""Decides how each query of a script runs. Deploy and every later driver do this alike, and must agree."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import socket
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import IllegalArgumentException, ParseException
+from pyspark.sql import DataFrame, SparkSession
+
+from pipelines.delivery.guarantees import describe_sink, guarantee_of
+from pipelines.delivery.stage import DELIVERY, delivery_stage
+from pipelines.plan.stage import Stage
+from pipelines.scripts.catalyst import compile_query, kafka_sources
+from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, QueryRecord, Script
+from pipelines.scripts.live import Queries
+from pipelines.scripts.offsets import read_checkpoint, with_starts
+from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark, Writer
+from pipelines.scripts.variables import Secrets
+from pipelines.settings import Settings
+from statestore.errors import InvalidConfig, InvalidInput
+from statestore.kafka.admin import Admin
+
+_SERVERS = "kafka.bootstrap.servers"
+_SECURITY = ("kafka.security.", "kafka.sasl.", "kafka.ssl.")
+_NAME_LENGTH_MAX = 60
+_CALLBACKS = ("foreach", "foreachBatch")
+
+
+@dataclass(frozen=True)
+class PlannedQuery:
+    """`compiled` is None for a query on Spark. `stages` are those to store, or the stored ones unless it `is_new`."""
+
+    record: QueryRecord
+    writer: Writer
+    compiled: CompiledQuery | None
+    stages: tuple[Stage, ...]
+    is_new: bool
+    notices: tuple[str, ...] = ()
+
+
+class Planner:
+    """Plans the queries of one run of a script. `stored` are the stages of the queries that are already registered."""
+
+    def __init__(
+        self, pipeline: str, script: Script, stored: Mapping[str, Sequence[Stage]], settings: Settings, secrets: Secrets
+    ) -> None:
+        self._pipeline, self._script, self._settings, self._secrets = pipeline, script, settings, secrets
+        self._records = {record.name: record for record in script.queries}
+        self._stages = {name: tuple(stages) for name, stages in stored.items()}
+        self._admin = Admin(settings.kafka_config())
+        # The names given in this run, by what identifies the query in the script.
+        self._names: dict[object, str] = {}
+        self.lock = threading.RLock()
+
+    def remember(self, record: QueryRecord, stages: Sequence[Stage]) -> None:
+        """The query is registered now."""
+        self._records[record.name], self._stages[record.name] = record, tuple(stages)
+
+    def plan(self, frame: DataFrame, writer: Writer, queries: Queries) -> PlannedQuery:
+        """Raises what Spark's `start` would, and `InvalidInput` or `InvalidConfig`. Hold `lock` until the query has begun."""
+        self._secrets.learn(writer.options)
+        session, name = frame.sparkSession, self._name(writer)
+        if any(query.record.name == name for query in queries.active()):
+            raise IllegalArgumentException(f"A query with the name or checkpoint of {name} is already active.")
+        _require_sink(session, writer)
+        writer = _with_table_path(session, writer)
+        known, stored = self._records.get(name), self._stages.get(name, ())
+        # A query stays on Spark, where its checkpoint is, even if a later release could run it.
+        if known is not None and known.engine == SPARK:
+            return PlannedQuery(known, writer, None, (), is_new=False)
+        request = QueryRequest(
+            self._pipeline,
+            name,
+            frame,
+            writer,
+            self._script.code,
+            self._script.tasks,
+            (lambda _topic: stored[0].tasks) if stored else self._partitions,
+            self._is_service_kafka,
+            self._script.deterministic,
+        )
+        compiled = compile_query(request)
+        if known is not None:
+            return PlannedQuery(known, writer, _require_same(name, compiled, stored), stored, is_new=False)
+        if isinstance(compiled, RunsOnSpark):
+            return PlannedQuery(self._record(request, compiled.reason, ()), writer, None, (), is_new=True)
+        stages, notices = self._new_stages(request, compiled)
+        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, notices)
+
+    def _name(self, writer: Writer) -> str:
+        """Its `queryName`. An unnamed query is recognised by its checkpoint, or else by its position."""
+        checkpoint, taken = _checkpoint_hash(writer), set(self._names.values())
+        identity = ("name", writer.query_name) if writer.query_name else checkpoint or object()
+        if identity not in self._names:
+            numbers = range(1, len(taken) + 2)
+            if writer.query_name:
+                word = re.sub(r"[^a-z0-9_]+", "_", writer.query_name.lower()).strip("_")[:_NAME_LENGTH_MAX] or "query"
+                candidates = [word, *(f"{word}_{number + 1}" for number in numbers)]
+            else:
+                candidates = [r.name for r in self._records.values() if checkpoint and r.checkpoint == checkpoint]
+                # The location may be a temporary folder. With another sink too, this is another query.
+                sink = self._secrets.masked(describe_sink(writer))
+                others = (r for r in self._records.values() if r.checkpoint != checkpoint and r.sink != sink)
+                taken |= {record.name for record in others}
+                candidates += [f"query_{number}" for number in range(1, len(taken) + 2)]
+            self._names[identity] = next(name for name in candidates if name not in taken)
+        return self._names[identity]
+
+    def _new_stages(self, request: QueryRequest, compiled: CompiledQuery) -> tuple[tuple[Stage, ...], tuple[str, ...]]:
+        session, options = request.frame.sparkSession, compiled.source_options
+        location = own_checkpoint(session, request.writer)
+        checkpoint = None if location is None else read_checkpoint(session, location)
+        first, *rest = (stage for stage, _ in compiled.stages)
+        try:
+            inputs = with_starts(first.inputs, options, checkpoint, self._script.start_from, self._admin)
+        except InvalidInput as error:
+            raise InvalidInput(error.message, query=request.name, **error.fields, hint=error.hint) from None
+        interval_s = _interval_s(session, request.writer)
+        stages = [replace(first, inputs=inputs, max_records=_max_records(options), interval_s=interval_s), *rest]
+        if compiled.delivered is not None:
+            stages.append(delivery_stage(stages[-1], first_batch=0 if checkpoint is None else checkpoint.next_batch))
+        notices = []
+        if checkpoint is not None:
+            start = f"--start-from {self._script.start_from}" if checkpoint.has_state else "its committed offsets"
+            notices.append(f"{request.name} has a Spark checkpoint and starts from {start}; stop the Spark job first")
+        if any(name.startswith(_SECURITY) for each in (*options, request.writer.options) for name in each):
+            notices.append(f"{request.name} connects to Kafka with the service's credentials, not the script's")
+        return tuple(stages), tuple(notices)
+
+    def _record(self, request: QueryRequest, reason: str, stages: Sequence[Stage]) -> QueryRecord:
+        writer, masked = request.writer, self._secrets.masked
+        guarantee = guarantee_of(
+            writer,
+            on_engine=bool(stages),
+            exactly_once_writes=self._settings.exactly_once_writes,
+            delivered=any(stage.kind == DELIVERY for stage in stages),
+        )
+        if self._script.require == EXACTLY_ONCE and not guarantee.is_exactly_once:
+            raise InvalidInput(
+                "the query's sink is not exactly-once",
+                query=request.name,
+                guarantee=guarantee.level,
+                reason=guarantee.reason,
+                hint="change the sink, or deploy without --require",
+            )
+        ours = [each for each in kafka_sources(request.frame) if self._is_service_kafka(each.get(_SERVERS, ""))]
+        topics = (topic.strip() for each in ours for topic in each.get("subscribe", "").split(","))
+        to_kafka = writer.format.lower() == "kafka" and self._is_service_kafka(writer.options.get(_SERVERS, ""))
+        return QueryRecord(
+            name=request.name,
+            engine=ROLLFORWARD if stages else SPARK,
+            reason=reason,
+            state=masked(self._state(request, stages)),
+            sink=masked(describe_sink(writer)),
+            guarantee=str(guarantee.level),
+            guarantee_reason=guarantee.reason,
+            topics=tuple(dict.fromkeys(filter(None, topics))),
+            topic=writer.options.get("topic", "").strip() if to_kafka else "",
+            output_mode=writer.output_mode,
+            checkpoint=_checkpoint_hash(writer),
+            columns=tuple((field.name, field.dataType.simpleString()) for field in request.frame.schema),
+            stages=tuple(stage.name for stage in stages),
+            is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
+        )
+
+    def _state(self, request: QueryRequest, stages: Sequence[Stage]) -> str:
+        if stages:
+            return "transactional stores" if any(stage.state_schema for stage in stages) else "offsets in Kafka"
+        if not is_recoverable(request.writer):
+            return "none: Spark starts this query anew in every run"
+        location = own_checkpoint(request.frame.sparkSession, request.writer)
+        return f"Spark checkpoint {location or 'under ' + checkpoint_root(self._settings, self._pipeline)}"
+
+    def _partitions(self, topic: str) -> int:
+        found = self._admin.describe([topic]).get(topic)
+        if found is None:
+            raise InvalidConfig(
+                "source topic does not exist", topic=topic, hint="create it, or correct the script's `subscribe` option"
+            )
+        return found.partitions
+
+    def _is_service_kafka(self, servers: str) -> bool:
+        return bool(_addresses(servers) & self._service_addresses)
+
+    @cached_property
+    def _service_addresses(self) -> set[tuple[str, str]]:
+        return _addresses(",".join([self._settings.bootstrap_servers, *self._settings.kafka_aliases]))
+
+
+def _addresses(servers: str) -> set[tuple[str, str]]:
+    """Host and port of each broker, with this machine under one name."""
+    found = set()
+    for server in filter(None, re.split(r"[,\s]+", servers.lower())):
+        address = server.rpartition("://")[2].rstrip("/")
+        host, _, port = address.rpartition(":") if re.search(r":\d+$", address) else (address, "", "9092")
+        is_local = host.strip("[]") in ("localhost", "127.0.0.1", "::1", "0.0.0.0", socket.gethostname().lower())
+        found.add(("localhost" if is_local else host, port))
+    return found
+
+
+def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:
+    """The same code may build another query from other variables or files, and that must not get this one's state."""
+
+    def shape(stages: Sequence[Stage]) -> list[object]:
+        return [(s.name, [each.topic for each in s.inputs], s.output.topic, s.state_schema) for s in stages]
+
+    if isinstance(compiled, RunsOnSpark):
+        reason = f"it would run on Spark, because {compiled.reason}"
+    elif shape([stage for stage, _ in compiled.stages]) != shape(stored[: -1 if compiled.delivered else None]):
+        reason = "its topics or stateful operators differ"
+    else:
+        return compiled
+    raise InvalidConfig(
+        "the script builds another query than the one that was deployed",
+        query=name,
+        reason=reason,
+        hint="restore its environment variables and configuration files, or deploy it under another pipeline name",
+    )
+
+
+def own_checkpoint(session: SparkSession, writer: Writer) -> str | None:
+    """The checkpoint location that the script gives the query, if Spark would use the same one in every run."""
+    root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
+    by_name = f"{root.rstrip('/')}/{writer.query_name}" if root and writer.query_name else None
+    return writer.options.get("checkpointlocation") or by_name
+
+
+def checkpoint_root(settings: Settings, pipeline: str) -> str:
+    """Where the pipeline keeps the checkpoints of queries that name none."""
+    return f"{settings.checkpoint_url.rstrip('/') or settings.home / 'checkpoints'}/{pipeline}"
+
+
+def is_recoverable(writer: Writer) -> bool:
+    """Whether Spark can restart the query from a checkpoint."""
+    return writer.format.lower() != "memory" or writer.output_mode == "complete"
+
+
+def _checkpoint_hash(writer: Writer) -> str:
+    location = writer.options.get("checkpointlocation", "").rstrip("/")
+    return hashlib.sha256(location.encode()).hexdigest()[:16] if location else ""
+
+
+def _interval_s(session: SparkSession, writer: Writer) -> float | None:
+    if "processingTime" not in writer.trigger:
+        return None
+    java: Any = session._jvm
+    trigger = java.org.apache.spark.sql.streaming.Trigger.ProcessingTime(writer.trigger["processingTime"].strip())
+    return float(trigger.intervalMs() / 1000) or None
+
+
+def _max_records(options: Sequence[Mapping[str, str]]) -> int:
+    """The sum of the sources' limits; 0 if one has none. Each topic of a source repeats that source's options."""
+    sources = {tuple(sorted(each.items())): each.get("maxoffsetspertrigger") for each in options}
+    limits = [limit.strip() for limit in sources.values() if limit is not None]
+    if not all(limit.isdigit() and int(limit) > 0 for limit in limits):
+        raise IllegalArgumentException("maxOffsetsPerTrigger must be a positive integer.")
+    return sum(map(int, limits)) if len(limits) == len(sources) else 0
+
+
+def _require_sink(session: SparkSession, writer: Writer) -> None:
+    """Spark would say only at the first start that it lacks the sink's jar."""
+    if writer.format in _CALLBACKS or writer.table is not None:
+        return
+    java: Any = session._jvm
+    state = session._jsparkSession.sessionState()
+    if not state.dataSourceManager().dataSourceExists(writer.format):
+        try:
+            java.org.apache.spark.sql.execution.datasources.DataSource.lookupDataSource(writer.format, state.conf())
+        except Py4JJavaError:
+            hint = "check its name, or add its connector to spark.jars.packages"
+            raise InvalidInput("Spark cannot find the sink's format", format=writer.format, hint=hint) from None
+
+
+def _with_table_path(session: SparkSession, writer: Writer) -> Writer:
+    """Spark's default catalog forgets its tables with the process, and then refuses to create one over the old files."""
+    if writer.table is None or "path" in writer.options or session.catalog.tableExists(writer.table):
+        return writer
+    state = session._jsparkSession.sessionState()
+    try:
+        table = state.sqlParser().parseTableIdentifier(writer.table)
+    except ParseException:
+        return writer
+    if not state.catalog().databaseExists(table.database().get() if table.database().isDefined() else "default"):
+        return writer
+    java: Any = session._jvm
+    path = java.org.apache.hadoop.fs.Path(state.catalog().defaultTablePath(table))
+    if not path.getFileSystem(state.newHadoopConf()).exists(path):
+        return writer
+    return replace(writer, options={**writer.options, "path": path.toString()})

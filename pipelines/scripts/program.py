@@ -1,0 +1,113 @@
+"""Runs a script's stored code as `__main__`.
+
+The code comes from the bundle, so editing the files changes nothing. Paths stay those of the deploy where the folders
+exist: `__file__` and the working directory then lead to the same configuration, data and output as without Rollforward.
+On a machine without those folders they lead to the unpacked bundle.
+"""
+
+from __future__ import annotations
+
+import linecache
+import os
+import sys
+from collections.abc import Sequence
+from importlib.abc import MetaPathFinder, SourceLoader
+from importlib.machinery import ModuleSpec
+from importlib.util import decode_source, spec_from_file_location
+from pathlib import Path
+from types import CodeType, ModuleType
+
+from pipelines.scripts.bundle import FILES, MAIN, PY_FILES, Bundle
+
+# The module that the script replaces. Its functions are still running.
+_replaced: list[ModuleType] = []
+
+
+class _StoredLoader(SourceLoader):
+    def __init__(self, path: str, source: bytes) -> None:
+        self._path, self._source = path, source
+
+    def get_filename(self, fullname: str) -> str:
+        return self._path
+
+    def get_data(self, path: str) -> bytes:
+        return self._source if path == self._path else Path(path).read_bytes()
+
+    def get_code(self, fullname: str) -> CodeType:
+        code = compile(self._source, self._path, "exec", dont_inherit=True)
+        # Tracebacks must quote the stored code. An entry without a modification time is never refreshed.
+        lines = decode_source(self._source).splitlines(keepends=True)
+        linecache.cache[self._path] = (len(self._source), None, lines, self._path)
+        return code
+
+
+class _StoredFinder(MetaPathFinder):
+    def __init__(self, bundle: Bundle, unpacked: Path) -> None:
+        self._bundle, self._unpacked = bundle, unpacked
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        origin, contents = self._bundle.origins.get(fullname.partition(".")[0]), self._bundle.contents
+        if origin is None:
+            return None
+        root, stem = Path(origin) if os.path.isdir(origin) else self._unpacked, fullname.replace(".", "/")
+        for name, locations in ((f"{stem}/__init__.py", [str(root / stem)]), (f"{stem}.py", None)):
+            if name in contents:
+                loader = _StoredLoader(str(root / name), contents[name])
+                return spec_from_file_location(
+                    fullname, root / name, loader=loader, submodule_search_locations=locations
+                )
+        if not any(name.startswith(f"{stem}/") for name in contents):
+            return None
+        namespace = ModuleSpec(fullname, None, is_package=True)
+        namespace.submodule_search_locations = [str(root / stem)]
+        return namespace
+
+
+def unpack(bundle: Bundle, folder: Path) -> list[Path]:
+    """Write the bundle's files into the folder. Returns the archives for the workers: its own, then the `--py-files`."""
+    archives = []
+    for name, data in bundle.contents.items():
+        relative = Path(bundle.script).name if name == MAIN else name.removeprefix(FILES).removeprefix(PY_FILES)
+        # Spark recognises an archive by its suffix, and a wheel is a ZIP archive.
+        path = folder / (f"{relative}.zip" if name.startswith(PY_FILES) and name.endswith(".whl") else relative)
+        _write(path, data)
+        if name.startswith(PY_FILES):
+            archives.append(path)
+    modules = folder / f"script-{bundle.fingerprint[:16]}.zip"
+    _write(modules, bundle.packed())
+    return [modules, *archives]
+
+
+def _write(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # An older driver may still be reading the file.
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_bytes(data)
+    temporary.replace(path)
+
+
+def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
+    """Give this process the script's working directory, arguments and imports. Returns the script's `__file__`."""
+    script = Path(bundle.script)
+    if not script.parent.is_dir():
+        script = folder / script.name
+    os.chdir(bundle.directory if script == Path(bundle.script) and os.path.isdir(bundle.directory) else folder)
+    sys.argv = [str(script), *bundle.arguments]
+    sys.path[:0] = map(str, archives)
+    # The script's `secrets.py`, say, must win over the standard module that we have imported.
+    for name in [name for name in sys.modules if name.partition(".")[0] in bundle.origins]:
+        del sys.modules[name]
+    sys.meta_path.insert(0, _StoredFinder(bundle, folder))
+    return script
+
+
+def run_main(bundle: Bundle, script: Path) -> None:
+    """Run the script. It stays `__main__` afterwards, because Spark pickles its functions as that module's."""
+    loader = _StoredLoader(str(script), bundle.contents[MAIN])
+    module = ModuleType("__main__")
+    module.__file__, module.__loader__ = str(script), loader
+    _replaced.append(sys.modules["__main__"])
+    sys.modules["__main__"] = module
+    exec(loader.get_code("__main__"), vars(module))

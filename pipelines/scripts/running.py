@@ -1,0 +1,278 @@
+"""A script's running queries: on our engine as a chain of stages, or on Spark as written."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any
+
+from pyspark.errors import StreamingQueryException
+from pyspark.sql.streaming.listener import StreamingQueryProgress
+from pyspark.sql.streaming.query import StreamingQuery
+
+from pipelines.driver.chain import BatchDone, Chain
+from pipelines.scripts.definition import QueryRecord
+from pipelines.scripts.live import LiveQuery, Queries, timestamp
+from pipelines.scripts.variables import Secrets
+from pipelines.scripts.watermark_clock import USED
+from pipelines.spark.background import beside
+from statestore.errors import text_of
+from statestore.log.batch_log import slot_label, slot_of
+
+_POLL_S = 0.1
+_REPORT_S = 1.0
+# The progress report of a state operator has these too. Our stores do not measure them.
+_UNMEASURED = ("numRowsRemoved", "allUpdatesTimeMs", "allRemovalsTimeMs")
+
+
+class EngineQuery(LiveQuery):
+    """A query on our engine. `on_batch` gets each finished batch."""
+
+    def __init__(
+        self,
+        queries: Queries,
+        record: QueryRecord,
+        name: str | None,
+        identity: str,
+        on_batch: Callable[[BatchDone], None],
+    ) -> None:
+        super().__init__(queries, record, name, identity)
+        self.chain: Chain
+        self._on_batch = on_batch
+        self._last_batch_at = time.time()
+
+    def run(self, chain: Chain, close: Callable[[], None], secrets: Secrets, **mode: bool) -> None:
+        """Launch the chain, whose `on_done` must be `batch_done`. `close` is called when it has ended."""
+        self.chain = chain
+        self.begin()
+        chain.launch(**mode)
+
+        def await_end() -> None:
+            chain.join()
+            close()
+            error = chain.error
+            self._terminate(error, "" if error is None else secrets.masked(text_of(error)))
+
+        threading.Thread(target=await_end, daemon=True, name=f"end-{chain.name}").start()
+
+    def batch_done(self, done: BatchDone) -> None:
+        """Report a batch to the driver and, in Spark's form, to the script."""
+        self.records += done.records
+        self._on_batch(done)
+        now, before = time.time(), self._last_batch_at
+        self._last_batch_at = now
+        rates = {
+            "numInputRows": done.records,
+            "inputRowsPerSecond": done.records / max(now - before, 0.001),
+            "processedRowsPerSecond": done.records / max(done.seconds, 0.001),
+        }
+        took_ms, commit_ms = round(done.seconds * 1000), round(done.commit_seconds * 1000)
+        marks = [driver.newest.marks.get(USED, 0) for driver in self.chain.stages if driver.newest is not None]
+        self._progressed(
+            {
+                "timestamp": timestamp(now - done.seconds),
+                "batchId": done.batch,
+                "batchDuration": took_ms,
+                "durationMs": {
+                    "addBatch": took_ms - commit_ms,
+                    "commitOffsets": commit_ms,
+                    "triggerExecution": took_ms,
+                },
+                "eventTime": {"watermark": timestamp(max(marks) / 1000)} if any(marks) else {},
+                "stateOperators": list(self._state_progress(done, commit_ms)),
+                "sources": [{**self._source_progress(), **rates}],
+                "sink": {"description": self.record.sink, "numOutputRows": done.changed_keys},
+                **rates,
+            }
+        )
+
+    def _source_progress(self) -> dict[str, Any]:
+        planned, lags = self.chain.stages[0].newest, self.chain.last_lags
+        offsets: dict[str, dict[str, dict[str, int]]] = {"startOffset": {}, "endOffset": {}, "latestOffset": {}}
+        for r in () if planned is None else planned.ranges:
+            for name, offset in zip(offsets, (r.start, r.end, r.end + lags.get(r.slot, 0)), strict=True):
+                offsets[name].setdefault(r.topic, {})[str(r.partition)] = offset
+        return {"description": f"Kafka[{', '.join(self.record.topics)}]", **offsets}
+
+    def _state_progress(self, done: BatchDone, commit_ms: int) -> Iterator[dict[str, Any]]:
+        """One entry for all stores of the query."""
+        if tasks := [driver.stage.tasks for driver in self.chain.stages if driver.stage.state_schema]:
+            yield {
+                "operatorName": "rollforward",
+                "numRowsTotal": done.state_keys,
+                "numRowsUpdated": done.changed_keys,
+                "numRowsDroppedByWatermark": done.late_records,
+                "memoryUsedBytes": done.state_bytes,
+                "commitTimeMs": commit_ms,
+                "numShufflePartitions": max(tasks),
+                "numStateStoreInstances": sum(tasks),
+                **dict.fromkeys(_UNMEASURED, 0),
+            }
+
+    def request_stop(self) -> None:
+        self.chain.stop()
+
+    def catch_up(self) -> None:
+        if not self.chain.await_available():
+            self._await_end()
+
+    def stop(self) -> None:
+        self.chain.stop()
+        # A `foreachBatch` function may stop its own query, which ends only after that function has returned.
+        if not self.chain.is_current_thread:
+            self._await_end()
+
+    @property
+    def status(self) -> dict[str, Any]:
+        if not self.isActive:
+            return super().status
+        is_busy = self.chain.stages[-1].done.batch < self.chain.stages[0].batch
+        working = "Processing new data" if is_busy else "Waiting for data to arrive"
+        message = self.chain.waiting_for or (working if self.chain.is_open else "Initializing sources")
+        return {"message": message, "isDataAvailable": is_busy, "isTriggerActive": is_busy}
+
+
+class SparkQuery(LiveQuery):
+    """A query that Spark has started. Spark calls the listeners itself."""
+
+    def __init__(self, queries: Queries, record: QueryRecord, native: StreamingQuery, secrets: Secrets) -> None:
+        super().__init__(queries, record, native.name, "")
+        self._native, self._jsq, self._secrets = native, native._jsq, secrets
+        self._reported = -1
+
+    def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
+        """Follow it. `on_batch` gets each finished batch, and `close` is called when it has ended."""
+        self._queries.add(self)
+        beside(f"query-{self.record.name}", lambda: self._follow(on_batch, close))
+
+    def _follow(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
+        try:
+            try:
+                while not self._native.awaitTermination(_REPORT_S):  # type: ignore[arg-type]
+                    self._report(on_batch)
+            finally:
+                close()
+                self._report(on_batch)
+        except Exception as error:
+            self._mark_terminated(error, self._secrets.masked(text_of(error)))
+        else:
+            self._mark_terminated(None, "")
+
+    def _report(self, on_batch: Callable[[BatchDone], None]) -> None:
+        for progress in self._finished_batches(after=self._reported):
+            self._reported = progress["batchId"]
+            done = _batch_done(self.record, progress)
+            self.records += done.records
+            on_batch(done)
+
+    def _finished_batches(self, *, after: int) -> list[dict[str, Any]]:
+        found = []
+        recent = self._jsq.recentProgress()
+        for position in reversed(range(len(recent))):
+            progress = json.loads(recent[position].json())
+            if progress["batchId"] <= after:
+                break
+            # An idle query reports too, under the id of its next batch.
+            if "addBatch" in progress["durationMs"]:
+                found.append(progress)
+        return found[::-1]
+
+    def request_stop(self) -> None:
+        """Spark interrupts the open batch and repeats it later, which would duplicate rows in some sinks."""
+
+        def stop_between_batches() -> None:
+            reported = self._reported
+            while (
+                self.isActive and self._native.status["isDataAvailable"] and not self._finished_batches(after=reported)
+            ):
+                time.sleep(_POLL_S)
+            self._native.stop()
+
+        beside(f"stop-{self.record.name}", stop_between_batches)
+
+    def catch_up(self) -> None:
+        """Spark's own wait lasts for as long as records keep arriving."""
+        asked, reported = time.time(), self._reported
+        waiting = beside(f"catch-up-{self.record.name}", self._native.processAllAvailable)
+        while not waiting.done():
+            time.sleep(_POLL_S)
+            batches = self._finished_batches(after=reported)
+            since = [each for each in batches if datetime.fromisoformat(each["timestamp"]).timestamp() > asked]
+            # The second one has applied the watermark of the first.
+            if sum(_batch_done(self.record, each).lag == 0 and _is_bounded(each) for each in since) > 1:
+                return
+        if waiting.exception() is not None:
+            self._await_end()
+
+    @property
+    def id(self) -> str:
+        return self._native.id
+
+    @property
+    def runId(self) -> str:
+        return self._native.runId
+
+    @property
+    def status(self) -> dict[str, Any]:
+        return self._native.status
+
+    @property
+    def recentProgress(self) -> list[StreamingQueryProgress]:
+        return self._native.recentProgress
+
+    @property
+    def lastProgress(self) -> StreamingQueryProgress | None:
+        return self._native.lastProgress
+
+    def processAllAvailable(self) -> None:
+        self._native.processAllAvailable()
+
+    def stop(self) -> None:
+        if self.isActive:
+            self._native.stop()
+            self._await_end()
+
+    def explain(self, extended: bool = False) -> None:
+        self._native.explain(extended)
+
+    def exception(self) -> StreamingQueryException | None:
+        return self.failure if isinstance(self.failure, StreamingQueryException) else super().exception()
+
+
+def _is_bounded(progress: dict[str, Any]) -> bool:
+    """Whether the sources say how far they could read, so that no lag means caught up."""
+    return all(_is_kafka(source) or source["endOffset"] == source["latestOffset"] for source in progress["sources"])
+
+
+def _is_kafka(source: dict[str, Any]) -> bool:
+    return str(source["description"]).startswith("KafkaV2")
+
+
+def _batch_done(record: QueryRecord, progress: dict[str, Any]) -> BatchDone:
+    offsets, lag = {}, 0
+    for source in filter(_is_kafka, progress["sources"]):
+        starts, latest = source["startOffset"] or {}, source["latestOffset"] or {}
+        for topic, ends in (source["endOffset"] or {}).items():
+            for partition, end in ends.items():
+                lag += max(0, latest.get(topic, {}).get(partition, end) - end)
+                if topic in record.topics:
+                    label = slot_label(slot_of(record.topics.index(topic), int(partition)))
+                    offsets[label] = [starts.get(topic, {}).get(partition, end), end]
+    operators, durations = progress["stateOperators"], progress["durationMs"]
+    return BatchDone(
+        query=record.name,
+        batch=progress["batchId"],
+        records=sum(source["numInputRows"] for source in progress["sources"]),
+        dead_letters=0,
+        late_records=sum(each["numRowsDroppedByWatermark"] for each in operators),
+        changed_keys=max(0, progress["sink"].get("numOutputRows", 0)),
+        seconds=durations.get("triggerExecution", 0) / 1000,
+        commit_seconds=durations.get("commitOffsets", 0) / 1000,
+        lag=lag,
+        state_keys=sum(each["numRowsTotal"] for each in operators),
+        state_bytes=sum(each["memoryUsedBytes"] for each in operators),
+        offsets=offsets,
+    )

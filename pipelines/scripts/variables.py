@@ -1,0 +1,88 @@
+"""A script's environment variables, and keeping their secrets out of messages.
+
+Deploy saves the variables that the script's files mention. Values may be secrets, so they stay in a private file on the
+deploying machine; the metastore has only their names. On another machine they come from the driver's environment.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from pipelines.home import in_home
+from pipelines.scripts.bundle import Bundle
+from statestore.errors import InvalidConfig
+
+# These describe the machine or the service, not the job.
+_MACHINE = re.compile(
+    r"(ROLLFORWARD_|PYTHON|PYSPARK_|XDG_|LC_|LD_).*|SPARK_(HOME|LOCAL_IP)|JAVA_HOME|VIRTUAL_ENV|PATH|HOME|HOSTNAME"
+    r"|USER|LOGNAME|SHELL|SHLVL|TERM|LANG|TMPDIR|(OLD)?PWD|_"
+)
+_SECRET_NAME = re.compile(r"pass|pwd|secret|token|jaas|credential|user\.info|(access|api|private|store)[._]?key", re.I)
+_SECRET_IN_TEXT = re.compile(r"""((?:password|secret|token)\w*["']?\s*[=:,]\s*\\?["']|password=)[^"'\s&;]+""", re.I)
+_LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
+# Shorter values would mask ordinary words.
+_SECRET_LENGTH_MIN = 6
+
+
+def mentioned(bundle: Bundle, environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables of the environment whose names occur in the bundle's files."""
+    words = {word for data in bundle.contents.values() for word in re.findall(rb"\w+", data)}
+    return {
+        name: value
+        for name, value in environment.items()
+        if os.fsencode(name) in words and not _MACHINE.fullmatch(name)
+    }
+
+
+def script_folder(home: Path, pipeline: str) -> Path:
+    """This machine's private folder for the script: its variables and its unpacked code."""
+    return in_home(home, "scripts") / pipeline
+
+
+def save(home: Path, pipeline: str, code: str, variables: Mapping[str, str]) -> None:
+    """Keep the values for this machine's drivers."""
+    path = _file(home, pipeline, code)
+    path.parent.mkdir(exist_ok=True)
+    temporary = path.with_suffix(f".{os.getpid()}")
+    temporary.touch(mode=0o600)
+    temporary.write_text(json.dumps(dict(variables)), encoding="utf-8")
+    temporary.replace(path)
+
+
+def load(home: Path, pipeline: str, code: str, names: Iterable[str]) -> dict[str, str]:
+    """The saved values, or else this process's. Raises `InvalidConfig` if one of `names` has neither."""
+    path = _file(home, pipeline, code)
+    saved: dict[str, str] = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+    if missing := [name for name in names if name not in saved and name not in os.environ]:
+        raise InvalidConfig(
+            "the script was deployed with environment variables that are not set on this machine",
+            variables=", ".join(missing),
+            hint="set them for the process that starts the driver, or repeat the deploy on this machine",
+        )
+    return {name: os.environ[name] for name in names if name not in saved} | saved
+
+
+def _file(home: Path, pipeline: str, code: str) -> Path:
+    return script_folder(home, pipeline) / f"variables-{code[:16]}.json"
+
+
+class Secrets:
+    """Masks, in text that we log or store, the secrets that the script is known to hold."""
+
+    def __init__(self) -> None:
+        self._values: frozenset[str] = frozenset()
+
+    def learn(self, options: Mapping[str, object]) -> None:
+        """Remember the values whose names mark them as secret."""
+        found = (str(value) for name, value in options.items() if _SECRET_NAME.search(name))
+        self._values |= {value for value in found if len(value) >= _SECRET_LENGTH_MIN}
+
+    def masked(self, text: str) -> str:
+        """The text without known secrets, and without what looks like a password."""
+        for value in sorted(self._values, key=len, reverse=True):
+            text = text.replace(value, "***")
+        return _LOGIN_IN_URL.sub(r"\1***@", _SECRET_IN_TEXT.sub(r"\1***", text))

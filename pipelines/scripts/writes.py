@@ -1,0 +1,43 @@
+"""Records in the metastore which writes a `foreachBatch` function makes, and what each of them guarantees."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+import structlog
+
+from pipelines.driver.reporter import Reports
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.statement import Job, add_query
+from pipelines.scripts.definition import Script
+from pipelines.settings import Settings
+
+log = structlog.get_logger()
+# A function may write to a new folder in every batch, and each report is a command in the log.
+_REPORTS_MAX = 20
+
+
+class WriteReports:
+    """Reports in the background, so that a batch never waits for the metastore."""
+
+    def __init__(self, pipeline: str, script: Script, settings: Settings) -> None:
+        self._pipeline, self._script, self._settings = pipeline, script, settings
+        self._writes = {query.name: {write[:2]: write for write in query.writes} for query in script.queries}
+        self._counts = {name: len(writes) for name, writes in self._writes.items()}
+        self._reports = Reports(pipeline)
+
+    def report(self, query: str, seen: Mapping[str, str]) -> None:
+        """`seen` has the write's kind, target, guarantee and reason."""
+        write = (seen["kind"], seen["target"], seen["guarantee"], seen["reason"])
+        writes = self._writes.setdefault(query, {})
+        if writes.get(write[:2]) == write or self._counts.get(query, 0) >= _REPORTS_MAX:
+            return
+        writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
+        log.info("foreachBatch writes", query=query, **seen)
+        script = {**self._script.to_json(), "queries": [{"name": query, "writes": list(map(list, writes.values()))}]}
+        self._reports.put(partial(execute, add_query(self._pipeline, Job(script, ())), self._settings))
+
+    def close(self, timeout_s: float) -> None:
+        """Wait for the reports so far."""
+        self._reports.close(timeout_s)
