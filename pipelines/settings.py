@@ -27,7 +27,9 @@ AT_ONCE: Final = "at-once"
 # What stands before a relative file: one in memory is none.
 _RELATIVE_SQLITE = re.compile(r"^sqlite(\+\w+)?:///(?!/|:memory:|file:|\?|$)")
 # The settings that may hold a login. Any other is printed freely, so it must not.
-_SECRET = frozenset(("kafka", "spark_conf", "metastore_url", "otlp_endpoint", "alertmanager_url", "alert_webhook_url"))
+_SECRET = frozenset(
+    ("kafka", "spark_conf", "sinks", "metastore_url", "otlp_endpoint", "alertmanager_url", "alert_webhook_url")
+)
 # The owners that Dagster accepts.
 _OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
 _JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
@@ -102,6 +104,14 @@ class Settings(BaseSettings):
         {},
         repr=False,
         description="librdkafka settings for every Kafka client, such as `security.protocol` and `sasl.password`.",
+    )
+    sinks: dict[
+        Annotated[str, Field(pattern=r"^[a-z0-9_]{1,100}$")], Annotated[str, AfterValidator(urls.check_sink)]
+    ] = Field(
+        {},
+        repr=False,
+        description="External sinks that SQL pipelines name with `SINK`. Each is `postgresql://user:password@host/database`, "
+        "or `delta+` or `parquet+` followed by `file:///folder` or `s3://bucket/prefix`.",
     )
     state_dir: Path | None = Field(None, description="Directory of the local stores. Default: `<home>/state`.")
     service: Annotated[str, Field(pattern=r"^[a-z0-9_]{1,100}$")] = Field(
@@ -415,6 +425,13 @@ class Settings(BaseSettings):
     def archive_config(self) -> ObjectsConfig | None:
         """Where source topics are archived; None where they are not."""
         return None if self.archive_url == OFF else self._objects(self.archive_url)
+
+    def folder_config(self, url: str, name: str) -> ObjectsConfig:
+        """The folder `name` below a file or S3 URL. Raises `InvalidConfig` for a name that could leave it."""
+        if not re.fullmatch(r"[A-Za-z0-9][\w.=-]*(/[A-Za-z0-9][\w.=-]*)*", name, re.ASCII):
+            hint = "use letters, digits and _ . = - with / between folders, and start each with a letter or digit"
+            raise InvalidConfig("invalid folder name", name=name, hint=hint)
+        return self._objects(f"{url.rstrip('/')}/{name}")
 
     def _objects(self, url: str) -> ObjectsConfig:
         return ObjectsConfig(

@@ -58,6 +58,18 @@ def check_object_storage(url: str) -> str:
     return url
 
 
+def check_sink(url: str) -> str:
+    """A PostgreSQL URL, or a folder or bucket after `delta+` or `parquet+`."""
+    kind, _, folder = url.partition("+")
+    is_folder = kind in ("delta", "parquet") and _OBJECTS.fullmatch(folder) is not None
+    if not is_folder and not (url.startswith(("postgresql://", "postgres://")) and url.count("@") < 2 and _splits(url)):
+        raise ValueError(
+            "expected postgresql://user:password@host/database, or delta+ or parquet+ before file:///folder or "
+            f"s3://bucket/prefix; {ENCODE_HINT}"
+        )
+    return url
+
+
 def check_brokers(servers: str) -> str:
     """A list of Kafka brokers, as librdkafka takes it."""
     if not all(map(_BROKER.fullmatch, re.split(r"[,\s]+", servers))):
