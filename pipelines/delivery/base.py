@@ -65,10 +65,14 @@ def without_secrets(text: str, secrets: Iterable[str] = ()) -> str:
     return _SECRET_PARAMETER.sub(r"\1***", _LOGIN.sub("", text))
 
 
+def error_text(error: BaseException, secrets: Iterable[str] = ()) -> str:
+    """What an error says before any stack trace, without secrets."""
+    text = re.split(r"\n\s+at |\n=== Streaming Query ===", str(error), maxsplit=1)[0]
+    return f"{type(error).__name__}: {without_secrets(text, secrets).strip()[:2000]}"
+
+
 def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:
-    """The error to raise from `error`, with the part of its text that precedes a stack trace."""
+    """The error to raise from `error`."""
     if isinstance(error, SinkFailed):
         return SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
-    text = re.split(r"\n\s+at |\n=== Streaming Query ===", str(error), maxsplit=1)[0]
-    cause = f"{type(error).__name__}: {without_secrets(text, secrets).strip()[:2000]}"
-    return SinkFailed("the sink failed; the batch will be retried", batch=delivery.batch_id, cause=cause)
+    return SinkFailed("the sink failed", batch=delivery.batch_id, cause=error_text(error, secrets))

@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark import Accumulator, AccumulatorParam
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.pandas.types import to_arrow_schema
-from pyspark.sql.types import StructType
+from pyspark.sql.types import StructField, StructType
 
 from pipelines.delivery.base import Delivery
 from pipelines.engine.batch_input import SourcePart
@@ -37,8 +37,16 @@ class DeliveredRows:
     """Reads port 0 of an internal topic as rows of `schema`."""
 
     def __init__(self, session: SparkSession, schema: StructType) -> None:
-        self._schema = schema
-        self._arrow = to_arrow_schema(schema, timezone="UTC")
+        self._names = schema.names
+        # Arrow's Java reader confuses columns of one name. Nested fields are nullable in the topic.
+        is_unique = len(set(schema.names)) == len(schema)
+        self._schema = StructType(
+            [
+                StructField(each.name if is_unique else f"c{number}", nullable.dataType, each.nullable, each.metadata)
+                for number, (each, nullable) in enumerate(zip(schema, schema.toNullable(), strict=True))
+            ]
+        )
+        self._arrow = to_arrow_schema(self._schema, timezone="UTC")
         self._counts = session.sparkContext.accumulator({}, _ByPartition())
 
     def take_count(self) -> int:
@@ -52,16 +60,19 @@ class DeliveredRows:
             batches = list(_rows(delivery.parts, self._arrow, self._counts))
             table = pa.Table.from_batches(batches) if batches else self._arrow.empty_table()
             if table.num_rows <= _LOCAL_ROWS:
-                return session.createDataFrame(table, self._schema)
+                return self._named(session.createDataFrame(table, self._schema))
         tickets = tickets_of(delivery, len(delivery.parts))
         numbers = session.range(0, len(tickets), 1, len(tickets))
         read = partial(_read_numbered, tickets, self._arrow, self._counts)
-        return numbers.mapInArrow(lambda batches: read(batches), self._schema)
+        return self._named(numbers.mapInArrow(lambda batches: read(batches), self._schema))
 
     def of_tickets(self, tickets: DataFrame) -> DataFrame:
         """The rows of a frame whose only column holds values of `tickets_of`."""
         read = partial(_read_tickets, self._arrow, self._counts)
-        return tickets.mapInArrow(lambda batches: read(batches), self._schema)
+        return self._named(tickets.mapInArrow(lambda batches: read(batches), self._schema))
+
+    def _named(self, frame: DataFrame) -> DataFrame:
+        return frame if self._schema.names == self._names else frame.toDF(*self._names)
 
 
 def tickets_of(delivery: Delivery, count: int) -> list[bytes]:

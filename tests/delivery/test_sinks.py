@@ -33,11 +33,11 @@ def test_a_callback_gets_each_batch_with_its_types_whether_small_large_or_empty(
     )
     (rows,), expected, calls = frame.toArrow().to_batches(), frame.collect(), []
     assert (decimal.Decimal("2.50"), datetime.date(2020, 1, 2)) == (expected[0].d, expected[0].day)
-    writer = Writer("foreachBatch", function=lambda df, batch_id: calls.append((batch_id, df.schema, df.collect())))
+    writer = Writer("foreachBatch", function=lambda df, batch_id: calls.append((batch_id, df.dtypes, df.collect())))
     sink = sink_of(session, frame.schema, writer, owner="p/q")
     many = rows.take(pa.array([0] * 6_000))
     assert [1, 0, 12_000] == [sink.write(each) for each in (delivery(7, rows), delivery(8), delivery(9, many, many))]
-    assert [(7, frame.schema, expected), (8, frame.schema, []), (9, frame.schema, expected * 12_000)] == calls
+    assert [(7, frame.dtypes, expected), (8, frame.dtypes, []), (9, frame.dtypes, expected * 12_000)] == calls
 
 
 def test_an_exception_in_a_callback_keeps_its_cause_and_hides_passwords(session):

@@ -25,7 +25,7 @@ class Write:
     format, mode: in lower case. The mode of a write that must create its target is "error".
     options: with their names as given, because JDBC drivers mind the case.
     layout: calls of `partitionBy` and the like, with their JVM arguments.
-    table: the name of a catalog table.
+    table: the name of a catalog table. `is_insert`: the call is `insertInto`.
     plain: makes the write as the function asked for it, with these additional options.
     """
 
@@ -35,6 +35,7 @@ class Write:
     options: dict[str, str] = field(default_factory=dict, repr=False)
     layout: list[tuple[str, tuple[Any, ...]]] = field(default_factory=list)
     table: str | None = None
+    is_insert: bool = False
     plain: Callable[..., None] = field(default=lambda **_options: None, repr=False)
 
     def option(self, name: str) -> str:

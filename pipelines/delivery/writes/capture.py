@@ -124,5 +124,6 @@ class _StandIn:
         if method == "saveAsTable":
             return replace(write, table=arguments[0])
         if method == "insertInto":
-            return replace(write, table=arguments[0], mode="overwrite" if write.mode == "overwrite" else "append")
+            mode = "overwrite" if write.mode == "overwrite" else "append"
+            return replace(write, table=arguments[0], mode=mode, is_insert=True)
         return None

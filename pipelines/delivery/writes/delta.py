@@ -14,6 +14,7 @@ from pipelines.delivery.writes.base import Once, Outcome, Write
 
 _GUARANTEE = Guarantee(EXACTLY_ONCE, "Delta commits the query, the write and the batch id with the rows")
 _USERS_OWN = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
+_SESSION = "spark.databricks.delta.write."
 _REMOVING = ("DELETE", "TRUNCATE", "RESTORE")
 _HISTORY_MAX = 20
 
@@ -21,8 +22,10 @@ _HISTORY_MAX = 20
 def append(write: Write, once: Once) -> Outcome:
     """Append the frame to the table, unless this batch is committed there."""
     conf = write.frame.sparkSession.conf
-    application = write.option("txnappid") or conf.get("spark.databricks.delta.write.txnAppId", None)
-    version = write.option("txnversion") or conf.get("spark.databricks.delta.write.txnVersion", None)
+    application, version = (
+        ("" if write.is_insert else write.option(name.lower())) or conf.get(_SESSION + name, None)
+        for name in ("txnAppId", "txnVersion")
+    )
     if application or version:
         return _with_users_options(write, once, application or "", version or "")
     application = f"rollforward-{once.identity}-{once.write_id}"
@@ -30,13 +33,26 @@ def append(write: Write, once: Once) -> Outcome:
     committed = _committed_version(table, application)
     if committed > once.batch_id:
         raise later_batch_error(once.key, committed)
-    if committed < once.batch_id:
+    if committed < once.batch_id and write.is_insert:
+        _insert(write, application, once.batch_id)
+    elif committed < once.batch_id:
         write.plain(txnAppId=application, txnVersion=str(once.batch_id))
     elif _was_deleted(table, write.frame):
         write.plain()
     else:
         return Outcome(_GUARANTEE, skipped=True)
     return Outcome(_GUARANTEE)
+
+
+def _insert(write: Write, application: str, version: int) -> None:
+    """Delta ignores the options of `insertInto`, but reads the session's. No other write may see those."""
+    session = write.frame.sparkSession
+    java: Any = session._jvm
+    own = session._jsparkSession.cloneSession()
+    own.conf().set(_SESSION + "txnAppId", application)
+    own.conf().set(_SESSION + "txnVersion", str(version))
+    frame = java.org.apache.spark.sql.classic.Dataset.ofRows(own, write.frame._jdf.queryExecution().analyzed())
+    write.writer(DataFrame(frame, session)).insertInto(write.table)
 
 
 def _with_users_options(write: Write, once: Once, application: str, version: str) -> Outcome:
