@@ -75,13 +75,16 @@ def reset(
 
 def _target(to: str | None, at: str | None, offsets: list[str]) -> Target:
     from pipelines.admin.reset import EARLIEST, HISTORY, LATEST, Target
+    from statestore.log.batch_log import slot_of_label
 
     if sum((to is not None, at is not None, bool(offsets))) != 1:
         raise typer.BadParameter("use exactly one of --to, --at and --offset")
     if to not in (None, EARLIEST, LATEST, HISTORY):
         raise typer.BadParameter(f"--to must be {EARLIEST}, {LATEST} or {HISTORY}, not {to}")
     try:
-        found = {int(partition): int(value) for partition, _, value in (text.partition("=") for text in offsets)}
+        found = {
+            slot_of_label(partition): int(value) for partition, _, value in (text.partition("=") for text in offsets)
+        }
     except ValueError:
         raise typer.BadParameter(f"--offset must be PARTITION=OFFSET, not {', '.join(offsets)}") from None
     return Target(to, time_ms(at), found or None)

@@ -14,36 +14,32 @@ Killed before a query's transaction commits, nothing of it is there: `clone` aga
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from pipelines import names
-from pipelines.admin.rewind import chosen, one_by_one, ranges_of, rewrite_of
-from pipelines.deploy import DeployedQuery, deployed_queries, require_unchanged
+from pipelines.admin.rewind import chosen, one_by_one, ranges_of
+from pipelines.admin.stages import StageState, content_of, internal_end, log_of, rewrite_of
+from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
 from pipelines.metastore.embedded import deploy
-from pipelines.plan import Query, plan_hash, query_to_json
-from pipelines.reads.as_of import PastVersion, past_version, require_travel
+from pipelines.plan import Query
+from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.kafka.reader import Reader
 from statestore.layouts.local import is_local
 from statestore.log.batch_log import (
     COPIED,
     COPYING,
     ORIGIN,
     PLAN_PREFIX,
-    BatchesLog,
-    Order,
     Planned,
     Range,
     encode_fields,
 )
-from statestore.store import Entry
 from statestore.timetravel.rewrite import Rewrite
 
 Progress = Callable[[str, str], None]
@@ -74,7 +70,10 @@ def clone(
     tell: Progress = lambda _step, _detail: None,
 ) -> list[Cloned]:
     """Make or finish the clone `name`, stopped. Raises `InvalidInput` or `OutOfReach` where that is not possible."""
-    originals = chosen(row, None, batch)
+    if not row.sql:
+        hint = "deploy the script under another name, with other output topics"
+        raise InvalidInput("a PySpark script cannot be cloned: it names its own sinks", pipeline=row.name, hint=hint)
+    firsts, chains, originals = chosen(row, None, batch), deployed_chains(row), deployed_queries(row)
     if name == row.name:
         raise InvalidInput("a clone needs a different name from its original", pipeline=name)
     _require_apart(originals)
@@ -83,46 +82,61 @@ def clone(
         require_unchanged(original, Admin(settings.kafka_config()))
     if registry.find(name) is None:
         # What an earlier run has copied needs no version any more.
-        for original in originals:
-            _look(original, settings, batch, at_ms, tell)
+        for stages in chains.values():
+            _look(stages, settings, batch, at_ms, tell)
     # A stateless query has a task for each partition of its source, whatever the settings say.
-    tasks = min((each.query.tasks for each in originals if not each.query.stateless), default=settings.tasks)
+    tasks = min((each.stage.tasks for each in originals if not each.stage.stateless), default=settings.tasks)
     made, _ = deploy(row.sql, name, settings.model_copy(update={"tasks": tasks}), registry, origin=row.name)
     reach("clone.deployed")
     copies = deployed_queries(made)
     for original, copy in zip(originals, copies, strict=True):
-        _require_alike(original.query, copy.query)
-    copy_of = dict(zip((original.query.name for original in originals), copies, strict=True))
+        _require_alike(original, copy)
+    copy_of = {copy.stage.name: copy for copy in copies}
 
-    def copied(original: DeployedQuery) -> Cloned:
-        return _Copying(original, copy_of[original.query.name], settings, batch, at_ms, tell).run()
+    def copied(first: DeployedQuery) -> Cloned:
+        stages, done = chains[first.stage.query], list[Cloned]()
+        wanted = _wanted(stages, settings, batch, at_ms)
+        for original in stages:
+            done.append(_Copying(original, copy_of[original.stage.name], settings, *wanted, tell).run())
+            # The first stage may have been copied by an earlier run. The others must have the same batch.
+            wanted = done[0].batch, None
+        return replace(done[-1], keys=sum(each.keys for each in done))
 
-    return one_by_one(originals, copied)
+    return one_by_one(firsts, copied)
 
 
-def _look(original: DeployedQuery, settings: Settings, batch: int | None, at_ms: int | None, tell: Progress) -> None:
+def _wanted(
+    stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None
+) -> tuple[int | None, int | None]:
+    """The batch and the time to ask each stage for."""
+    return (batch, at_ms) if len(stages) == 1 else (common_batch(stages, settings, batch=batch, at_ms=at_ms), None)
+
+
+def _look(
+    stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress
+) -> None:
     """0. Raises what would refuse the query's copy; builds and changes nothing."""
-    with past_version(original, settings, batch=batch, at_ms=at_ms, store=False, tell=tell) as version:
-        _going_on(version, settings)
-        if not original.query.stateless:
-            version.check()
+    batch, at_ms = _wanted(stages, settings, batch, at_ms)
+    for original in stages:
+        with past_version(original, settings, batch=batch, at_ms=at_ms, store=False, tell=tell) as version:
+            _going_on(version, settings, original)
+            if not original.stage.stateless:
+                version.check()
 
 
-def _going_on(version: PastVersion, settings: Settings) -> tuple[tuple[Range, ...], dict[int, Order] | None]:
-    """Where the copy's input goes on, and where each task's stream time stands. Raises where that cannot be told."""
-    query, now = version.deployed.query, version.cut.driver.planned
+def _going_on(version: PastVersion, settings: Settings, copy: DeployedQuery) -> tuple[tuple[Range, ...], StageState]:
+    """Where the copy's input goes on, and its state besides the stores. Raises where that cannot be told."""
+    now, admin = version.cut.driver.planned, Admin(settings.kafka_config())
     if now is None or version.cut.batch < 0:
-        raise InvalidInput("no batch had been committed at that point", query=query.name)
-    if query.stateless:
-        # No store is built that would be refused.
-        version.cut.require_known()
-    ranges = ranges_of(version, now, Admin(settings.kafka_config()))
-    return ranges, version.cut.orders() if query.in_record_order else None
+        raise InvalidInput("no batch had been committed at that point", query=copy.stage.query)
+    state = StageState.of(version, settings)
+    ranges = internal_end(copy, admin) if copy.stage.upstream else ranges_of(version, now, admin)
+    return ranges, state
 
 
 @dataclass(frozen=True)
 class _Copying:
-    """One query of the original on its way to the clone's `copy`."""
+    """One stage of the original on its way to the clone's `copy`."""
 
     original: DeployedQuery
     copy: DeployedQuery
@@ -133,7 +147,7 @@ class _Copying:
 
     def run(self) -> Cloned:
         """Make the copy, or find it made."""
-        log = BatchesLog(Reader(self.settings.kafka_config()), self.copy.batches_topic, tasks=self.copy.query.tasks)
+        log = log_of(self.copy, self.settings)
         # A copy that somebody has tried to start has a log without a mark as well.
         is_ours = self.copy.origin == self.original.pipeline
         if log.is_marked(ORIGIN) is False and not is_ours:
@@ -143,7 +157,7 @@ class _Copying:
             rewrite.take()
             before = log.driver_log()
             if before.origin.get("state") == COPIED and before.origin["pipeline"] == self.original.pipeline:
-                return Cloned(self.copy.query.name, before.origin["batch"], before.origin["keys"], copied_now=False)
+                return Cloned(self.copy.stage.query, before.origin["batch"], before.origin["keys"], copied_now=False)
             if before.planned is not None:
                 raise self._taken()
             with past_version(
@@ -156,11 +170,11 @@ class _Copying:
         return InvalidInput("another pipeline already has this name", pipeline=self.copy.pipeline, hint=hint)
 
     def _write(self, rewrite: Rewrite, version: PastVersion) -> Cloned:
-        query, batch = self.copy.query, version.cut.batch
-        ranges, orders = _going_on(version, self.settings)
-        keys = sum(not is_local(key) for content in self._content(version).values() for key, _ in content)
+        stage, batch = self.copy.stage, version.cut.batch
+        ranges, state = _going_on(version, self.settings, self.copy)
+        keys = sum(not is_local(key) for content in content_of(version, stage.tasks).values() for key, _ in content)
         origin = {"pipeline": self.original.pipeline, "batch": batch, "keys": keys}
-        self.tell(query.name, "taking ownership of its tasks")
+        self.tell(stage.query, "taking ownership of its tasks")
         if rewrite.own({ORIGIN: encode_fields(state=COPYING, **origin)}).planned is not None:
             raise InvalidInput(
                 "the clone was started before it was complete",
@@ -168,27 +182,27 @@ class _Copying:
                 hint="drop the clone and clone again",
             )
         reach("clone.marked")
-        self.tell(query.name, f"copying {keys:,} keys")
-        plan = plan_hash(query)
+        self.tell(stage.query, f"copying {keys:,} keys")
         records = {
             ORIGIN: encode_fields(state=COPIED, **origin),
-            PLAN_PREFIX + plan.encode(): query_to_json(query).encode(),
+            PLAN_PREFIX + stage.fingerprint.encode(): stage.text.encode(),
         }
-        group = names.group(self.copy.pipeline, query.name)
-        rewrite.commit(self._content(version), Planned(batch, plan, ranges), records, group, orders=orders)
-        return Cloned(query.name, batch, keys, copied_now=True)
-
-    def _content(self, version: PastVersion) -> dict[int, Iterator[Entry]]:
-        """Each task's entries, by its number. A stateless query has none, and nothing is built of it."""
-        if self.copy.query.stateless:
-            return {number: iter(()) for number in range(self.copy.query.tasks)}
-        return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
+        planned = Planned(batch, stage.fingerprint, ranges)
+        state.commit(rewrite, self.copy, content_of(version, stage.tasks), planned, records)
+        return Cloned(stage.query, batch, keys, copied_now=True)
 
 
-def _require_apart(queries: Sequence[DeployedQuery]) -> None:
+def _require_apart(stages: Sequence[DeployedQuery]) -> None:
     """A clone's result topics begin empty: a query that reads one would miss what came before."""
-    results = {deployed.query.output_topic for deployed in queries}
-    readers = [deployed.query.name for deployed in queries if deployed.query.source.topic in results]
+    plans = [deployed.stage for deployed in stages]
+    if external := [stage.query for stage in plans if not stage.output.topic]:
+        raise InvalidInput(
+            "a pipeline with an external sink cannot be cloned: both would write to it",
+            queries=", ".join(external),
+            hint="deploy the statements under another name, with another sink",
+        )
+    results = {stage.output.topic for stage in plans if not stage.output.internal}
+    readers = [stage.query for stage in plans if any(source.topic in results for source in stage.inputs)]
     if readers:
         raise InvalidInput(
             "queries that read each other's results cannot be cloned",
@@ -197,8 +211,23 @@ def _require_apart(queries: Sequence[DeployedQuery]) -> None:
         )
 
 
-def _require_alike(original: Query, copy: Query) -> None:
+def _require_alike(original: DeployedQuery, copy: DeployedQuery) -> None:
     """The statements of a pipeline are kept, but what they were resolved with may have changed since."""
+    if original.sql is not None and copy.sql is not None:
+        different = _differences(original.sql, copy.sql)
+    else:
+        fields = ["name", "kind", "tasks", "stores", "state_schema", *([] if copy.stage.upstream else ["inputs"])]
+        different = [name for name in fields if getattr(original.stage, name) != getattr(copy.stage, name)]
+    if different:
+        raise InvalidInput(
+            "the clone's plan differs from the original's",
+            query=original.stage.query,
+            differs=", ".join(different),
+            hint="drop the clone",
+        )
+
+
+def _differences(original: Query, copy: Query) -> list[str]:
     fields = (
         "name",
         "tasks",
@@ -213,11 +242,4 @@ def _require_alike(original: Query, copy: Query) -> None:
     )
     # A stateless copy has more tasks if the source has gained partitions, and no state that depends on their number.
     compared = [name for name in fields if name != "tasks" or not original.stateless]
-    different = [name for name in compared if getattr(original, name) != getattr(copy, name)]
-    if different:
-        raise InvalidInput(
-            "the clone's plan differs from the original's",
-            query=original.name,
-            differs=", ".join(different),
-            hint="drop the clone",
-        )
+    return [name for name in compared if getattr(original, name) != getattr(copy, name)]

@@ -6,27 +6,28 @@
                tasks' positions at a new batch before any stream time, that batch as planned and done, the input's offsets
 
 Killed before the transaction has committed nothing has changed, and the same reset can be run again; after it everything
-has. Batch numbers only grow, and nothing in Kafka is unmade.
+has. Batch numbers only grow, and nothing in Kafka is unmade. For a query of several stages see `stages.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from contextlib import closing
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from pipelines import names
-from pipelines.admin.rewind import require_no_reader, rewrite_of
+from pipelines.admin.rewind import require_no_reader
+from pipelines.admin.stages import QueryRewrite, log_of, stages_of
 from pipelines.deploy import DeployedQuery, require_unchanged
-from pipelines.plan import plan_hash
 from pipelines.registry import Registry
 from pipelines.settings import Settings
 from pipelines.sources.archive import archived_spans
+from pipelines.sources.inputs import of_input
 from statestore.config import ObjectsConfig
-from statestore.errors import InvalidConfig, InvalidInput, Unavailable, Unrecoverable
+from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
 from statestore.kafka.admin import Admin, Topic
-from statestore.kafka.reader import Reader
-from statestore.log.batch_log import BatchesLog, Planned, Range
+from statestore.log.batch_log import Planned, Range, slot_label, split_slot
 
 Progress = Callable[[str, str], None]
 EARLIEST, LATEST, HISTORY = "earliest", "latest", "history"
@@ -35,7 +36,7 @@ EARLIEST, LATEST, HISTORY = "earliest", "latest", "history"
 @dataclass(frozen=True)
 class Target:
     """Where the input shall begin: `earliest` or `latest` in Kafka, `history` for the first record of the archive, a time
-    in ms, or offsets by partition; partitions that are not named at the earliest."""
+    in ms, or offsets by slot; partitions that are not named at the earliest."""
 
     edge: str | None = None
     at_ms: int | None = None
@@ -44,7 +45,7 @@ class Target:
 
 @dataclass(frozen=True)
 class WasReset:
-    """A query's reset. `offsets` are where its input begins by partition; `as_batch` is None for a dry run.
+    """A query's reset. `offsets` are where its input begins, by `slot_label`; `as_batch` is None for a dry run.
 
     `again` counts the offsets that it reads a second time, `skipped` those that it does not read at all.
     """
@@ -75,55 +76,72 @@ def reset(
 
     Raises `InvalidInput` where that is not possible.
     """
-    query, kafka = deployed.query, settings.kafka_config()
+    stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
+    first, name = stages[0], deployed.stage.query
     if not settings.transactions:
-        raise InvalidInput("a query without transactions cannot be reset", query=query.name)
-    admin = Admin(kafka)
-    require_unchanged(deployed, admin)
-    require_no_reader(
-        deployed, registry, hint="stop and drop the downstream queries, then deploy them again afterwards"
-    )
-    topic = _source(query.source.topic, admin)
-    offsets = target_offsets(topic, target, admin, settings.archive_config())
-    log = BatchesLog(Reader(kafka), deployed.batches_topic, tasks=query.tasks)
+        raise InvalidInput("a query without transactions cannot be reset", query=name)
+    for each in stages:
+        require_unchanged(each, admin)
+    hint = "stop and drop the downstream queries, then deploy them again afterwards"
+    require_no_reader(stages[-1], registry, hint=hint)
+    ranges = _target_ranges(first, target, admin, settings.archive_config())
     if dry_run:
-        before = log.driver_log(uncommitted=True).planned
-        _require_possible(deployed, before, topic, only_new=only_new)
-        return _result(query.name, None, before, topic, offsets, None)
-    rewrite = rewrite_of(deployed, settings)
-    try:
+        before = log_of(first, settings).driver_log(uncommitted=True).planned
+        _require_possible(first, before, ranges, only_new=only_new)
+        return _result(name, None, before, ranges, None)
+    with closing(QueryRewrite(stages, settings)) as rewrite:
         rewrite.take()
-        before = log.driver_log().planned
-        _require_possible(deployed, before, topic, only_new=only_new)
-        tell(query.name, "taking ownership of its tasks")
-        if rewrite.own({}).planned != before:
-            raise Unavailable(
-                "pipeline processed another batch during the reset",
-                query=query.name,
-                hint="stop the pipeline and try again",
+        before, batch = rewrite.before[0], rewrite.batch
+        _require_possible(first, before, ranges, only_new=only_new)
+        tell(name, "taking ownership of its tasks")
+        rewrite.own("reset")
+        planned = Planned(batch, first.stage.fingerprint, ranges, floor=batch, cut=0 if before is None else before.cut)
+        tell(name, "emptying its stores")
+        deleted = 0
+        for number, of_stage, its_plan in rewrite.last_first(planned):
+            stage, sql = stages[number].stage, stages[number].sql
+            written = of_stage.empty(
+                its_plan,
+                names.group(deployed.pipeline, stage.name),
+                results=not stage.stateless and bool(stage.output.topic) and not stage.output.internal,
+                in_record_order=sql is not None and sql.in_record_order,
             )
-        ranges = tuple(Range(topic.name, topic.topic_id, p, at, at) for p, at in sorted(offsets.items()))
-        batch = 0 if before is None else before.batch + 1
-        planned = Planned(batch, plan_hash(query), ranges, floor=batch, cut=0 if before is None else before.cut)
-        tell(query.name, "emptying its stores")
-        group = names.group(deployed.pipeline, query.name)
-        written = rewrite.empty(planned, group, results=not query.stateless, in_record_order=query.in_record_order)
-    finally:
-        rewrite.close()
-    return _result(query.name, planned.batch, before, topic, offsets, sum(one.deletes for one in written))
+            deleted += sum(one.deletes for one in written)
+    return _result(name, batch, before, ranges, deleted)
 
 
-def _require_possible(deployed: DeployedQuery, before: Planned | None, topic: Topic, *, only_new: bool) -> None:
+def _target_ranges(
+    first: DeployedQuery, target: Target, admin: Admin, archive: ObjectsConfig | None
+) -> tuple[Range, ...]:
+    """Empty ranges at the offsets that are meant, in all inputs."""
+    inputs, ranges = first.stage.inputs, []
+    for slot in target.offsets or ():
+        if not 0 <= split_slot(slot)[0] < len(inputs):
+            known = ", ".join(f"{number}: {source.topic}" for number, source in enumerate(inputs))
+            raise InvalidInput("query has no such input", query=first.stage.query, at=slot_label(slot), inputs=known)
+    for number, source in enumerate(inputs):
+        topic = _source(source.topic, admin)
+        mine = replace(target, offsets=of_input(target.offsets or {}, number))
+        offsets = target_offsets(topic, mine, admin, archive)
+        ranges += [Range(topic.name, topic.topic_id, p, at, at, number) for p, at in sorted(offsets.items())]
+    return tuple(ranges)
+
+
+def _require_possible(
+    deployed: DeployedQuery, before: Planned | None, ranges: tuple[Range, ...], *, only_new: bool
+) -> None:
     """Refuses what a dry run shall refuse as well. A query that was reset or bootstrapped and never ran since is new, too."""
-    if before is not None and {r.topic_id for r in before.ranges} - {topic.topic_id}:
-        raise Unrecoverable(
-            "source topic was deleted and recreated, so the stored offsets are no longer valid", topic=topic.name
-        )
+    present = {r.topic_id for r in ranges}
+    for r in () if before is None else before.ranges:
+        if r.topic_id not in present:
+            raise Unrecoverable(
+                "source topic was deleted and recreated, so the stored offsets are no longer valid", topic=r.topic
+            )
     if only_new and before is not None and (before.batch > 0 or any(r.end > r.start for r in before.ranges)):
         raise InvalidInput(
             "query has already processed records",
             pipeline=deployed.pipeline,
-            query=deployed.query.name,
+            query=deployed.stage.query,
             batch=before.batch,
             hint=f"to start over with the full history, run `rollforward reset {deployed.pipeline} --to {HISTORY}`",
         )
@@ -169,9 +187,9 @@ def _first_archived(topic: Topic, begins: dict[int, int], archive: ObjectsConfig
 
 
 def _result(
-    query: str, batch: int | None, before: Planned | None, topic: Topic, offsets: dict[int, int], deleted: int | None
+    query: str, batch: int | None, before: Planned | None, ranges: tuple[Range, ...], deleted: int | None
 ) -> WasReset:
-    stood = {} if before is None else {r.partition: r.end for r in before.ranges if r.topic_id == topic.topic_id}
-    moved = [offset - stood.get(partition, 0) for partition, offset in offsets.items()]
+    stood = {} if before is None else {r.slot: r.end for r in before.ranges}
+    moved = [r.start - stood.get(r.slot, 0) for r in ranges]
     again, skipped = -sum(m for m in moved if m < 0), sum(m for m in moved if m > 0)
-    return WasReset(query, batch, {str(p): at for p, at in sorted(offsets.items())}, again, skipped, deleted)
+    return WasReset(query, batch, {slot_label(r.slot): r.start for r in ranges}, again, skipped, deleted)

@@ -9,26 +9,27 @@ reads again, so its newest result there is written again as well. Until it has, 
 Therefore a query is not brought back when another one reads its results, when records to be read again are gone,
 when they could come to the store in another way than before (`require_rewritable`), or when results came since that
 no record behind the batch writes again (`_require_results_again`).
+
+A script's query is rewound without that promise about its results: as after restoring an older Spark checkpoint, the
+results since the batch stay where they are and are written again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
-from pipelines import names
-from pipelines.deploy import DeployedQuery, deployed_queries, require_unchanged
-from pipelines.plan import ON_COMMIT, Query, plan_hash
-from pipelines.reads.as_of import PastVersion, past_version, require_travel
+from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
+from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
+from pipelines.plan import ON_COMMIT, Query
+from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
-from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
+from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import Planned, Range
-from statestore.snapshots.service import Snapshots
-from statestore.timetravel.rewrite import Rewrite
+from statestore.log.batch_log import Planned, Range, slot_of
 
 Progress = Callable[[str, str], None]
 Done = TypeVar("Done")
@@ -54,10 +55,12 @@ class Rewound:
 
 
 def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> list[DeployedQuery]:
-    """The queries meant: one by its name, or all; a batch number means one query's. Raises `InvalidInput`."""
-    queries = deployed_queries(row)
-    found = [deployed for deployed in queries if query in (None, deployed.query.name)]
-    known = ", ".join(deployed.query.name for deployed in queries)
+    """The first stage of the queries meant: one by name, or all. A batch number needs one. Raises `InvalidInput`."""
+    chains = deployed_chains(row)
+    if not chains:
+        raise InvalidInput("pipeline has no query that keeps its state in Rollforward's stores", pipeline=row.name)
+    found = [stages[0] for name, stages in chains.items() if query in (None, name)]
+    known = ", ".join(chains)
     if not found:
         raise InvalidInput("pipeline has no such query", query=query, queries=known)
     if batch is not None and len(found) > 1:
@@ -78,7 +81,7 @@ def one_by_one(queries: Sequence[DeployedQuery], work: Callable[[DeployedQuery],
         except RollforwardError as error:
             if not done:
                 raise
-            names_done = ", ".join(each.query.name for each in queries[: len(done)])
+            names_done = ", ".join(each.stage.query for each in queries[: len(done)])
             fields = {**error.fields, "queries_done": names_done}
             raise type(error)(error.message, hint=error.hint, **fields) from error
     return done
@@ -95,44 +98,49 @@ def rewind(
     tell: Progress = lambda _step, _detail: None,
 ) -> Rewound:
     """Bring a stopped pipeline's query back. Raises `InvalidInput` or `OutOfReach` where that is not possible."""
-    require_travel(deployed, settings)
-    admin = Admin(settings.kafka_config())
-    require_unchanged(deployed, admin)
-    require_rewritable(deployed.query, source_partitions=_partitions(deployed.query.source.topic, admin))
-    require_no_reader(deployed, registry, hint="clone the pipeline at that batch instead")
+    stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
+    first, name = stages[0], deployed.stage.query
+    for each in stages:
+        require_travel(each, settings, store=each.sql is not None)
+        require_unchanged(each, admin)
+    if first.sql is not None:
+        require_rewritable(first.sql, source_partitions=_partitions(first.sql.source.topic, admin))
+    elif registry.pipeline(first.pipeline).sql:
+        raise _not_rewritable(name, "replay may interleave its sources differently, and leave stale results")
+    require_no_reader(stages[-1], registry, hint="clone the pipeline at that batch instead")
     with ExitStack() as stack:
-        rewrite = None
+        rewrite = stack.enter_context(closing(QueryRewrite(stages, settings)))
         if not dry_run:
-            rewrite = rewrite_of(deployed, settings)
-            stack.callback(rewrite.close)
             rewrite.take()
-        version = stack.enter_context(past_version(deployed, settings, batch=batch, at_ms=at_ms, tell=tell))
-        now = version.cut.driver.planned
+        if len(stages) > 1:
+            batch, at_ms = common_batch(stages, settings, batch=batch, at_ms=at_ms), None
+        versions = [
+            stack.enter_context(past_version(each, settings, batch=batch, at_ms=at_ms, store=False, tell=tell))
+            for each in stages
+        ]
+        now, batch = versions[0].cut.driver.planned, versions[0].cut.batch
         if now is None:
-            raise InvalidInput("no batch has been committed yet", query=deployed.query.name)
-        ranges = ranges_of(version, now, admin)
-        _require_results_again(version, now, ranges)
-        ends = {r.partition: r.end for r in ranges}
-        again = sum(r.end - ends.get(r.partition, 0) for r in now.ranges)
-        orders = version.cut.orders() if deployed.query.in_record_order else None
-        if rewrite is None:
-            version.check()
-            return Rewound(deployed.query.name, version.cut.batch, None, again)
+            raise InvalidInput("no batch has been committed yet", query=name)
+        ranges = ranges_of(versions[0], now, admin)
+        _require_results_again(versions[0], now, ranges)
+        ends = {r.slot: r.end for r in ranges}
+        again = sum(r.end - ends.get(r.slot, 0) for r in now.ranges)
+        states = [StageState.of(version, settings) for version in versions]
+        if dry_run:
+            for version in versions:
+                if not version.deployed.stage.stateless:
+                    version.check()
+            return Rewound(name, batch, None, again)
         # All of it is built before the tasks are owned: what cannot be had changes nothing.
-        entries = {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
-        planned = Planned(now.batch + 1, plan_hash(deployed.query), ranges, floor=now.floor_behind, cut=now.cut)
-        tell(deployed.query.name, "taking ownership of its tasks")
-        if rewrite.own({}).planned != now:
-            raise Unavailable(
-                "pipeline processed another batch during the rewind",
-                query=deployed.query.name,
-                hint="stop the pipeline and try again",
-            )
-        tell(deployed.query.name, "writing the changed keys")
-        group = names.group(deployed.pipeline, deployed.query.name)
-        written = rewrite.commit(entries, planned, {}, group, orders=orders)
-        puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
-        return Rewound(deployed.query.name, version.cut.batch, planned.batch, again, puts, deletes)
+        contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
+        planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.floor_behind, cut=now.cut)
+        tell(name, "taking ownership of its tasks")
+        rewrite.own("rewind")
+        tell(name, "writing the changed keys")
+        written = []
+        for number, of_stage, its_plan in rewrite.last_first(planned):
+            written += states[number].commit(of_stage, stages[number], contents[number], its_plan, {})
+        return Rewound(name, batch, planned.batch, again, sum(w.puts for w in written), sum(w.deletes for w in written))
 
 
 def require_rewritable(query: Query, *, source_partitions: int) -> None:
@@ -151,25 +159,25 @@ def require_rewritable(query: Query, *, source_partitions: int) -> None:
     elif source_partitions > 1 and query.having is not None:
         why = "replay may interleave the source partitions differently, which changes the results that pass HAVING"
     if why:
-        raise InvalidInput(
-            "query cannot be rewound",
-            query=query.name,
-            reason=why,
-            hint="clone the pipeline at that batch instead",
-        )
+        raise _not_rewritable(query.name, why)
+
+
+def _not_rewritable(query: str, why: str) -> InvalidInput:
+    hint = "clone the pipeline at that batch instead"
+    return InvalidInput("query cannot be rewound", query=query, reason=why, hint=hint)
 
 
 def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Range, ...]) -> None:
     """Raises `InvalidInput` where the result topic has results that no record behind the batch writes again."""
-    why, stands = "", {r.partition: r.end for r in now.ranges}
+    why, stands = "", {r.slot: r.end for r in now.ranges}
     if version.cut.batch < now.floor_behind:
         why = f"batch {now.floor_behind} was a reset or a backfill, and replay would not reproduce its results"
-    elif any(r.end > stands.get(r.partition, 0) for r in ranges):
+    elif any(r.end > stands.get(r.slot, 0) for r in ranges):
         why = "the query was rewound earlier and has not caught up with that batch yet"
     if why:
         raise InvalidInput(
             "query cannot be rewound to this batch",
-            query=version.deployed.query.name,
+            query=version.deployed.stage.query,
             batch=version.cut.batch,
             reason=why,
             hint="clone the pipeline at that batch instead",
@@ -182,30 +190,18 @@ def _partitions(topic: str, admin: Admin) -> int:
     return 0 if found is None else found.partitions
 
 
-def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
-    """What makes another version of the query the committed one."""
-    snapshots = settings.snapshot_config()
-    return Rewrite(
-        settings.kafka_config(),
-        names.driver_id(deployed.pipeline, deployed.query.name),
-        deployed.task_specs(settings.states),
-        plan=plan_hash(deployed.query),
-        snapshots=None if snapshots is None else Snapshots(snapshots),
-    )
-
-
 def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str) -> None:
     """Raises `InvalidInput` if another query reads this one's results, which would come to it a second time."""
     readers = [
-        f"{row.name}.{other.query.name}"
+        f"{row.name}.{other.stage.query}"
         for row in registry.pipelines()
         for other in deployed_queries(row)
-        if other.query.source.topic == deployed.query.output_topic
+        if any(source.topic == deployed.stage.output.topic for source in other.stage.inputs)
     ]
     if readers:
         raise InvalidInput(
             "downstream queries would read the results twice",
-            query=deployed.query.name,
+            query=deployed.stage.query,
             readers=", ".join(readers),
             hint=hint,
         )
@@ -213,14 +209,19 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
 
 def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, ...]:
     """Where the input goes on: all of it must still be there, and be what it was. Raises `InvalidInput` or `Unrecoverable`."""
-    source = version.deployed.query.source.topic
+    inputs = enumerate(version.deployed.stage.inputs)
+    return tuple(r for number, source in inputs for r in _input_ranges(version, now, admin, number, source.topic))
+
+
+def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int, source: str) -> tuple[Range, ...]:
     found = admin.describe([source]).get(source)
-    recorded = {r.topic_id for r in now.ranges}
+    recorded = {r.topic_id for r in now.ranges if r.input == number}
     if found is None or recorded != {found.topic_id}:
         raise Unrecoverable(
             "source topic is missing or was recreated, so the stored offsets are no longer valid", topic=source
         )
-    ends = {int(partition): end for partition, end in version.cut.ends().items()}
+    by_slot = version.cut.ends()
+    ends = {p: by_slot.get(str(slot_of(number, p)), 0) for p in range(found.partitions)}
     if version.cut.recorded() < now.cut:
         raise InvalidInput(
             "source topic was truncated after this batch, so the batch's offsets are no longer valid",
@@ -241,4 +242,4 @@ def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, 
             first=begin,
         )
     # A partition that came later begins at 0, as it did.
-    return tuple(Range(source, found.topic_id, p, ends.get(p, 0), ends.get(p, 0)) for p in sorted(begins))
+    return tuple(Range(source, found.topic_id, p, ends[p], ends[p], number) for p in sorted(begins))

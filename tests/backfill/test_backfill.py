@@ -17,7 +17,7 @@ from ops.dagster.backfill import CHECK, backfill_assets
 from ops.dagster.deployed import read_deployed
 from ops.environment import driver_environment
 from pipelines import names
-from pipelines.admin.rewind import rewrite_of
+from pipelines.admin.stages import rewrite_of
 from pipelines.deploy import deployed_queries
 from pipelines.plan import plan_hash
 from pipelines.reads.as_of import past_version

@@ -1,0 +1,153 @@
+"""Rewrites all stages of a query as one new batch.
+
+Each stage is one Kafka transaction, and the last stage goes first. If the command is killed in between, a later stage is
+ahead of the one before it. The driver rejects that, so the query cannot run until the command has been run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from pipelines import names
+from pipelines.deploy import DeployedQuery, deployed_chains
+from pipelines.reads.as_of import PastVersion
+from pipelines.registry import Registry
+from pipelines.settings import Settings
+from statestore.errors import Unavailable, Unrecoverable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import DONE, BatchesLog, Done, Order, Planned, Range, encode
+from statestore.snapshots.service import Snapshots
+from statestore.store import Entry
+from statestore.timetravel.rewrite import Rewrite, Rewritten
+from statestore.timetravel.task_version import OutOfReach
+
+
+def stages_of(deployed: DeployedQuery, registry: Registry) -> list[DeployedQuery]:
+    """All stages of the query that this one belongs to."""
+    if not deployed.stage.upstream and not deployed.stage.output.internal:
+        return [deployed]
+    return deployed_chains(registry.pipeline(deployed.pipeline))[deployed.stage.query]
+
+
+def log_of(deployed: DeployedQuery, settings: Settings) -> BatchesLog:
+    """The stage's batch log."""
+    return BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.stage.tasks)
+
+
+def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
+    """What makes another version of the stage the committed one."""
+    snapshots = settings.snapshot_config()
+    return Rewrite(
+        settings.kafka_config(),
+        names.driver_id(deployed.pipeline, deployed.stage.name),
+        deployed.task_specs(settings.states),
+        plan=deployed.stage.fingerprint,
+        snapshots=None if snapshots is None else Snapshots(snapshots),
+    )
+
+
+def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
+    """Empty ranges at the end of the internal topic that a later stage reads."""
+    (name,) = (source.topic for source in deployed.stage.inputs)
+    topic = admin.describe([name]).get(name)
+    if topic is None:
+        raise Unrecoverable("topic is missing", topic=name, hint="deploy the pipeline under another name")
+    ends = admin.ends(name, partitions=topic.partitions)
+    return tuple(Range(name, topic.topic_id, partition, end, end) for partition, end in sorted(ends.items()))
+
+
+@dataclass(frozen=True)
+class StageState:
+    """What a stage had after a past batch besides its stores: by task, stream times and notes; and its clock's progress."""
+
+    orders: dict[int, Order] | None = None
+    notes: dict[int, dict[str, int]] = field(default_factory=dict)
+    progress: dict[str, int] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, version: PastVersion, settings: Settings) -> StageState:
+        """Raises `OutOfReach` if it is no longer known."""
+        deployed, cut = version.deployed, version.cut
+        if deployed.stage.stateless:
+            # No store is built that would tell.
+            cut.require_known()
+        if deployed.sql is not None:
+            orders = cut.orders() if deployed.sql.in_record_order else None
+        else:
+            orders = {task: order for task in range(deployed.stage.tasks) if (order := cut.order(task)) is not None}
+        done: Done | None = cut.driver.finished
+        if done is not None and done.batch != cut.batch and done.progress:
+            done = log_of(deployed, settings).done_record(cut.batch)
+        if done is None:
+            hint = "choose a more recent batch; watermarks are kept until Kafka compacts the batches topic"
+            raise OutOfReach("the watermark at this batch is no longer known", batch=cut.batch, hint=hint)
+        return cls(orders, cut.notes(), done.progress)
+
+    def commit(
+        self,
+        rewrite: Rewrite,
+        deployed: DeployedQuery,
+        content: Mapping[int, Iterator[Entry]],
+        planned: Planned,
+        records: Mapping[bytes, bytes],
+    ) -> list[Rewritten]:
+        """Commit this state and the stores' `content` as the batch `planned`."""
+        records = {**records, DONE: encode(Done(planned.batch, self.progress))}
+        group = names.group(deployed.pipeline, deployed.stage.name)
+        return rewrite.commit(content, planned, records, group, orders=self.orders, notes=self.notes)
+
+
+def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
+    """Each task's entries, by number. A stateless stage has none, whatever its number of `tasks`."""
+    if version.deployed.stage.stateless:
+        return {number: iter(()) for number in range(tasks)}
+    return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
+
+
+class QueryRewrite:
+    """Takes the transactional ids of all stages' drivers. `before` is each stage's newest planned batch."""
+
+    def __init__(self, stages: Sequence[DeployedQuery], settings: Settings) -> None:
+        self.before: list[Planned | None] = []
+        self._stages, self._settings = stages, settings
+        self._rewrites: list[Rewrite] = []
+
+    def take(self) -> None:
+        """Do it before anything is looked up in the stages' logs."""
+        for deployed in self._stages:
+            self._rewrites.append(rewrite_of(deployed, self._settings))
+            self._rewrites[-1].take()
+            self.before.append(log_of(deployed, self._settings).driver_log().planned)
+
+    def own(self, command: str) -> None:
+        """Fence all drivers and tasks. Raises `Unavailable` if a batch was planned since `take`."""
+        for deployed, rewrite, before in zip(self._stages, self._rewrites, self.before, strict=True):
+            if rewrite.own({}).planned != before:
+                raise Unavailable(
+                    f"pipeline processed another batch during the {command}",
+                    query=deployed.stage.query,
+                    hint="stop the pipeline and try again",
+                )
+
+    @property
+    def batch(self) -> int:
+        """The number of the new batch."""
+        return 1 + max(-1 if planned is None else planned.batch for planned in self.before)
+
+    def last_first(self, first: Planned) -> Iterator[tuple[int, Rewrite, Planned]]:
+        """Each stage's position in the query, its rewrite and its new batch, in the order in which to commit them."""
+        admin = Admin(self._settings.kafka_config())
+        for number in range(len(self._stages) - 1, 0, -1):
+            deployed = self._stages[number]
+            ranges = internal_end(deployed, admin)
+            yield number, self._rewrites[number], replace(first, plan=deployed.stage.fingerprint, ranges=ranges)
+            reach("rewrite.between-stages")
+        yield 0, self._rewrites[0], first
+
+    def close(self) -> None:
+        """Release the ids and the tasks' folders."""
+        for rewrite in self._rewrites:
+            rewrite.close()

@@ -1,0 +1,132 @@
+"""Reset, rewind and the commands that only look, on a script's query with two inputs and two stages."""
+
+import pytest
+
+from ops.archive import source_topics
+from ops.backfill import periods_of
+from ops.doctor.kafka import pipelines as doctor_findings
+from ops.health import table_findings
+from ops.past import rewind_all
+from ops.recovery_plans import plans_of
+from ops.reset import reset_all
+from ops.verification import verify_pipeline
+from pipelines.admin import clone as clone_module
+from pipelines.admin.reset import Target
+from pipelines.deploy import deployed_queries
+from pipelines.engine.runners import ProgramRunner
+from pipelines.metastore.drift import find_drift
+from pipelines.metastore.embedded import execute, metastore
+from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
+from pipelines.registry import BatchRow, Registry
+from statestore import failpoints
+from statestore.errors import InvalidInput, InvariantBroken
+from statestore.log.batch_log import slot_of
+from tests.support.chains import ChainWorld, Killed, services_of, two_stages
+
+
+def quiet(*_):
+    pass
+
+
+class Deployed(ChainWorld):
+    def deploy_as(self, name):
+        stages = two_stages(name, self.sources, f"{name}-out")
+        query = {"name": "q", "topic": f"{name}-out", "topics": self.sources}
+        script = {"file": "job.py", "code": "0" * 64, "packages": [], "queries": [query]}
+        execute(deploy_job(name, Job(script, tuple(stage for stage, _ in stages))), self.settings)
+        row = self.registry.pipeline(name)
+        runners = [ProgramRunner(stage, program) for stage, program in stages]
+        return row, list(zip(deployed_queries(row), runners, strict=True))
+
+    def release_stores(self):
+        self.services.servers.close()
+        self.services = services_of(self.settings, self.name)
+
+    def batch(self, first, second):
+        self.send(first)
+        self.send(second, source=1)
+        self.run()
+
+    def seen(self):
+        return sum(task["notes"].get("seen", 0) for task in self.services.servers.figures("q"))
+
+
+@pytest.fixture
+def world(settings, unique, monkeypatch):
+    found = Deployed(settings, unique, monkeypatch)
+    found.registry = Registry(settings.metastore)
+    found.row, found.stages = found.deploy_as(unique)
+    found.batch("a a", "a")
+    found.batch("a", "b b")
+    yield found
+    found.close()
+    found.registry.close()
+
+
+def test_an_interrupted_reset_stops_the_query_until_it_is_repeated(world):
+    world.release_stores()
+    arguments = world.registry, world.settings, world.name, "q", Target(offsets={slot_of(1, 0): 2})
+    failpoints.arm(world.points, "rewrite.between-stages")
+    with pytest.raises(Killed):
+        reset_all(*arguments, dry_run=False)
+    with pytest.raises(InvariantBroken, match=r"out of step.*run it again"):
+        world.run()
+    world.release_stores()
+    (done,) = reset_all(*arguments, dry_run=False)
+    assert ("q", {"0": 0, "1": 0, "1:0": 2, "1:1": 0}, 4) == (done.query, done.offsets, done.again)
+    world.run()
+    assert (["a=3", "a=3", "a=4", "b=1", "b=2"], 4) == (world.results(), world.seen())
+
+
+@pytest.mark.full
+def test_a_rewind_restores_the_stores_notes_and_offsets_of_all_stages(world):
+    world.release_stores()
+    (done,) = rewind_all(
+        world.registry, world.settings, world.name, None, batch=0, at_ms=None, dry_run=False, tell=quiet
+    )
+    assert (0, 2, 3) == (done.batch, done.as_batch, done.offsets_again)
+    world.run()
+    assert (["a=3", "a=4", "a=4", "b=2", "b=2"], 6) == (world.results(), world.seen())
+
+
+@pytest.mark.full
+def test_a_clone_has_one_batch_in_all_stages_though_it_was_interrupted(world, monkeypatch):
+    name = f"{world.name}_copy"
+    with pytest.raises(InvalidInput, match="script cannot be cloned"):
+        clone_module.clone(world.row, name, world.settings, world.registry, batch=None, at_ms=None)
+    # Stands in for SQL whose planner makes these stages.
+    row = type(world.row)(**{**vars(world.row), "sql": "two stages"})
+    made, stages = world.deploy_as(name)
+    monkeypatch.setattr(clone_module, "deploy", lambda *_, **__: (made, True))
+    failpoints.arm(world.points, "clone.marked", passes=1)
+    with pytest.raises(Killed):
+        clone_module.clone(row, name, world.settings, world.registry, batch=None, at_ms=None)
+    world.batch("a", "b")
+    (done,) = clone_module.clone(row, name, world.settings, world.registry, batch=None, at_ms=None)
+    assert ("q", 1) == (done.query, done.batch)
+    world.name, world.stages, world.output = name, stages, f"{name}-out"
+    world.release_stores()
+    world.run()
+    assert (["a=5", "b=3"], 8) == (world.results(), world.seen())
+
+
+def test_the_commands_that_look_know_every_stage_and_drop_deletes_the_internal_topic(world):
+    settings, registry, name = world.settings, world.registry, world.name
+    registry.add_batch(BatchRow(pipeline=name, finished_at=1.0, **vars(world.done[-1])))
+    world.send("c d e", source=1)
+    health = table_findings(settings, registry, world.admin, name, world.stages[1][0].stage)
+    assert [] == [finding.error for finding in health if finding.error]
+    assert [3.0] == [finding.figure for finding in health if finding.check == "lag"]
+    assert world.sources == source_topics(registry, name)
+    assert ["q_1-0", "q_1-1", "q-0", "q-1"] == [plan["task"] for plan in plans_of(world.row, settings, quiet)]
+    assert verify_pipeline(world.row, settings, quiet, percent=100).passed
+    told = str(list(doctor_findings(settings, registry, world.admin, [name])))
+    assert all(f"{topic} keeps records" in told for topic in world.sources) and "missing" not in told
+    with metastore(settings) as opened:
+        assert [] == [finding.text for finding in find_drift(opened, settings) if finding.pipeline == name]
+    with pytest.raises(InvalidInput, match="can be backfilled"):
+        periods_of(registry, name, None)
+    world.release_stores()
+    execute(drop_pipeline(name), settings)
+    left = {topic for topic in world.admin.topics() if topic.startswith(f"{name}-")}
+    assert {*world.sources, world.output, f"{name}-dead-letters"} == left
