@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 PROCESSES ?= 2
 UV := $(VENV)/tools/bin/uv
 READY := $(VENV)/.ready
-CODE := statestore pipelines ops infra tests docs/examples
+CODE := statestore pipelines ops infra client tests docs/examples
 FROM ?= wheel
 # Each process takes whole files, in their order, so that files of few and long tests do not come last.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
@@ -86,6 +86,7 @@ lint: setup ## check style, format and the direction of imports
 
 types: setup ## check the types of the source
 	@$(BIN)/mypy
+	@$(BIN)/mypy --package rollforward --config-file client/pyproject.toml
 
 docs: setup ## regenerate the CLI and settings references
 	@$(BIN)/python -m ops.reference

@@ -14,7 +14,7 @@ from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.statement import NOT_YET, READERS, read_statement
 from pipelines.sql.parser.tokens import BOM, Cursor, read_statements
 from pipelines.sql.parser.tree import CreateAs, CreateSource, CreateType, InsertSelect, SetProperty
-from pipelines.sql.planner.catalog import Relations
+from pipelines.sql.planner.catalog import Relation, Relations
 from pipelines.sql.planner.create_source import define
 from pipelines.sql.planner.defaults import defaulted
 from pipelines.sql.planner.named_types import OWN, with_types
@@ -41,6 +41,7 @@ class Pipeline:
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
     notices: tuple[str, ...] = ()
+    relations: tuple[Relation, ...] = ()
 
 
 def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
@@ -88,7 +89,14 @@ class _Reader:
                 "add a CREATE STREAM or CREATE TABLE ... AS SELECT statement",
             )
         self._check_own_topics()
-        return Pipeline(self.pipeline, tuple(self.sources), tuple(self.queries), tuple(dict.fromkeys(self.notices)))
+        relations = tuple(filter(None, map(self.relations.find, self.relations.names())))
+        return Pipeline(
+            self.pipeline,
+            tuple(self.sources),
+            tuple(self.queries),
+            tuple(dict.fromkeys(self.notices)),
+            relations=relations,
+        )
 
     def _statement(self, cursor: Cursor) -> None:
         _check_words(cursor)

@@ -1,0 +1,1 @@
+"""This project's own package. Its name does not clash with the client."""
