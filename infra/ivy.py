@@ -58,17 +58,7 @@ def fetch(request: Request, *, into: Path, work: Path, java: JavaHome) -> dict[C
 
     `work` is a folder of the caller that holds Ivy's own files and may be deleted afterwards.
     """
-    settings, module, log = work / "settings.xml", work / "module.xml", work / "ivy.log"
-    settings.write_text(_settings(request), encoding="utf-8")
-    module.write_text(_module(request), encoding="utf-8")
-    arguments = [
-        f"-Divy.default.ivy.user.dir={work / 'user'}",
-        *("-jar", str(ivy_jar()), "-settings", str(settings), "-ivy", str(module), "-cache", str(work / "cache")),
-        *("-confs", "x", "-types", "jar", "bundle", "-retrieve", str(into / RETRIEVE_PATTERN)),
-    ]
-    code = java.run(arguments, log=log, timeout_s=FETCH_TIMEOUT_S)
-    if code != 0:
-        raise JarsUnavailable(f"jars could not be fetched:{log_tail(log)}", code=code, hint=NETWORK_HINT)
+    log = _retrieve(_settings(request), _module(request), ("jar", "bundle"), into / RETRIEVE_PATTERN, work, java)
     files = {Coordinate(*file.stem.split("__")): file for file in into.glob("*__*__*.jar")}
     if request.exact and set(request.roots) - set(files):
         missing = ", ".join(map(str, sorted(set(request.roots) - set(files))))
@@ -78,6 +68,36 @@ def fetch(request: Request, *, into: Path, work: Path, java: JavaHome) -> dict[C
             hint="check the network, then repeat the command",
         )
     return files
+
+
+def fetch_archive(artifact: Coordinate, classifier: str, *, work: Path, java: JavaHome) -> Path:
+    """Fetches an artifact's tar.gz into `work`; raises JarsUnavailable with the end of Ivy's log."""
+    module = (
+        '<ivy-module version="2.0" xmlns:m="http://ant.apache.org/ivy/maven"><info organisation="rollforward" module="archive"/>'
+        '<configurations><conf name="x"/></configurations><dependencies>'
+        f'<dependency {_attributes(artifact)} conf="x->default" transitive="false">'
+        f'<artifact name={quoteattr(artifact.name)} type="tar.gz" ext="tar.gz" m:classifier={quoteattr(classifier)}/>'
+        "</dependency></dependencies></ivy-module>\n"
+    )
+    archive = work / "archive.tar.gz"
+    _retrieve(_settings(Request((artifact,), exact=True)), module, ("tar.gz",), archive, work, java)
+    return archive
+
+
+def _retrieve(settings: str, module: str, types: tuple[str, ...], pattern: Path, work: Path, java: JavaHome) -> Path:
+    """Runs Ivy with these two files' contents, and returns its log."""
+    settings_file, module_file, log = work / "settings.xml", work / "module.xml", work / "ivy.log"
+    settings_file.write_text(settings, encoding="utf-8")
+    module_file.write_text(module, encoding="utf-8")
+    arguments = [
+        f"-Divy.default.ivy.user.dir={work / 'user'}",
+        *("-jar", str(ivy_jar()), "-settings", str(settings_file), "-ivy", str(module_file)),
+        *("-cache", str(work / "cache"), "-confs", "x", "-types", *types, "-retrieve", str(pattern)),
+    ]
+    code = java.run(arguments, log=log, timeout_s=FETCH_TIMEOUT_S)
+    if code != 0:
+        raise JarsUnavailable(f"jars could not be fetched:{log_tail(log)}", code=code, hint=NETWORK_HINT)
+    return log
 
 
 def ivy_jar() -> Path:

@@ -6,7 +6,7 @@ Owns the layout of a home and which processes belong to it:
     <home>/stack.lock     held by `up` and `down`; the kernel frees it with its process
     <home>/run/<name>.json      one record per process (infra.process)
     <home>/logs/<name>.log      one log per process
-    <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/      the components' own folders
+    <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/  <home>/schema-registry/      the components' own folders
 
 Invariants: two commands never change one home at the same time; `up` starts what is missing or dead and touches nothing
 that runs; when a component fails, what this call started is stopped again; after `down` no process of the stack is
@@ -33,14 +33,16 @@ from infra.files import FileLock, read_json, write_json
 from infra.java import JavaHome, find_java
 from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored, Monitoring
 from infra.s3 import S3Server
+from infra.schema_registry import NAME as SCHEMA_REGISTRY
+from infra.schema_registry import SchemaRegistryServer
 
 KAFKA = "kafka"
 S3 = "s3"
 DAGSTER = "dagster"
 MONITORING = "monitoring"
 COMPONENTS = (KAFKA, S3, DAGSTER)
-# Started where its programs are installed and only when it is asked for.
-OPTIONAL = (MONITORING,)
+# Started only when they are asked for.
+OPTIONAL = (MONITORING, SCHEMA_REGISTRY)
 PROCESSES = (KAFKA, S3, DAEMON, WEBSERVER)
 MONITORS = (PROMETHEUS, ALERTMANAGER)
 LOCK_TIMEOUT_S = 300.0
@@ -49,7 +51,7 @@ MADE_BY_UP = ".made-by-up"
 # A database without the topics that it speaks of would refuse every statement.
 DATABASE = "metastore.db"
 ENTRIES = (
-    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", "stack.lock"),
+    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, "stack.lock"),
     *(DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm"),
 )
 # Of what a wipe leaves, so many are named.
@@ -87,6 +89,7 @@ class StackStatus:
     s3_endpoint: str | None = None
     prometheus_url: str | None = None
     alertmanager_url: str | None = None
+    schema_registry_url: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """As plain dicts, lists, strings and numbers."""
@@ -109,6 +112,9 @@ class Stack:
         self.cache = cache or jars.default_cache()
         self.broker = Broker(home=self.home / "kafka", log=self._log(KAFKA), record=self._record(KAFKA))
         self.s3 = S3Server(home=self.home / "s3", log=self._log(S3), record=self._record(S3))
+        self.schema_registry = SchemaRegistryServer(
+            self.home / SCHEMA_REGISTRY, self._log(SCHEMA_REGISTRY), self._record(SCHEMA_REGISTRY)
+        )
         self._dagster = Dagster(home=self.home / "dagster", logs=self.home / "logs", records=self.home / "run")
         self.monitoring = Monitoring(
             home=self.home / "monitoring", logs=self.home / "logs", records=self.home / "run", cache=self.cache
@@ -129,7 +135,7 @@ class Stack:
     ) -> StackStatus:
         """Starts what is missing or dead of the named components and returns when they answer.
 
-        They are `kafka`, `s3`, `dagster`, and `monitoring`, which is not among the default ones and needs `monitored`.
+        They are `kafka`, `s3`, `dagster` and, not by default, `schema-registry` and `monitoring`, which needs `monitored`.
         `dagster` needs `dagster_module` and `dagster_yaml`. `env` is added to the environment of the Dagster processes,
         which also holds JAVA_HOME, PYSPARK_PYTHON, ROLLFORWARD_HOME and, with a broker, ROLLFORWARD_BOOTSTRAP_SERVERS.
         A port given for a component that already runs is not looked at. Waits up to five minutes for another `up` or
@@ -150,6 +156,8 @@ class Stack:
                     started += self._up_kafka(java, kafka_port, tell)
                 if S3 in wanted:
                     started += self._up_s3(java, s3_port, tell)
+                if SCHEMA_REGISTRY in wanted:
+                    started += self._up_schema_registry(java, tell)
                 if MONITORING in wanted and monitored is not None:
                     started += self._up_monitoring(monitored, tell)
                 if DAGSTER in wanted and dagster_module and dagster_yaml:
@@ -183,7 +191,7 @@ class Stack:
             self.require_own()
             process.stop(self._record(STORAGE))
             # Readers of the log go first, the log last.
-            for name in (DAEMON, WEBSERVER, *MONITORS, S3, KAFKA):
+            for name in (DAEMON, WEBSERVER, *self._optional(), S3, KAFKA):
                 tell(name, "stopped" if process.stop(self._record(name)) else "was not running")
             (self.home / "stack.json").unlink(missing_ok=True)
             if wipe:
@@ -194,7 +202,7 @@ class Stack:
 
     def require_own(self) -> None:
         """Raises CopiedHome while processes run of a home of which this one is a copy: neither may be used in its place."""
-        for name in (*PROCESSES, STORAGE, *MONITORS):
+        for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY):
             process.require_own(self._record(name))
 
     def _up_kafka(self, java: JavaHome, port: int | None, tell: Progress) -> list[str]:
@@ -219,6 +227,26 @@ class Stack:
         self.s3.start(java, files, port=port, on_step=lambda detail: tell(S3, detail))
         tell(S3, f"ready on {self.s3.endpoint}")
         return [S3]
+
+    def _up_schema_registry(self, java: JavaHome, tell: Progress) -> list[str]:
+        record = process.read_record(self._record(SCHEMA_REGISTRY))
+        if record is not None and process.is_alive(record):
+            tell(SCHEMA_REGISTRY, f"already running on {self.schema_registry.url}, pid {record.pid}")
+            return []
+        before = self.schema_registry.port
+        self.schema_registry.start(java, self.cache, lambda detail: tell(SCHEMA_REGISTRY, detail))
+        tell(SCHEMA_REGISTRY, f"ready on {self.schema_registry.url}")
+        if before not in (None, self.schema_registry.port):
+            tell(SCHEMA_REGISTRY, "its port has changed; stop and start the pipelines that use it")
+        return [SCHEMA_REGISTRY]
+
+    def _optional(self) -> tuple[str, ...]:
+        """The processes that `up` starts only on request; the registry if this home has ever had one."""
+        return (
+            (*MONITORS, SCHEMA_REGISTRY)
+            if self.schema_registry.home.exists() or self._record(SCHEMA_REGISTRY).exists()
+            else MONITORS
+        )
 
     def _up_monitoring(self, monitored: Monitored, tell: Progress) -> list[str]:
         started = self.monitoring.start(monitored, on_step=lambda detail: tell(MONITORING, detail))
@@ -248,10 +276,12 @@ class Stack:
 
     def _status(self, *, java_home: str | None, started: tuple[str, ...] = ()) -> StackStatus:
         addresses = {KAFKA: self.broker.address, S3: self.s3.endpoint, WEBSERVER: self._dagster.url, DAEMON: None}
-        addresses |= {name: self.monitoring.url(name) for name in MONITORS}
+        addresses |= {name: self.monitoring.url(name) for name in MONITORS} | {
+            SCHEMA_REGISTRY: self.schema_registry.url
+        }
         # What this machine has never run is not missing.
-        monitors = tuple(name for name in MONITORS if self._record(name).exists())
-        components = tuple(self._component(name, addresses[name]) for name in (*PROCESSES, *monitors))
+        optional = tuple(name for name in self._optional() if self._record(name).exists())
+        components = tuple(self._component(name, addresses[name]) for name in (*PROCESSES, *optional))
         running = {component.name: component.address for component in components if component.state == "running"}
         return StackStatus(
             home=str(self.home),
@@ -263,6 +293,7 @@ class Stack:
             s3_endpoint=running.get(S3),
             prometheus_url=running.get(PROMETHEUS),
             alertmanager_url=running.get(ALERTMANAGER),
+            schema_registry_url=running.get(SCHEMA_REGISTRY),
         )
 
     def _component(self, name: str, address: str | None) -> ComponentStatus:

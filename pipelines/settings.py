@@ -29,7 +29,7 @@ _RELATIVE_SQLITE = re.compile(r"^sqlite(\+\w+)?:///(?!/|:memory:|file:|\?|$)")
 # The settings that may hold a login. Any other is printed freely, so it must not.
 _SECRET = frozenset(
     ("kafka", "spark_conf", "sinks", "metastore_url", "otlp_endpoint", "alertmanager_url", "alert_webhook_url")
-)
+) | {"schema_registry_url", "schema_registry"}
 # The owners that Dagster accepts.
 _OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
 _JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
@@ -112,6 +112,18 @@ class Settings(BaseSettings):
         repr=False,
         description="External sinks that SQL pipelines name with `SINK`. Each is `postgresql://user:password@host/database`, "
         "or `delta+` or `parquet+` followed by `file:///folder` or `s3://bucket/prefix`.",
+    )
+    schema_registry_url: _HttpUrl = Field(
+        "",
+        repr=False,
+        description="The Schema Registry of the AVRO, PROTOBUF and JSON_SR formats. Default: the local stack's, if it "
+        "has one.",
+    )
+    schema_registry: dict[str, str] = Field(
+        {},
+        repr=False,
+        description="Settings of confluent-kafka's Schema Registry client, such as `basic.auth.user.info` and "
+        "`ssl.ca.location`.",
     )
     state_dir: Path | None = Field(None, description="Directory of the local stores. Default: `<home>/state`.")
     service: Annotated[str, Field(pattern=r"^[a-z0-9_]{1,100}$")] = Field(

@@ -68,6 +68,6 @@ def _problem(details: ErrorDetails, names: Collection[str]) -> str:
     if details["type"] == "extra_forbidden":
         similar = get_close_matches(keys[0], names, n=1) if len(keys) == 1 else []
         message = f"unknown setting (did you mean {similar[0]}?)" if similar else "unknown setting"
-    elif details["type"] == "string_type" and len(keys) == 2 and keys[0] in ("kafka", "spark_conf"):
+    elif details["type"] == "string_type" and len(keys) == 2 and keys[0] in ("kafka", "schema_registry", "spark_conf"):
         message = 'expected a string; quote both the key and the value, as in "some.key" = "10"'
     return f"{'.'.join(keys)}: {message[:1].lower()}{message[1:]}"

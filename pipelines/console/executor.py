@@ -15,6 +15,7 @@ from pipelines.console.pull import plan_pull
 from pipelines.console.result import Result
 from pipelines.console.values import insertable, record_of
 from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.formats import schemas
 from pipelines.metastore.decide import droppable, query_pipeline
 from pipelines.metastore.embedded import execute, refresh, want
 from pipelines.metastore.projection import Snapshot
@@ -55,6 +56,7 @@ class MetastoreExecutor:
         end: Callable[[str], object],
         spark: Callable[[], SparkSession],
     ) -> None:
+        schemas.connect(settings)
         self._settings = settings
         self._registry = registry
         self._end = end

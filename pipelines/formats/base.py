@@ -12,12 +12,14 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from pipelines.plan import Column
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.sql.types import STRING, SqlType, common, parse_type
 
 if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
     import pyarrow as pa
+
+    from statestore.kafka.schema_registry import Schema
 
     Positions = npt.NDArray[np.int64]
     # Columns with one entry per record, and the sorted positions of the records that `Codec.read` must decide.
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 # One value per column. Times are integers, a STRUCT is a dict, and a MAP is a list of pairs.
 Row = list[Any]
+# Smaller blocks are not worth a compiled scanner. The second limit holds until Numba is loaded, which takes a second.
+BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD = 16, 500
 
 
 @dataclass(frozen=True)
@@ -46,6 +50,10 @@ class Layout:
     version1: bool = False
     used: frozenset[str] | None = None
 
+    def uses(self, column: Column) -> bool:
+        """Whether the column's values are needed."""
+        return self.used is None or column.name in self.used
+
 
 class Codec:
     """Converts one layout. A format must implement `read` and `write`; the other methods have defaults.
@@ -66,6 +74,17 @@ class Codec:
     def types(self) -> list[SqlType]:
         """The columns' types. A result's layout has them only where `Format.needs_type` asks for them."""
         return [parse_type(column.type) for column in self.layout.columns]
+
+    @cached_property
+    def root(self) -> SqlType:
+        """The type of the whole key or value."""
+        fields = tuple(column.field for column in self.layout.columns)
+        return SqlType("struct", inner=tuple(self.types), names=fields) if self.layout.wrapped else self.types[0]
+
+    @classmethod
+    def type_of(cls, schema: Schema) -> SqlType:
+        """The type of what a registered schema describes, with names in upper case. Raises ValueError."""
+        raise NotImplementedError
 
     def read(self, raw: bytes) -> Row:
         """Decode one record. Raises ValueError or ArithmeticError if it is bad; any other error fails the batch."""
@@ -121,6 +140,14 @@ class Codec:
         return dump(document_of(self.read(raw), self.layout, self.types))
 
 
+def widest(types: Sequence[SqlType]) -> SqlType:
+    """The type that holds all alternatives of a union. If there is none it is STRING, which takes any value."""
+    found = next(iter(types), None)
+    for other in types[1:]:
+        found = found and common(found, other)
+    return found or STRING
+
+
 def _any_type(_type: SqlType) -> str | None:
     return None
 
@@ -134,6 +161,7 @@ class Format:
     max_columns: how many columns it can hold; None for any number.
     wraps: columns are the named fields of an object. With `unwraps`, a single column can also stand alone.
     needs_type: given a result column's type, whether the plan must record it. Changing this changes plan hashes.
+    plain_names: column and field names must be identifiers of ASCII letters, digits and underscores.
     schema_type: the Schema Registry's name for its schemas; empty if it uses no registry.
     sql_copies: how often `Codec.spark_expression` repeats a column's expression.
     """
@@ -147,6 +175,7 @@ class Format:
     takes_delimiter: bool = False
     bytes_keys: bool = True
     needs_type: Callable[[str], bool] = bool
+    plain_names: bool = False
     schema_type: str = ""
     sql_copies: int = 1
 

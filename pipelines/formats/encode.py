@@ -95,7 +95,7 @@ def _source_keys(source: Source, raws: pa.BinaryArray) -> pa.BinaryArray:
     columns, reasons = BlockDecoder(codec).decode(pc.binary_slice(raws, 0, -size) if size else raws)
     keys = codec.write_block(columns)
     if size:
-        keys = pc.binary_join_element_wise(keys, pc.binary_slice(raws, -size, 2**31 - 1), b"")
+        keys = pc.binary_join_element_wise(keys, pc.binary_replace_slice(raws, 0, -size, b""), b"")
     return pc.if_else(pc.or_(reasons.is_valid(), raws.is_null()), raws, keys)
 
 

@@ -58,6 +58,14 @@ def _other_than_string_keys(type_: SqlType) -> str | None:
     return next(filter(None, map(_other_than_string_keys, type_.inner)), None)
 
 
+def _other_than_protobuf(type_: SqlType) -> str | None:
+    if type_.kind in ("array", "map") and type_.inner[-1].kind in ("array", "map"):
+        return "an ARRAY or MAP cannot directly contain another; put the inner one in a STRUCT"
+    if type_.kind == "map" and type_.inner[0].kind not in ("string", "int", "bigint", "boolean"):
+        return "its map keys are strings, integers or booleans"
+    return next(filter(None, map(_other_than_protobuf, type_.inner)), None)
+
+
 register(
     Format(
         "kafka",
@@ -78,6 +86,33 @@ register(
         takes_delimiter=True,
         needs_type=lambda type_: type_ == "bytes",
         sql_copies=9,
+    )
+)
+register(
+    Format(
+        "avro", "pipelines.formats.avro.codec:AvroCodec", _other_than_string_keys, plain_names=True, schema_type="AVRO"
+    )
+)
+register(
+    Format("json_sr", "pipelines.formats.json.with_schema:JsonSchemaCodec", _other_than_string_keys, schema_type="JSON")
+)
+register(
+    Format(
+        "protobuf",
+        "pipelines.formats.protobuf.codec:ProtobufCodec",
+        _other_than_protobuf,
+        unwraps=False,
+        plain_names=True,
+        schema_type="PROTOBUF",
+    )
+)
+register(
+    Format(
+        "protobuf_nosr",
+        "pipelines.formats.protobuf.codec:BareProtobufCodec",
+        _other_than_protobuf,
+        unwraps=False,
+        plain_names=True,
     )
 )
 register(Format("none", "pipelines.formats.base:NoneCodec", max_columns=0, needs_type=lambda _: False))

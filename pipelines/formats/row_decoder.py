@@ -1,4 +1,4 @@
-"""What a JSON value or a CSV field means for a column's type, one value at a time.
+"""What a parsed value of any format means for a column's type, one value at a time.
 
 Any JSON value converts to a string, and the text of a number to a number. Field names match in any case, and a missing
 field is null. A value that does not fit raises ValueError or ArithmeticError.
@@ -22,6 +22,7 @@ from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, NoReturn
 
 from pipelines.formats.base import Layout, Row
+from pipelines.formats.json.row_writer import dump
 from pipelines.sql.types import PRECISION_MAX, SqlType
 
 # As many digits as a decimal may have; Python's own limit is lower.
@@ -106,6 +107,19 @@ class _MinusZero(int):
         return -0.0
 
 
+class FineTime(int):
+    """A time in microseconds or nanoseconds. A time column gets its `milliseconds`, any other the number itself."""
+
+    milliseconds: int
+
+    @classmethod
+    def of(cls, ticks: int, per_millisecond: int) -> FineTime:
+        """The time of so many ticks."""
+        found = cls(ticks)
+        found.milliseconds = ticks // per_millisecond
+        return found
+
+
 class _Written(Decimal):
     """A number with a fraction or an exponent, and its `text` in the record."""
 
@@ -150,7 +164,7 @@ def _fields(value: Any, names: Sequence[str], types: Sequence[SqlType], version1
         raise ValueError("value is not a JSON object")  # noqa: TRY004  # it is data
     spellings: dict[str, list[str]] = {}
     for name in value:
-        spellings.setdefault(name.upper(), []).append(name)
+        spellings.setdefault(str(name).upper(), []).append(name)
     if isinstance(value, _Doubled) and any(
         not value.twice.isdisjoint(spellings.get(name.upper(), ())) for name in names
     ):
@@ -186,17 +200,19 @@ def fitted(value: Any, type_: SqlType, version1: bool = False) -> Any:
         return None
     kind = type_.kind
     if kind == "string":
+        value = base64.b64encode(value).decode() if isinstance(value, bytes) else value
         return _encodable(value if isinstance(value, str) else _rounded_text(value) if version1 else _text(value))
     if kind == "boolean":
         return _boolean(value, version1)
     if kind in _BITS:
+        value = value.milliseconds if isinstance(value, FineTime) and type_.is_time else value
         return _integer(value, kind) if version1 or not isinstance(value, str) else _integer_text(value, kind)
     if kind == "double":
         return _double(value)
     if kind == "decimal":
         return _whole_decimal(value, type_.precision, type_.scale)
     if kind == "bytes":
-        return _bytes(value)
+        return value if isinstance(value, bytes) else _bytes(value)
     return _nested(value, type_, version1)
 
 
@@ -217,11 +233,13 @@ def _text(value: Any) -> str:
         return value.text
     if isinstance(value, _MinusZero):
         return "-0"
+    if isinstance(value, bytes) or (isinstance(value, Decimal) and value.adjusted() < _INT_DIGITS_MAX):
+        return dump(value)
     if not isinstance(value, dict | list):
         return _rounded_text(value)
     parts, is_object = [], isinstance(value, dict)
     for name, item in value.items() if isinstance(value, dict) else enumerate(value):
-        parts.append(f"{_rounded_text(name)}:{_text(item)}" if is_object else _text(item))
+        parts.append(f"{_rounded_text(str(name))}:{_text(item)}" if is_object else _text(item))
     return ("{%s}" if is_object else "[%s]") % ",".join(parts)
 
 

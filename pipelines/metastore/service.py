@@ -39,6 +39,7 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 
 from pipelines.database import open_database, prepare, unavailable
 from pipelines.deploy import KafkaWorld
+from pipelines.formats import schemas
 from pipelines.metastore import backup
 from pipelines.metastore.backup import Backup, Turned
 from pipelines.metastore.checkpoint import checkpoint_values
@@ -50,9 +51,10 @@ from pipelines.metastore.log import VALUE_BYTES_MAX, CommandLog
 from pipelines.metastore.projection import Position, Projection, Snapshot
 from pipelines.metastore.replay import Replay
 from pipelines.metastore.rows import Applied
-from pipelines.metastore.statement import DROP, SQL, Statement, require_key
+from pipelines.metastore.statement import DEPLOY, DROP, SQL, Statement, require_key
 from pipelines.metastore.validate import DROPPED, Accepted, World, check
 from pipelines.settings import Settings
+from pipelines.sql.planner.inference import with_inferred_columns
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
@@ -112,6 +114,7 @@ class Metastore:
 
     def __init__(self, settings: Settings, engine: Engine | None = None, *, world: World | None = None) -> None:
         config = settings.kafka_config()
+        schemas.connect(settings)
         self.service = settings.service
         self._own_engine = engine is None
         self._engine = engine or open_database(settings.metastore)
@@ -187,6 +190,8 @@ class Metastore:
         writers were always faster.
         """
         key = require_key(key or uuid.uuid4().hex)
+        if statement.kind in (DEPLOY, SQL):
+            statement = replace(statement, text=with_inferred_columns(statement.text))
         check(statement, self._world.default_tasks)
         done, written = self._retried(lambda: self._attempt(statement, key), key)
         outcome = self._shown(done, written)

@@ -8,7 +8,7 @@ would let the other partitions run ahead and make all the records after it late.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -67,10 +67,7 @@ class ColumnTimes:
     """The event times of one query's source. Keeps only those that no batch has taken yet."""
 
     def __init__(self, source: Source, topic: SourceTopic) -> None:
-        if source.value_format == "json" and source.wrapped:
-            columns = tuple(column for column in source.columns if column.key or column.name == source.timestamp)
-            source = replace(source, columns=columns)
-        self._decode = decoder(source, (), lambda *_counts: None)
+        self._decode = decoder(source, (), lambda *_counts: None, used=())
         self._topic = topic
         self._ahead: dict[int, _ReadAhead] = {}
 

@@ -13,6 +13,7 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
+from pipelines.formats import schemas
 from pipelines.settings import Settings
 from pipelines.spark.background import beside, early
 from pipelines.spark.jvm import spark_conf
@@ -96,7 +97,10 @@ def start_session(
     conf = spark_conf(settings, work).setAppName(app)
     SparkContext._ensure_initialized(conf=conf)
     on_jvm(SparkContext._gateway)
-    return SparkSession.builder.config(conf=conf).getOrCreate()
+    session = SparkSession.builder.config(conf=conf).getOrCreate()
+    # Not `spark.executorEnv`: properties appear on the JVM's command line, and these may hold credentials.
+    session.sparkContext.environment.update(schemas.environment_of(settings))
+    return session
 
 
 def start_workers(session: SparkSession) -> threading.Thread:

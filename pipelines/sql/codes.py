@@ -149,7 +149,11 @@ class Code(StrEnum):
         "WINDOWSTART or WINDOWEND is used where the row has no window.",
         "Use it in SELECT or HAVING of a windowed aggregation, outside aggregates.",
     )
-    MISSING_COLUMNS = auto(), "CREATE over a topic has no column list.", "List the columns. Schemas are not inferred."
+    MISSING_COLUMNS = (
+        auto(),
+        "CREATE over a topic has no column list.",
+        "List the columns, or register the topic's schema.",
+    )
     MISSING_PROPERTY = auto(), "A required WITH property is absent.", "Add the property that the message names."
     NESTING_TOO_DEEP = (
         auto(),

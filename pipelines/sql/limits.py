@@ -54,8 +54,6 @@ _SPARK_TOKEN = re.compile(r"'(?:[^'\\]++|\\.)*+'|`[^`]*`|\w+|[()]", re.DOTALL)
 # `right(x, n)` a test for NULL and a substring. These are the extra copies of the left operand, and all copies of a call.
 _REWRITTEN_OPERATORS = {"BETWEEN": 1, "LIKE": 2}
 _REWRITTEN_CALLS = {"right": 2}
-# The engine tests a DELIMITED field for each character that needs quotes.
-_DELIMITED_COPIES = 9
 _Arguments = ParamSpec("_Arguments")
 
 
@@ -132,7 +130,10 @@ def check_plan(query: Query, at: int) -> None:
 
 def _expressions(query: Query) -> Iterator[tuple[str, int]]:
     """The Spark SQL of a plan, each text with how often the engine repeats it to serialize a result."""
-    keys, values = (_DELIMITED_COPIES if form == "delimited" else 1 for form in (query.key_format, query.value_format))
+    # The registry imports the SQL types, which import this module.
+    from pipelines.formats.registry import FORMATS
+
+    keys, values = (FORMATS[form].sql_copies for form in (query.key_format, query.value_format))
     once = (query.where, query.having, query.timestamp, *(aggregate.argument for aggregate in query.aggregates))
     yield from ((text, 1) for text in once if text)
     yield from ((table.expression, 1) for table in query.tables)

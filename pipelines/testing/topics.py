@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
-from pipelines.formats import kafka as kafka_format
-from pipelines.plan import Column, Source
+from pipelines.formats.base import Codec
+from pipelines.formats.registry import format_named, key_codec, value_codec
+from pipelines.plan import Source
 from pipelines.testing.records import Delimited, Number, Record, Window
 from statestore.errors import InvalidInput
 
@@ -30,13 +32,16 @@ class Topic:
     source: Source
     records: list[Stored] = field(default_factory=list)
 
+    @cached_property
+    def _codecs(self) -> tuple[Codec, Codec]:
+        """Of keys and values. Without a key column, a key is text."""
+        source = self.source
+        has_key = any(column.key for column in source.columns)
+        return key_codec(source if has_key else replace(source, key_format="kafka")), value_codec(source)
+
     def put(self, record: Record) -> None:
         """Append a record of the test's input. Raises `InvalidInput` for one that cannot be written so."""
-        source = self.source
-        keys = [column for column in source.columns if column.key]
-        values = [column for column in source.columns if not column.key]
-        key = _bytes(record.key, source.key_format, keys) if keys else _bytes(record.key, "kafka", [])
-        value = _bytes(record.value, source.value_format, values)
+        key, value = map(_bytes, (record.key, record.value), self._codecs)
         self.records.append(Stored(key, value, record.timestamp or 0, record.window))
 
     def read(self) -> list[Record]:
@@ -45,10 +50,8 @@ class Topic:
 
     def _read(self, stored: Stored) -> Record:
         source = self.source
-        keys = [column for column in source.columns if column.key]
-        values = [column for column in source.columns if not column.key]
-        key = _json(stored.key, source.key_format, keys, source.key_delimiter)
-        value = _json(stored.value, source.value_format, values, source.value_delimiter)
+        key = _json(stored.key, source.key_format, self._codecs[0])
+        value = _json(stored.value, source.value_format, self._codecs[1])
         return Record(source.topic, key, value, stored.time_ms, stored.window)
 
 
@@ -60,20 +63,15 @@ def topics_of(sources: Iterable[Source]) -> dict[str, Topic]:
     return topics
 
 
-def _bytes(value: Any, form: str, columns: list[Column]) -> bytes | None:
-    if value is None:
-        return None
-    if form == "json":
-        return _dump(value).encode()
-    if form == "delimited":
-        return (value if isinstance(value, str) else _dump(value)).encode()
-    kind = columns[0].type if columns else "string"
-    plain = value if kind in ("int", "bigint", "double") or isinstance(value, str) else _dump(value)
+def _bytes(value: Any, codec: Codec) -> bytes | None:
     try:
-        return kafka_format.encode(plain, kind)
-    except ValueError as error:
-        message = f"an input record does not match its column's type, {kind.upper()}"
-        raise InvalidInput(message, column=columns[0].name, value=value) from error
+        return None if value is None else codec.from_json(_dump(value))
+    except (ValueError, ArithmeticError) as error:
+        columns = ", ".join(
+            f"{each.name} {type_.sql}" for each, type_ in zip(codec.layout.columns, codec.types, strict=True)
+        )
+        message = "an input record does not match its columns' types"
+        raise InvalidInput(message, columns=columns, value=value, reason=error) from error
 
 
 def _dump(value: Any) -> str:
@@ -87,12 +85,8 @@ def _dump(value: Any) -> str:
     return json.dumps(value)
 
 
-def _json(raw: bytes | None, form: str, columns: list[Column], delimiter: str) -> Any:
+def _json(raw: bytes | None, form: str, codec: Codec) -> Any:
     if raw is None:
         return None
-    if form == "json":
-        return json.loads(raw, parse_float=Number)
-    if form == "delimited":
-        return Delimited(raw.decode(errors="replace"), delimiter)
-    kind = columns[0].type if columns and form == "kafka" else "string"
-    return raw.decode(errors="replace") if kind == "string" else kafka_format.decode(raw, kind)
+    value = json.loads(codec.to_json(raw), parse_float=Number)
+    return Delimited(value, codec.layout.delimiter) if format_named(form).takes_delimiter else value

@@ -3,11 +3,16 @@
 import json
 import random
 import time
+from dataclasses import replace
 
 import pyarrow as pa
 
+from pipelines.formats import schemas
 from pipelines.formats.decode import decoder
+from pipelines.formats.encode import ValueEncoder
 from pipelines.formats.records import GivenRecords
+from pipelines.formats.registry import value_codec
+from pipelines.formats.value_decoder import BlockValues
 from pipelines.plan import Column, Source
 
 BLOCK, ROUNDS = 20_000, 5
@@ -63,6 +68,17 @@ def main():
     measure("JSON events", source_of("json", EVENT), texts[0])
     measure("JSON, flat integers", source_of("json", FLAT), texts[1])
     measure("JSON events, two columns used", source_of("json", EVENT), texts[0], used={"CUSTOMER", "AMOUNT"})
+    declared = source_of("json", EVENT | {"trace": "string"})
+    columns, _ = BlockValues(declared).decode(pa.array(texts[0]))
+    with schemas.using(schemas.MemorySchemas()):
+        for form in ("json", "json_sr", "avro", "protobuf"):
+            encoder = ValueEncoder(value_codec(replace(declared, value_format=form)))
+            encoder.encode(columns)
+            began = time.process_time()
+            values = encoder.encode(columns)
+            print(f"{form.upper() + ' events, encoding':43} {(time.process_time() - began) / BLOCK * 1e6:6.2f} µs")
+            if form != "json":
+                measure(f"{form.upper()} events", source_of(form, EVENT), values.to_pylist())
 
 
 if __name__ == "__main__":

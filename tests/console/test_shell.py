@@ -108,7 +108,7 @@ class TestSession:
         [
             ("SET 'isolation.levle' = 'x';", "did you mean isolation.level?"),
             ("SET 'isolation.level' = 'x';", "allowed: read_committed, read_uncommitted"),
-            ("SET 'ksql.persistence.default.format.value' = 'AVRO';", "allowed: json, delimited"),
+            ("SET 'ksql.persistence.default.format.value' = 'THRIFT';", "allowed: kafka, json, delimited"),
             ("SET 'ksql.output.topic.name.prefix' = 'a/b';", "allowed: letters"),
             ("SET 'ksql.functions.collect_list.limit' = '0';", "allowed: a positive integer"),
             ("SET 'ksql.persistence.wrap.single.values' = 'maybe';", "allowed: true, false"),

@@ -6,19 +6,14 @@ import pyarrow as pa
 import pytest
 
 from pipelines.formats.base import Layout
-from pipelines.formats.json import codec as json_codec
 from pipelines.formats.json.codec import JsonCodec
 from pipelines.formats.kafka import KafkaCodec
 from pipelines.plan import Column
 from pipelines.sql.types import SqlType, parse_type
 from tests.formats.samples import COLUMNS, ODD, TYPES, damaged, decoded, json_text, rows
 
+pytestmark = pytest.mark.usefixtures("compiled_blocks")
 RECORD = SqlType("struct", inner=tuple(map(parse_type, TYPES)), names=tuple(column.field for column in COLUMNS))
-
-
-@pytest.fixture(autouse=True)
-def small_blocks(monkeypatch):
-    monkeypatch.setattr(json_codec, "BLOCK_ROWS_MIN_COLD", json_codec.BLOCK_ROWS_MIN)
 
 
 def compare(seed, count, *, version1=False):

@@ -40,7 +40,6 @@ from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.functions.registry import AGGREGATES, Value
 from pipelines.sql.parser.expression import read_expression
 from pipelines.sql.parser.tokens import read_statements
-from pipelines.sql.planner.formats import KAFKA_KEYS
 from pipelines.sql.types import array_of, parse_type
 from pipelines.testing.session import SMALL
 from statestore.store import Isolation
@@ -547,7 +546,11 @@ class TestStores:
 
     @pytest.mark.parametrize("form", ["kafka", "json", "delimited"])
     def test_a_key_is_looked_up_under_the_bytes_that_spark_writes(self, spark: SparkSession, form: str) -> None:
-        fits = [(type_, values) for type_, values in self.KEYS if form != "kafka" or type_ in KAFKA_KEYS]
+        fits = [
+            (type_, values)
+            for type_, values in self.KEYS
+            if form != "kafka" or type_ in ("string", "int", "bigint", "double")
+        ]
         compared = set()
         for type_, values in fits:
             frame = spark.createDataFrame(pa.table({"K": pa.array(values, arrow_type(type_))}))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from pipelines.formats.base import Codec, Row
+from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Codec, Row
 from pipelines.formats.json.row_writer import document_of, dump
 from pipelines.formats.row_decoder import exact_json, row_of
 from pipelines.sql.types import SqlType
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from pipelines.formats.base import Block
     from pipelines.formats.json.reader import BlockReader
 
-# Smaller blocks are read record by record. The second limit holds until Numba is loaded, which takes a second.
-BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD = 16, 500
 _WITH_NULLS = "map('ignoreNullFields', 'false')"
 
 
@@ -45,9 +43,11 @@ class JsonCodec(Codec):
 
     @cached_property
     def _reader(self) -> BlockReader | None:
-        from pipelines.formats.json.reader import reader_of
+        from pipelines.formats.cells import root_type
+        from pipelines.formats.json.reader import BlockReader
 
-        return reader_of(self.layout, self.types)
+        root = root_type(self.layout, self.types)
+        return None if root is None else BlockReader(self.layout, root)
 
     def write(self, row: Row) -> bytes | None:
         document = document_of(row, self.layout, self.types)

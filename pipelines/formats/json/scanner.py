@@ -1,7 +1,7 @@
 """The compiled loop that checks JSON records against a tree of column types and notes where their values are.
 
-It accepts a record only if the row decoder would accept it with the same values, and leaves any other undecided. All
-its functions are in this file, because Numba's cache does not notice changes in another.
+It accepts a record only if the row decoder would accept it with the same values, and leaves any other undecided. The
+Avro scanner calls two of these functions; Numba's cache notices a change to them only when that file changes too.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _escape(data: Bytes, at: int, end: int) -> tuple[int, int]:
 
 
 @compiled_in_place
-def _after_wide(data: Bytes, at: int, end: int) -> int:
+def after_wide(data: Bytes, at: int, end: int) -> int:
     """The end of a valid UTF-8 sequence of several bytes, or -1."""
     first, second = _byte(data, at, end), _byte(data, at + 1, end)
     lowest = 0xA0 if first == 0xE0 else 0x90 if first == 0xF0 else 0x80
@@ -116,7 +116,7 @@ def _string(data: Bytes, at: int, end: int) -> tuple[int, int]:
         if byte == _QUOTE:
             break
         flags |= _ESCAPED if byte == _BACKSLASH else _WIDE
-        at = _escape(data, at, end)[0] if byte == _BACKSLASH else _after_wide(data, at, end)
+        at = _escape(data, at, end)[0] if byte == _BACKSLASH else after_wide(data, at, end)
     return at, flags
 
 
@@ -248,7 +248,7 @@ def _scalar(data: Bytes, at: int, end: int, kind: int, low: int, high: int) -> t
 
 
 @compiled_in_place
-def _repeats(data: Bytes, values: Ints, first: int, last: int) -> bool:
+def repeats(data: Bytes, values: Ints, first: int, last: int) -> bool:
     """Whether the map key in cell `last` may equal one in the cells from `first`."""
     key = values[last]
     if last - first >= _MAP_KEYS_MAX or key & _ESCAPED:
@@ -371,7 +371,7 @@ def scan(
                     base = nodes[node, BASE]
                     values[base + slot] = start << 32 | (stop - start) << 1 | flags & _ESCAPED
                     states[base + slot] = PRESENT
-                    doubtful |= _repeats(data, values, base + stack[top, _CURSOR], base + slot)
+                    doubtful |= repeats(data, values, base + stack[top, _CURSOR], base + slot)
                     node += 1
         undecided[row] = doubtful or at != end
     return 0

@@ -38,7 +38,7 @@ def define(statement: CreateSource) -> Relation:
             Code.MISSING_COLUMNS,
             statement.columns_at,
             f"{what} over a topic needs a column list",
-            "schemas are not inferred; write (column TYPE, ...) after the name",
+            "write (column TYPE, ...) after the name; only AVRO, PROTOBUF and JSON_SR columns are inferred",
         )
     columns = read_columns(statement.columns, statement)
     if statement.properties is None:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from pipelines.formats.registry import FORMATS
 from pipelines.plan import Column, Source
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.planner.properties import Given, Properties, read_format, text_property
 from pipelines.sql.types import SqlType, parse_type
 
-KEY_FORMATS = ("kafka", "json", "delimited", "none")
-VALUE_FORMATS = ("json", "delimited", "kafka", "none")
-KAFKA_KEYS = ("string", "int", "bigint", "double")
-KAFKA_VALUES = ("string", "int", "bigint", "double", "bytes")
-# What WRAP_SINGLE_VALUE is where a session's setting says it: bare, if there is one column and the format is JSON.
+# What WRAP_SINGLE_VALUE is where a session's setting says it: bare, if there is one column and the format has the choice.
 BARE_IF_SINGLE = "single"
+_PLAIN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _DELIMITERS = {"SPACE": " ", "TAB": "\t"}
 
 
@@ -45,8 +44,8 @@ def read_formats(properties: Properties, inherited: Formats) -> Formats:
             hint = "FORMAT covers key and value; replace it with KEY_FORMAT and VALUE_FORMAT to set them separately"
             raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, hint)
     given = properties if both is None else {**properties, "KEY_FORMAT": both, "VALUE_FORMAT": both}
-    key = read_format(given, "KEY_FORMAT", KEY_FORMATS)
-    value = read_format(given, "VALUE_FORMAT", VALUE_FORMATS)
+    key = read_format(given, "KEY_FORMAT", tuple(FORMATS))
+    value = read_format(given, "VALUE_FORMAT", tuple(FORMATS))
     return Formats(
         key or inherited.key,
         value or inherited.value,
@@ -76,22 +75,23 @@ def checked(
             )
     elif formats.key == "none":
         if given is not None:
-            _check("none", keys, KAFKA_KEYS, given.value_at, "key")
+            _check("none", keys, given.value_at, "key")
         formats = replace(formats, key="kafka")
     for side in ("key", "value"):
         form = getattr(formats, side)
-        if (delimiter := properties.get(f"{side.upper()}_DELIMITER")) is not None and form != "delimited":
+        if (delimiter := properties.get(f"{side.upper()}_DELIMITER")) is not None and not FORMATS[form].takes_delimiter:
             raise reject(
                 Code.CONFLICTING_PROPERTIES,
                 delimiter.at,
                 f"{side.upper()}_DELIMITER applies only to DELIMITED, not {form.upper()}",
                 "remove it, or change the format",
             )
-    _check(formats.key, keys, KAFKA_KEYS, at, "key")
-    _check(formats.value, values, KAFKA_VALUES, at, "value")
+    _check(formats.key, keys, at, "key")
+    _check(formats.value, values, at, "value")
     wrapping = properties.get("WRAP_SINGLE_VALUE")
     if wrapping is not None and wrapping.value == BARE_IF_SINGLE:
-        formats = replace(formats, wrapped=formats.value != "json" or len(values) != 1)
+        value = FORMATS[formats.value]
+        formats = replace(formats, wrapped=not (value.wraps and value.unwraps) or len(values) != 1)
     elif wrapping is not None:
         _check_wrapping(formats, values, wrapping)
     return formats
@@ -105,38 +105,43 @@ def _check_wrapping(formats: Formats, values: Sequence[Column], wrapping: Given)
             f"WRAP_SINGLE_VALUE needs exactly one value column, not {len(values)}",
             "remove WRAP_SINGLE_VALUE",
         )
-    if formats.value in ("delimited", "kafka") and formats.wrapped:
+    if not FORMATS[formats.value].unwraps and not formats.wrapped:
+        message = f"a {formats.value.upper()} value always wraps its column in a message"
+        raise reject(Code.CONFLICTING_PROPERTIES, wrapping.at, message, "remove WRAP_SINGLE_VALUE")
+    if not FORMATS[formats.value].wraps and formats.wrapped:
         message = f"a {formats.value.upper()} value has no object to wrap its column in"
         raise reject(Code.CONFLICTING_PROPERTIES, wrapping.at, message, "remove WRAP_SINGLE_VALUE")
 
 
-def _check(form: str, columns: Sequence[Column], kafka: tuple[str, ...], at: int, side: str) -> None:
+def _check(form: str, columns: Sequence[Column], at: int, side: str) -> None:
     """Reject the `side` columns, key or value, if the format cannot hold them."""
     what, hint = f"{side} format {form.upper()}", f"use {side}_format='json' in WITH"
     for column in columns if side == "key" else ():
         if "map<" in column.type:
             message = f"key column {column.name} contains a MAP, and equal maps can serialize to different bytes"
             raise reject(Code.INVALID_KEY, at, message, "use a STRUCT, or the sorted array from ENTRIES(map, true)")
-    if form == "none" and columns:
+    known = FORMATS[form]
+    if known.max_columns == 0 and columns:
         raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {columns[0].name}", hint)
-    if form == "kafka" and len(columns) > 1:
-        message = f"{what} holds one column, but the {side} has {len(columns)}"
-        raise reject(Code.FORMAT_MISMATCH, at, message, hint)
+    if known.max_columns is not None and len(columns) > known.max_columns:
+        most = "one column" if known.max_columns == 1 else f"{known.max_columns} columns"
+        raise reject(Code.FORMAT_MISMATCH, at, f"{what} holds {most}, but the {side} has {len(columns)}", hint)
     for column in columns:
         type_ = parse_type(column.type)
-        if (form == "kafka" and column.type not in kafka) or (form == "delimited" and type_.is_nested):
-            raise reject(Code.FORMAT_MISMATCH, at, f"{what} cannot hold column {column.name} of type {type_.sql}", hint)
-        if form == "json" and any(part.inner[0].kind != "string" for part in _maps(type_)):
-            message = f"{what} cannot hold column {column.name}: JSON object keys are strings"
-            raise reject(Code.FORMAT_MISMATCH, at, message, "use MAP<STRING, ...>")
+        reason = "" if side == "key" and type_.kind == "bytes" and not known.bytes_keys else known.rejects(type_)
+        if reason is not None:
+            message = f"{what} cannot hold column {column.name} of type {type_.sql}"
+            raise reject(Code.FORMAT_MISMATCH, at, message, reason or hint)
+        for name in (column.field, *_field_names(type_)) if known.plain_names else ():
+            if not _PLAIN_NAME.fullmatch(name):
+                message = f"{what} cannot hold the name {name[:50]}"
+                raise reject(Code.FORMAT_MISMATCH, at, message, "use letters, digits and _, and no digit first")
 
 
-def _maps(type_: SqlType) -> Iterator[SqlType]:
-    """The maps in a type."""
-    if type_.kind == "map":
-        yield type_
+def _field_names(type_: SqlType) -> Iterator[str]:
+    yield from type_.names
     for inner in type_.inner:
-        yield from _maps(inner)
+        yield from _field_names(inner)
 
 
 def _wrapped(given: Given | None) -> bool:

@@ -36,7 +36,6 @@ NOT_YET = frozenset(
         "WINDOW_TYPE",
     ]
 )
-FORMATS = ("AVRO", "DELIMITED", "JSON", "JSON_SR", "KAFKA", "NONE", "PROTOBUF", "PROTOBUF_NOSR")
 PARTITIONS_MAX = 1024
 REPLICAS_MAX = 32_767
 
@@ -108,8 +107,6 @@ def read_format(properties: Properties, name: str, supported: tuple[str, ...]) -
     if text.lower() in supported:
         return text.lower()
     allowed = " or ".join(f"'{f}'" for f in supported)
-    if text.upper() in FORMATS:
-        raise reject(Code.UNSUPPORTED_FEATURE, at, f"{name} '{text.lower()}' is not supported", f"use {allowed}")
     raise reject(
         Code.INVALID_PROPERTY, at, f"'{text[:50]}' is not a format", nearest(text, supported) or f"use {allowed}"
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from pipelines.formats.registry import FORMATS
 from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
@@ -203,13 +204,15 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
 
 
 def _in_base64(key_format: str, computed: Computation) -> bool:
-    return key_format == "delimited" and any(key.type == "bytes" for key in computed.keys)
+    return (
+        bool(key_format) and FORMATS[key_format].takes_delimiter and any(key.type == "bytes" for key in computed.keys)
+    )
 
 
 def _typed(outputs: tuple[Output, ...], form: str, columns: Sequence[Column]) -> tuple[Output, ...]:
-    """The outputs with their types where the format has to know them: KAFKA of all, DELIMITED of bytes."""
+    """The outputs with their types where the format has to know them."""
     types = {column.name: column.type for column in columns}
-    known = {name: kind for name, kind in types.items() if form == "kafka" or (form, kind) == ("delimited", "bytes")}
+    known = {name: kind for name, kind in types.items() if FORMATS[form].needs_type(kind)}
     return tuple(replace(each, type=known.get(each.name, each.type)) for each in outputs)
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from pipelines.formats import registry
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.parser.tree import SetProperty
 from pipelines.sql.planner.defaults import FORMATS, LIMITS, OFFSET_RESET, PREFIX, WRAPPING
-from pipelines.sql.planner.formats import KEY_FORMATS, VALUE_FORMATS
 from pipelines.sql.planner.properties import OFFSET_RESETS
 
 # ksqlDB passes a property with this prefix to Kafka Streams, as it does the property without it.
@@ -30,7 +30,6 @@ _TUNING = {
         "Rollforward has its own settings for this; see docs/settings.md"
     ),
 }
-_SIDES = {"KEY_FORMAT": KEY_FORMATS, "VALUE_FORMAT": VALUE_FORMATS}
 
 
 @dataclass(frozen=True)
@@ -66,7 +65,7 @@ PROPERTIES = {
         values=OFFSET_RESETS,
     ),
     **{
-        setting: _Property(f"default {name} of a stream or table declared over a topic", values=tuple(_SIDES[name]))
+        setting: _Property(f"default {name} of a stream or table declared over a topic", values=tuple(registry.FORMATS))
         for setting, name in FORMATS.items()
     },
     PREFIX: _Property(

@@ -1,0 +1,131 @@
+"""Avro records in Confluent's wire format. Fields are matched to columns by name, and a missing one is null."""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import fastavro
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats import binary
+from pipelines.formats.avro.schema import Parsed, parsed, schema_of
+from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Layout, Row
+from pipelines.formats.framing import FramedCodec
+from pipelines.formats.row_decoder import row_of
+from pipelines.sql.types import SqlType
+from statestore.kafka.schema_registry import Schema
+
+if TYPE_CHECKING:
+    from pipelines.formats.avro.reader import BlockReader
+    from pipelines.formats.base import Block
+
+
+class AvroCodec(FramedCodec):
+    """See the head of this module."""
+
+    def own_schema(self) -> Schema:
+        return schema_of(self.root)
+
+    def body_reader(self, schema: Schema) -> _Reader:
+        return _Reader(parsed(schema), self.layout, self.types)
+
+    def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        return binary.joined(*map(_optional, columns)) if self.layout.wrapped else _encoded(columns[0])
+
+    @classmethod
+    def type_of(cls, schema: Schema) -> SqlType:
+        found = parsed(schema)
+        return found.type_of(found.root)
+
+
+class _Reader:
+    """Reads what one schema has written."""
+
+    def __init__(self, schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> None:
+        _require_bounded(schema)
+        root = schema.root
+        fields = [field["name"].upper() for field in root["fields"]] if root["type"] == "record" else []
+        if len(types) == 1 and not types[0].is_nested and layout.columns[0].field.upper() in fields:
+            # A key such as Debezium's is a record even if it has one column.
+            layout = replace(layout, wrapped=True)
+        self._schema, self._layout, self._types = schema, layout, types
+
+    def read(self, raw: bytes) -> Row:
+        stream = io.BytesIO(raw)
+        try:
+            record: Any = fastavro.schemaless_reader(stream, self._schema.record, None)
+            if stream.tell() < len(raw):
+                raise ValueError("the Avro record is longer than its schema allows")
+            if self._layout.wrapped and not isinstance(record["value"], dict):
+                raise ValueError("the Avro value is not a record; set WRAP_SINGLE_VALUE=false to read it as one column")
+            return row_of(record["value"], self._layout, self._types)
+        except (EOFError, IndexError, RecursionError) as error:
+            raise ValueError("the Avro record does not match its schema") from error
+
+    def read_block(self, raws: pa.BinaryArray) -> Block | None:
+        if len(raws) < (BLOCK_ROWS_MIN if "numba" in sys.modules else BLOCK_ROWS_MIN_COLD):
+            return None
+        return None if self._block is None else self._block.read(raws)
+
+    @cached_property
+    def _block(self) -> BlockReader | None:
+        from pipelines.formats.avro.reader import reader_of
+
+        return reader_of(self._schema, self._layout, self._types)
+
+
+def _require_bounded(schema: Parsed) -> None:
+    """Reject arrays whose elements take no bytes: a few damaged bytes could stand for billions of them."""
+
+    def is_empty(part: Any, depth: int = 0) -> bool:
+        found = schema.resolved(part)
+        if found["type"] == "record":
+            return depth > len(schema.named) or all(is_empty(field["type"], depth + 1) for field in found["fields"])
+        return bool(found["type"] == "null" or found.get("size") == 0)
+
+    parts = [field["type"] for each in schema.named.values() for field in each.get("fields", ())]
+    while parts:
+        part = parts.pop()
+        if isinstance(part, list):
+            parts += part
+        elif isinstance(part, dict) and part["type"] in ("array", "map"):
+            parts.append(part.get("items") or part["values"])
+            if part["type"] == "array" and is_empty(part["items"]):
+                raise ValueError("it has an array whose elements hold no data")
+
+
+def _optional(column: pa.Array) -> pa.BinaryArray:
+    """The values as a union of null and their type."""
+    return binary.joined(b"\x02", _encoded(column)).fill_null(b"\0")
+
+
+def _encoded(column: pa.Array) -> pa.BinaryArray:
+    kind = column.type
+    if pa.types.is_floating(kind):
+        return binary.double_bytes(column)
+    if pa.types.is_boolean(kind):
+        return pc.if_else(column, b"\x01", b"\0")
+    if pa.types.is_integer(kind) or pa.types.is_null(kind):
+        return binary.where_valid(column, _longs(binary.integers(column)))
+    if pa.types.is_struct(kind):
+        return binary.where_valid(column, binary.joined(*map(_optional, column.flatten())))
+    if pa.types.is_nested(kind):
+        items, ends = binary.elements(column)
+        is_map = pa.types.is_map(kind)
+        pieces = binary.joined(_encoded(items.field(0)), _optional(items.field(1))) if is_map else _optional(items)
+        counts = np.diff(ends).astype(np.int64)
+        closing = pc.if_else(counts > 0, b"\0", b"")
+        return binary.where_valid(column, binary.joined(_longs(counts), binary.concatenated(pieces, ends), closing))
+    content = binary.unscaled_bytes(column) if pa.types.is_decimal(kind) else column.cast(pa.binary())
+    return binary.joined(_longs(binary.integers(pc.binary_length(content))), content)
+
+
+def _longs(numbers: binary.Ints) -> pa.BinaryArray:
+    return binary.varints(numbers << 1 ^ numbers >> 63)

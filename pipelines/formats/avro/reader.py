@@ -1,0 +1,170 @@
+"""A block of Avro records as Arrow columns: the writer's schema is compiled against the columns for the scanner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.formats.avro import scanner
+from pipelines.formats.avro.schema import DECIMAL, TIMES, Parsed
+from pipelines.formats.base import Layout
+from pipelines.formats.binary import decimal_buffer
+from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of, root_type
+from pipelines.formats.json.scanner import SHORT_DECIMAL, Bytes, Ints
+from pipelines.sql.types import SqlType, alike
+from statestore.columnar.jit import fixed
+
+if TYPE_CHECKING:
+    from pipelines.formats.base import Block
+
+_INSTRUCTIONS_MAX = 100_000
+_ANY_SIZE = 2**31
+_BITS = {"int": 31, "date": 31, "time": 31, "bigint": 63, "timestamp": 63, "null": 63}
+# The column types that the scanner can fill from each Avro type. The row decoder makes the other conversions.
+_TARGETS = {
+    **dict.fromkeys(("int", "long"), (*_BITS, "double")),
+    **dict.fromkeys(("float", "double"), ("double",)),
+    **dict.fromkeys(("string", "enum"), ("string",)),
+    **dict.fromkeys(("bytes", "fixed"), ("bytes",)),
+    "boolean": ("boolean",),
+    "decimal": ("decimal",),
+    "record": ("struct",),
+    "array": ("array",),
+    "map": ("map",),
+}
+_PLAIN = {"boolean": scanner.BOOLEAN, "float": scanner.FLOAT, "double": scanner.DOUBLE}
+
+
+def reader_of(schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> BlockReader | None:
+    """None if only the row decoder can read the layout."""
+    root = root_type(layout, types)
+    return None if root is None else BlockReader(schema, Tree(layout, root))
+
+
+class BlockReader:
+    """Reads the bodies that one schema has written."""
+
+    def __init__(self, schema: Parsed, tree: Tree) -> None:
+        self._schema, self._tree = schema, tree
+        self._steps: list[list[int]] = []
+        self._symbols: list[bytes] = []
+        self._compile(schema.root, ROOT, ())
+        self._emit(scanner.END)
+        self._program = np.array(self._steps, np.int64)
+
+    def read(self, raws: pa.BinaryArray) -> Block:
+        """See `Codec.read_block`."""
+        data, ends = bytes_of(raws)
+        # Cells point into the data, so the names of enum symbols go behind it.
+        sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
+        symbols = (len(data) + sizes.cumsum() - sizes) << 32 | sizes << 1
+        if self._symbols:
+            data = fixed(np.concatenate([data, np.frombuffer(b"".join(self._symbols), np.uint8)]))
+        stack, undecided = np.empty((scanner.DEPTH_MAX + 1, 3), np.int64), np.empty(len(raws), np.bool_)
+
+        def scan(table: Ints, values: Ints, states: Bytes) -> int:
+            doubles = values.view(np.float64)
+            return scanner.scan(data, ends, self._program, symbols, table, values, doubles, states, stack, undecided)
+
+        # A damaged record can open one element more than it has bytes for.
+        found = self._tree.filled(len(raws), len(data) + len(raws), scan)
+        return _AvroCells(self._tree, data, *found).columns(len(raws)), np.flatnonzero(undecided)
+
+    def _emit(self, operation: int, node: int = 0, first: int = 0, second: int = 0, third: int = 0) -> list[int]:
+        self._steps.append([operation, node, first, second, third])
+        return self._steps[-1]
+
+    def _compile(self, schema: Any, node: int, open_: tuple[str, ...]) -> None:
+        """Add the instructions that read a part of the schema into a node. `open_` names the parts around it."""
+        part, target = self._schema.resolved(schema), self._tree.nodes[node].type
+        kind = part["type"]
+        if part.get("logicalType") == DECIMAL and kind in ("bytes", "fixed") and node:
+            kind = "decimal"
+        too_much = len(open_) >= scanner.DEPTH_MAX or len(self._steps) > _INSTRUCTIONS_MAX
+        if kind == "union":
+            self._union(part["branches"], node, open_)
+        elif kind == "null" and node != ROOT:
+            pass
+        elif too_much or kind not in _TARGETS or (node and target.kind not in _TARGETS[kind]):
+            self._emit(scanner.UNSURE)
+        elif kind == "record":
+            self._record(part, node, open_)
+        elif kind in ("array", "map"):
+            self._collection(part, node, (*open_, ""))
+        else:
+            self._scalar(kind, part, node, target)
+
+    def _union(self, branches: list[Any], node: int, open_: tuple[str, ...]) -> None:
+        self._emit(scanner.UNION, 0, len(branches))
+        entries, exits = [self._emit(scanner.JUMP) for _ in branches], []
+        for entry, branch in zip(entries, branches, strict=True):
+            entry[2] = len(self._steps)
+            self._compile(branch, node, open_)
+            if entry is not entries[-1]:
+                exits.append(self._emit(scanner.JUMP))
+        for jump in exits:
+            jump[2] = len(self._steps)
+
+    def _record(self, part: dict[str, Any], node: int, open_: tuple[str, ...]) -> None:
+        if (not node and part["name"] in open_) or alike([field["name"] for field in part["fields"]]):
+            self._emit(scanner.UNSURE)
+            return
+        target = self._tree.nodes[node]
+        children = {name.upper(): child for name, child in zip(target.type.names, target.children, strict=True)}
+        self._emit(scanner.RECORD, node)
+        for field in part["fields"]:
+            self._compile(field["type"], children.get(field["name"].upper(), 0), (*open_, part["name"]))
+
+    def _collection(self, part: dict[str, Any], node: int, open_: tuple[str, ...]) -> None:
+        children, is_map = self._tree.nodes[node].children or [0], part["type"] == "map"
+        self._emit(scanner.OPEN, node)
+        start, loop = len(self._steps), self._emit(scanner.NEXT, node, 0, children[0] if is_map else 0)
+        if is_map:
+            self._emit(scanner.MAP_KEY, children[0], -1)
+        self._compile(part["values" if is_map else "items"], children[-1], open_)
+        self._emit(scanner.JUMP, 0, start)
+        loop[2] = len(self._steps)
+
+    def _scalar(self, kind: str, part: dict[str, Any], node: int, target: SqlType) -> None:
+        if kind in _PLAIN:
+            self._emit(_PLAIN[kind], node)
+        elif kind in ("int", "long") and target.kind == "double":
+            self._emit(scanner.INTEGER_AS_DOUBLE, node)
+        elif kind in ("int", "long"):
+            is_fine = kind == "long" and target.is_time and part.get("logicalType") in TIMES
+            limit = 2 ** _BITS[target.kind]
+            self._emit(scanner.INTEGER, node, -limit, limit - 1, TIMES[part["logicalType"]][1] if is_fine else 1)
+        elif kind == "enum":
+            self._emit(scanner.ENUM, node, len(part["symbols"]), len(self._symbols))
+            self._symbols += (symbol.encode() for symbol in part["symbols"])
+        elif kind == "string":
+            self._emit(scanner.TEXT, node, -1)
+        elif kind == "decimal":
+            self._decimal(part, node, target)
+        else:
+            # The row decoder converts even an unused decimal, and fails on one of thousands of digits.
+            self._emit(scanner.BYTES, node, part.get("size", -1), 1_000 if "logicalType" in part else _ANY_SIZE)
+
+    def _decimal(self, part: dict[str, Any], node: int, target: SqlType) -> None:
+        size, added = part.get("size", -1), target.scale - part.get("scale", 0)
+        if target.precision <= SHORT_DECIMAL and 0 <= added <= target.precision:
+            self._emit(scanner.DECIMAL, node, size, 10 ** (target.precision - added), 10**added)
+        elif target.precision > SHORT_DECIMAL and not added:
+            # So many bytes cannot hold a value beyond the precision.
+            self._emit(scanner.BYTES, node, size, (10**target.precision).bit_length() // 8)
+        else:
+            self._emit(scanner.UNSURE)
+
+
+class _AvroCells(Cells):
+    def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
+        if pa.types.is_binary(kind):
+            return self.texts(cells, valid, kind)
+        is_double = pa.types.is_floating(kind)
+        content = (
+            pa.py_buffer(cells.copy()) if is_double else decimal_buffer(self.data, cells >> 32, (cells & 0xFF) >> 1)
+        )
+        return pa.Array.from_buffers(kind, len(cells), [valid, content])

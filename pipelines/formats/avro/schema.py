@@ -1,0 +1,148 @@
+"""Avro schemas: parsed for reading, as SQL types, and made from SQL types."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import fastavro
+from fastavro.read import LOGICAL_READERS
+from fastavro.schema import SchemaParseException
+
+from pipelines.formats.base import widest
+from pipelines.formats.binary import decimal_of
+from pipelines.formats.row_decoder import FineTime
+from pipelines.sql import types as t
+from pipelines.sql.types import SqlType
+from statestore.kafka.schema_registry import AVRO, Schema
+
+# Logical types get this prefix, so that fastavro leaves times as integers and rounds no decimal.
+_OURS = "rollforward-"
+# The SQL type of each logical type of time, and its ticks per millisecond.
+TIMES = {
+    f"{_OURS}{name}-{unit}": (type_, ticks)
+    for name, type_ in (("timestamp", t.TIMESTAMP), ("local-timestamp", t.TIMESTAMP), ("time", t.TIME))
+    for unit, ticks in (("millis", 1), ("micros", 1_000), ("nanos", 1_000_000))
+} | {f"{_OURS}date": (t.DATE, 1)}
+DECIMAL = f"{_OURS}decimal"
+_PRIMITIVES = {
+    "null": t.NULL,
+    "boolean": t.BOOLEAN,
+    "int": t.INT,
+    "long": t.BIGINT,
+    "float": t.DOUBLE,
+    "double": t.DOUBLE,
+    "bytes": t.BYTES,
+    "fixed": t.BYTES,
+    "string": t.STRING,
+    "enum": t.STRING,
+}
+_WRITTEN = {
+    "bigint": "long",
+    "timestamp": {"type": "long", "logicalType": "timestamp-millis"},
+    "date": {"type": "int", "logicalType": "date"},
+    "time": {"type": "int", "logicalType": "time-millis"},
+}
+# ksqlDB's name for its records. A registry compares names, so a query can take over a subject that ksqlDB wrote.
+_RECORD = "io.confluent.ksql.avro_schemas.KsqlDataSourceSchema"
+
+for _name, (_, _ticks) in TIMES.items():
+    if _ticks > 1:
+        LOGICAL_READERS[f"long-{_name}"] = lambda value, *_, ticks=_ticks: FineTime.of(value, ticks)
+for _name in ("bytes", "fixed"):
+    LOGICAL_READERS[f"{_name}-{DECIMAL}"] = lambda value, schema, _: decimal_of(value, schema.get("scale", 0))
+
+
+@dataclass(frozen=True)
+class Parsed:
+    """A schema as the field `value` of a record that fastavro can read, and its named types."""
+
+    record: Any
+    named: dict[str, Any]
+
+    @property
+    def root(self) -> dict[str, Any]:
+        """The schema itself."""
+        return self.resolved(self.record["fields"][0]["type"])
+
+    def resolved(self, schema: Any) -> dict[str, Any]:
+        """A part of the schema as a dictionary. A union has the type `union` and its `branches`."""
+        if isinstance(schema, list):
+            return {"type": "union", "branches": schema}
+        found: dict[str, Any] = self.named.get(schema, {"type": schema}) if isinstance(schema, str) else schema
+        return found
+
+    def type_of(self, schema: Any, open_: tuple[str, ...] = ()) -> SqlType:
+        """The SQL type of a part. One that SQL has no type for is a STRING, which takes its JSON."""
+        part = self.resolved(schema)
+        kind, logical = part["type"], part.get("logicalType")
+        if logical in TIMES and kind in ("int", "long"):
+            return TIMES[logical][0]
+        if logical == DECIMAL and kind in ("bytes", "fixed"):
+            return SqlType(
+                "decimal", min(part.get("precision", 0), t.PRECISION_MAX) or t.PRECISION_MAX, part.get("scale", 0)
+            )
+        if kind == "union":
+            return widest([self.type_of(each, open_) for each in part["branches"] if each != "null"])
+        if kind == "array":
+            return t.array_of(self.type_of(part["items"], open_))
+        if kind == "map":
+            return t.map_of(t.STRING, self.type_of(part["values"], open_))
+        if kind == "record" and part["fields"] and part["name"] not in open_:
+            inner = tuple(self.type_of(field["type"], (*open_, part["name"])) for field in part["fields"])
+            return SqlType("struct", inner=inner, names=tuple(field["name"].upper() for field in part["fields"]))
+        return t.STRING if kind == "null" else _PRIMITIVES.get(kind, t.STRING)
+
+
+def parsed(schema: Schema) -> Parsed:
+    """Raises ValueError if it is not a valid Avro schema."""
+    if schema.type != AVRO:
+        raise ValueError(f"it is of type {schema.type}, not AVRO")
+    named: dict[str, Any] = {}
+    try:
+        for other in schema.imported().values():
+            fastavro.parse_schema(_prepared(json.loads(other.text)), named)
+        fields = [{"name": "value", "type": _prepared(json.loads(schema.text))}]
+        record = fastavro.parse_schema({"type": "record", "name": "RollforwardRoot", "fields": fields}, named)
+    except (SchemaParseException, KeyError, TypeError, RecursionError) as error:
+        raise ValueError(f"it is not a valid Avro schema: {error}") from error
+    return Parsed(record, named)
+
+
+def _prepared(schema: Any) -> Any:
+    """The schema with our logical types, and without defaults, which reading does not use."""
+    if isinstance(schema, list):
+        return [_prepared(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    nested = ("type", "fields", "items", "values")
+    found = {name: _prepared(part) if name in nested else part for name, part in schema.items() if name != "default"}
+    return found | ({"logicalType": f"{_OURS}{found['logicalType']}"} if "logicalType" in found else {})
+
+
+def schema_of(root: SqlType) -> Schema:
+    """The schema that results are written with. Every field, element and map value may be null."""
+    return Schema(AVRO, json.dumps(_written(root, count()), separators=(",", ":")))
+
+
+def _written(type_: SqlType, numbers: Iterator[int]) -> Any:
+    if type_.kind == "struct":
+        number = next(numbers)
+        pairs = zip(type_.names, type_.inner, strict=True)
+        fields = [{"name": name, "type": ["null", _written(inner, numbers)], "default": None} for name, inner in pairs]
+        namespace, _, name = _RECORD.rpartition(".")
+        return {
+            "type": "record",
+            "name": f"{name}_{number}" if number else name,
+            "namespace": namespace,
+            "fields": fields,
+        }
+    if type_.is_nested:
+        inner = ["null", _written(type_.inner[-1], numbers)]
+        return {"type": "array", "items": inner} if type_.kind == "array" else {"type": "map", "values": inner}
+    if type_.kind == "decimal":
+        return {"type": "bytes", "logicalType": "decimal", "precision": type_.precision, "scale": type_.scale}
+    return _WRITTEN.get(type_.kind, type_.kind)

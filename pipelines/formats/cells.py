@@ -1,0 +1,153 @@
+"""Where a compiled scanner leaves a block's values, and how they become Arrow columns.
+
+Each column, and each part of a nested one, is a node with one cell per record, or per element of the list around it. A
+cell is a 64-bit value and a state; `json/scanner.py` defines both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.base import Layout
+from pipelines.formats.json import scanner
+from pipelines.formats.json.scanner import Bytes, Ends, Ints
+from pipelines.sql.types import SqlType, alike
+from statestore.columnar.jit import fixed
+
+ROOT = 1
+
+
+@dataclass
+class Node:
+    """A column or a part of one. `within` is the nearest list or map around it, or 0."""
+
+    type: SqlType
+    within: int
+    children: list[int] = field(default_factory=list)
+
+
+def root_type(layout: Layout, types: Sequence[SqlType]) -> SqlType | None:
+    """The type of a whole key or value; None if a scanner cannot read it."""
+    fields = tuple(column.field for column in layout.columns)
+    root = SqlType("struct", inner=tuple(types), names=fields) if layout.wrapped else next(iter(types), None)
+    return root if root is not None and _is_readable(root) else None
+
+
+def _is_readable(type_: SqlType) -> bool:
+    if alike(type_.names) or (type_.kind == "map" and type_.inner[0].kind != "string"):
+        return False
+    return all(map(_is_readable, type_.inner))
+
+
+def bytes_of(raws: pa.BinaryArray) -> tuple[Bytes, Ends]:
+    """A block's bytes, and where its records begin and end."""
+    _, offsets, buffer = raws.buffers()
+    ends = np.frombuffer(offsets, np.int32)[raws.offset : raws.offset + len(raws) + 1]
+    return fixed(np.frombuffer(buffer or b"", np.uint8)), fixed(ends)
+
+
+class Tree:
+    """The nodes of a layout in preorder, behind node 0, whose only cell takes what nobody reads."""
+
+    def __init__(self, layout: Layout, root: SqlType) -> None:
+        self.layout = layout
+        self.nodes = [Node(SqlType("null"), 0)]
+        self._add(root, 0)
+        self.table = np.zeros((len(self.nodes), scanner.USED + 1), np.int64)
+        self.types = [arrow_type(column.type) for column in layout.columns]
+        self._elements_per_row = dict.fromkeys((node.within for node in self.nodes if node.within), 4)
+
+    def _add(self, type_: SqlType, within: int) -> int:
+        number, node = len(self.nodes), Node(type_, within)
+        self.nodes.append(node)
+        node.children = [self._add(inner, within if type_.kind == "struct" else number) for inner in type_.inner]
+        return number
+
+    def filled(self, count: int, size: int, scan: Callable[[Ints, Ints, Bytes], int]) -> tuple[Ints, Ints, Bytes]:
+        """The table, values and states after a scan of `count` records of `size` bytes in all.
+
+        `scan` returns 0, or the node of a list that has run out of room; then it is called again with more.
+        """
+        while True:
+            table = self.table.copy()
+            # Every element takes at least a byte.
+            rooms = {number: min(count * each, size + 1) for number, each in self._elements_per_row.items()}
+            sizes = np.array([1, *(rooms.get(node.within, count) for node in self.nodes[ROOT:])])
+            table[:, scanner.BASE] = sizes.cumsum() - sizes
+            for number, room in rooms.items():
+                table[number, scanner.ROOM] = room
+            values, states = np.zeros(sizes.sum(), np.int64), np.zeros(sizes.sum(), np.uint8)
+            full = scan(table, values, states)
+            if not full:
+                return table, values, states
+            self._elements_per_row[full] *= 4
+
+
+@dataclass(frozen=True)
+class Cells:
+    """What one scan found. The entries of an undecided record are valid, but meaningless."""
+
+    tree: Tree
+    data: Bytes
+    table: Ints
+    values: Ints
+    states: Bytes
+
+    def columns(self, count: int) -> list[pa.Array]:
+        """The layout's columns; null where they are not used."""
+        layout = self.tree.layout
+        numbers = self.tree.nodes[ROOT].children if layout.wrapped else [ROOT]
+        return [
+            self._column(number, kind, count) if layout.uses(column) else pa.nulls(count, kind)
+            for column, number, kind in zip(layout.columns, numbers, self.tree.types, strict=True)
+        ]
+
+    def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
+        """Doubles, bytes or long decimals, which each format holds in its own way."""
+        raise NotImplementedError
+
+    def texts(self, cells: Ints, valid: pa.Buffer | None, kind: pa.DataType) -> pa.Array:
+        """The bytes that the cells point to, as strings or binary."""
+        ends = np.zeros(len(cells) + 1, np.int32)
+        text = np.empty(int(((cells & 0xFFFFFFFF) >> 1).sum()), np.uint8)
+        scanner.copy_texts(self.data, cells, ends, text)
+        return pa.Array.from_buffers(kind, len(cells), [valid, pa.py_buffer(ends), pa.py_buffer(text)])
+
+    def _column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
+        node, base = self.tree.nodes[number], self.table[number, scanner.BASE]
+        values, present = self.values[base : base + count], self.states[base : base + count] == scanner.PRESENT
+        valid = None if present.all() else pa.py_buffer(np.packbits(present, bitorder="little"))
+        if pa.types.is_struct(kind):
+            fields = [self._column(child, each.type, count) for child, each in zip(node.children, kind, strict=True)]
+            return pa.Array.from_buffers(kind, count, [valid], children=fields)
+        if pa.types.is_nested(kind):
+            return self._collections(node, kind, values, valid)
+        if pa.types.is_string(kind):
+            return self.texts(values, valid, kind)
+        content: np.ndarray
+        if pa.types.is_boolean(kind):
+            content = np.packbits(values != 0, bitorder="little")
+        elif pa.types.is_integer(kind):
+            content = values.astype(f"i{kind.byte_width}")
+        elif pa.types.is_decimal(kind) and kind.precision <= scanner.SHORT_DECIMAL:
+            content = np.stack([values, values >> 63], axis=1)
+        else:
+            return self.special(kind, values, valid)
+        return pa.Array.from_buffers(kind, count, [valid, pa.py_buffer(content)])
+
+    def _collections(self, node: Node, kind: pa.DataType, sizes: Ints, valid: pa.Buffer | None) -> pa.Array:
+        ends = np.zeros(len(sizes) + 1, np.int32)
+        np.cumsum(sizes, out=ends[1:])
+        total = int(ends[-1])
+        if pa.types.is_map(kind):
+            fields = [kind.key_field, kind.item_field]
+            parts = [self._column(child, each.type, total) for child, each in zip(node.children, fields, strict=True)]
+            items = pa.StructArray.from_arrays(parts, fields=fields)
+        else:
+            items = self._column(node.children[0], kind.value_type, total)
+        return pa.Array.from_buffers(kind, len(sizes), [valid, pa.py_buffer(ends)], children=[items])

@@ -1,0 +1,249 @@
+"""Protobuf schemas: as descriptors, as SQL types, and made from SQL types."""
+
+from __future__ import annotations
+
+import base64
+import importlib
+import tempfile
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf.message import DecodeError
+
+from pipelines.sql import types as t
+from pipelines.sql.types import SqlType
+from statestore.kafka.schema_registry import PROTOBUF, Schema, load_confluent_protos
+
+Field: Any = descriptor_pb2.FieldDescriptorProto
+File: Any = descriptor_pb2.FileDescriptorProto
+
+TIMESTAMP, DATE, TIME = "google.protobuf.Timestamp", "google.type.Date", "google.type.TimeOfDay"
+DECIMAL = "confluent.type.Decimal"
+MESSAGES = {"timestamp": TIMESTAMP, "date": DATE, "time": TIME, "decimal": DECIMAL}
+MARK = "Rollforward_"
+_WRAPPERS_FILE, _META_FILE = "google/protobuf/wrappers.proto", "confluent/meta.proto"
+_WRITTEN = {
+    "boolean": "BOOL",
+    "int": "INT32",
+    "bigint": "INT64",
+    "double": "DOUBLE",
+    "string": "STRING",
+    "bytes": "BYTES",
+}
+_SCALARS = {
+    Field.Type.Value(f"TYPE_{name}"): type_
+    for type_, names in (
+        (t.BOOLEAN, "BOOL"),
+        (t.INT, "INT32 SINT32 SFIXED32"),
+        (t.BIGINT, "INT64 SINT64 SFIXED64 UINT32 FIXED32 UINT64 FIXED64"),
+        (t.DOUBLE, "FLOAT DOUBLE"),
+        (t.BYTES, "BYTES"),
+    )
+    for name in names.split()
+}
+# For a decimal field that does not state its precision and scale.
+_ANY_DECIMAL = SqlType("decimal", t.PRECISION_MAX, 18)
+_GOOGLE_FILES = {
+    "protobuf": "any api descriptor duration empty field_mask source_context struct timestamp type wrappers",
+    "type": "calendar_period color date datetime dayofweek decimal expr fraction interval latlng money month "
+    "phone_number postal_address quaternion timeofday",
+}
+
+
+@cache
+def _built_in() -> dict[str, Any]:
+    """The files that a schema may import without a reference, each after those that it imports."""
+    load_confluent_protos()
+    names = [_META_FILE, "confluent/type/decimal.proto", "confluent/types/decimal.proto"]
+    for folder, files in _GOOGLE_FILES.items():
+        names += (importlib.import_module(f"google.{folder}.{name}_pb2").DESCRIPTOR.name for name in files.split())
+    found: dict[str, Any] = {}
+
+    def add(file: Any) -> None:
+        for other in file.dependencies:
+            add(other)
+        found.setdefault(file.name, File.FromString(file.serialized_pb))
+
+    for name in names:
+        add(descriptor_pool.Default().FindFileByName(name))
+    return found
+
+
+def file_of(schema: Schema) -> tuple[Any, Any]:
+    """The schema's FileDescriptor and FileDescriptorProto. Raises ValueError if it is not a valid Protobuf schema."""
+    if schema.type != PROTOBUF:
+        raise ValueError(f"it is of type {schema.type}, not PROTOBUF")
+    files, main = dict(_built_in()), "rollforward-schema.proto"
+    for name, each in (schema.imported() | {main: schema}).items():
+        if name not in files:
+            files[name] = _parsed(each.text, files)
+            files[name].name = name
+    pool = descriptor_pool.DescriptorPool()
+    try:
+        for file in files.values():
+            pool.Add(file)
+        return pool.FindFileByName(main), files[main]
+    except (TypeError, KeyError) as error:
+        raise ValueError(f"it is not a valid Protobuf schema: {error}") from error
+
+
+def _parsed(text: str, imports: dict[str, Any]) -> Any:
+    """A registry returns a schema as a descriptor in base64, or as source text."""
+    try:
+        return File.FromString(base64.b64decode(text, validate=True))
+    except (ValueError, DecodeError):
+        pass
+    from grpc_tools import protoc
+
+    with tempfile.TemporaryDirectory() as folder:
+        source, known, result = (Path(folder, name) for name in ("rollforward-source.proto", "imports", "result"))
+        source.write_text(text, encoding="utf-8")
+        known.write_bytes(descriptor_pb2.FileDescriptorSet(file=imports.values()).SerializeToString())
+        options = [f"--proto_path={folder}", f"--descriptor_set_in={known}", f"--descriptor_set_out={result}"]
+        if protoc.main(["protoc", *options, str(source)]):
+            raise ValueError("it is not a valid Protobuf schema; protoc's messages are in the log")
+        return descriptor_pb2.FileDescriptorSet.FromString(result.read_bytes()).file[0]
+
+
+def message_at(file: Any, proto: Any, indexes: tuple[int, ...]) -> Any:
+    """The descriptor of the message at this path of positions. Raises ValueError if there is none."""
+    messages, names = proto.message_type, [proto.package] if proto.package else []
+    for index in indexes:
+        if not 0 <= index < len(messages):
+            raise ValueError("the schema has no message at the record's index")
+        names.append(messages[index].name)
+        messages = messages[index].nested_type
+    return file.pool.FindMessageTypeByName(".".join(names))
+
+
+def list_of(message: Any) -> Any:
+    """The descriptor of a message whose field 1 repeats this one.
+
+    In it, each type of `MESSAGES` is an ordinary message whose first field is named `MARK` and its SQL kind. ptars would
+    convert them itself, and turn a date that does not exist into one that does.
+    """
+    pool, added = descriptor_pool.DescriptorPool(), set()
+    kinds = {f".{name}": kind for kind, name in MESSAGES.items()}
+
+    def rename(described: Any, path: str) -> None:
+        for field in described.field:
+            if field.type_name in kinds:
+                field.type_name += MARK
+        for nested in described.nested_type:
+            rename(nested, "")
+        if (kind := kinds.get(f"{path}.{described.name}")) is not None:
+            described.name += MARK
+            described.field[0].name = MARK + kind
+
+    def add(file: Any) -> None:
+        if file.name not in added:
+            added.add(file.name)
+            for other in file.dependencies:
+                add(other)
+            copy = File.FromString(file.serialized_pb)
+            copy.ClearField("service")
+            copy.ClearField("extension")
+            for described in copy.message_type:
+                rename(described, f".{copy.package}")
+            pool.Add(copy)
+
+    add(message.file)
+    outer = File(name="rollforward-list.proto", dependency=[message.file.name])
+    field = outer.message_type.add(name="RollforwardList").field.add(name="items", number=1, label=Field.LABEL_REPEATED)
+    field.type, field.type_name = Field.TYPE_MESSAGE, f".{message.full_name}"
+    pool.Add(outer)
+    return pool.FindMessageTypeByName("RollforwardList")
+
+
+def is_wrapper(message: Any) -> bool:
+    """Whether it is Int32Value or the like."""
+    return bool(message.file.name == _WRAPPERS_FILE)
+
+
+def is_map(field: Any) -> bool:
+    """Whether a repeated field is a map."""
+    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
+
+
+def type_of(message: Any, open_: tuple[str, ...] = ()) -> SqlType:
+    """The SQL type of a message. One that SQL has no type for is a STRING, which takes its JSON."""
+    if not message.fields or message.full_name in open_:
+        return t.STRING
+    inner = []
+    for field in message.fields:
+        if is_map(field):
+            inner.append(
+                t.map_of(*(_field_type(each, (*open_, message.full_name)) for each in field.message_type.fields))
+            )
+        else:
+            type_ = _field_type(field, (*open_, message.full_name))
+            inner.append(t.array_of(type_) if field.is_repeated else type_)
+    return SqlType("struct", inner=tuple(inner), names=tuple(field.name.upper() for field in message.fields))
+
+
+def _field_type(field: Any, open_: tuple[str, ...]) -> SqlType:
+    message = field.message_type
+    if message is None or is_wrapper(message):
+        return _SCALARS.get((field if message is None else message.fields[0]).type, t.STRING)
+    if message.full_name == DECIMAL:
+        stated = _meta(descriptor_pb2.FieldOptions.FromString(field.GetOptions().SerializeToString())).params
+        if "scale" not in stated:
+            return _ANY_DECIMAL
+        return SqlType(
+            "decimal", min(t.PRECISION_MAX, int(stated.get("precision", t.PRECISION_MAX))), int(stated["scale"])
+        )
+    return next((SqlType(kind) for kind, name in MESSAGES.items() if name == message.full_name), None) or type_of(
+        message, open_
+    )
+
+
+def _meta(options: Any) -> Any:
+    return options.Extensions[descriptor_pool.Default().FindExtensionByName("confluent.field_meta")]
+
+
+def schema_of(root: SqlType, *, optional: bool) -> Schema:
+    """The schema that results are written with. Fields are numbered from 1; `optional` scalars can be null."""
+    built_in, file = _built_in(), File(name="default", syntax="proto3")
+    _describe(file.message_type.add(name="ConnectDefault1"), ".ConnectDefault1", root, file, optional)
+    # Confluent's registry has its own types built in, but others need them as references.
+    references = tuple((name, _serialized(built_in[name])) for name in file.dependency if name.startswith("confluent/"))
+    return Schema(PROTOBUF, _serialized(file).text, references)
+
+
+def _serialized(file: Any) -> Schema:
+    return Schema(PROTOBUF, base64.b64encode(file.SerializeToString(deterministic=True)).decode())
+
+
+def _describe(message: Any, path: str, struct: SqlType, file: Any, optional: bool) -> None:
+    for number, (name, type_) in enumerate(zip(struct.names, struct.inner, strict=True), 1):
+        repeated = type_.kind in ("array", "map")
+        field = message.field.add(
+            name=name, number=number, label=Field.LABEL_REPEATED if repeated else Field.LABEL_OPTIONAL
+        )
+        element = type_.inner[-1] if repeated else type_
+        if type_.kind == "map":
+            entry = message.nested_type.add(
+                name="".join(part[:1].upper() + part[1:] for part in name.split("_")) + "Entry"
+            )
+            entry.options.map_entry = True
+            field.type, field.type_name = Field.TYPE_MESSAGE, f"{path}.{entry.name}"
+            key = entry.field.add(name="key", number=1, label=Field.LABEL_OPTIONAL)
+            key.type = Field.Type.Value(f"TYPE_{_WRITTEN[type_.inner[0].kind]}")
+            field = entry.field.add(name="value", number=2, label=Field.LABEL_OPTIONAL)
+        field.type = Field.Type.Value(f"TYPE_{_WRITTEN.get(element.kind, 'MESSAGE')}")
+        if element.kind == "struct":
+            nested = message.nested_type.add(name=f"Field{number}Struct")
+            field.type_name = f"{path}.{nested.name}"
+            _describe(nested, field.type_name, element, file, optional)
+        elif element.kind in MESSAGES:
+            field.type_name = f".{MESSAGES[element.kind]}"
+            imports = [descriptor_pool.Default().FindMessageTypeByName(MESSAGES[element.kind]).file.name]
+            if element.kind == "decimal" and type_.kind != "map":
+                _meta(field.options).params.update(precision=str(element.precision), scale=str(element.scale))
+                imports.append(_META_FILE)
+            file.dependency.extend([each for each in imports if each not in file.dependency])
+        elif optional and not repeated:
+            field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
+            message.oneof_decl.add(name=f"_{name}")
