@@ -79,9 +79,8 @@ def fetch_archive(artifact: Coordinate, classifier: str, *, work: Path, java: Ja
         f'<artifact name={quoteattr(artifact.name)} type="tar.gz" ext="tar.gz" m:classifier={quoteattr(classifier)}/>'
         "</dependency></dependencies></ivy-module>\n"
     )
-    archive = work / "archive.tar.gz"
-    _retrieve(_settings(Request((artifact,), exact=True)), module, ("tar.gz",), archive, work, java)
-    return archive
+    _retrieve(_settings(Request((artifact,), exact=True)), module, ("tar.gz",), work / "[artifact].[ext]", work, java)
+    return work / f"{artifact.name}.tar.gz"
 
 
 def _retrieve(settings: str, module: str, types: tuple[str, ...], pattern: Path, work: Path, java: JavaHome) -> Path:

@@ -90,7 +90,7 @@ def test_their_records_are_read_with_inferred_columns(client, topic, form):
     serializer, order = their_writer(form, client)
     key = serializer(order, of_key(topic))
     source = source_of(
-        topic, form, "(k STRUCT<id BIGINT> KEY)" if form != "protobuf" else "(id BIGINT KEY, tags ARRAY<STRING>)"
+        topic, form, "(k STRUCT<id BIGINT> KEY, n INT)" if form != "protobuf" else "(id BIGINT KEY, tags ARRAY<STRING>)"
     )
     assert ([7] if form == "protobuf" else [{"ID": 7}]) == key_codec(source).read(key)
     other = f"{topic}-values"
