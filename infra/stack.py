@@ -33,13 +33,13 @@ from infra.files import FileLock, read_json, write_json
 from infra.java import JavaHome, find_java
 from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored, Monitoring
 from infra.s3 import S3Server
-from infra.schema_registry import NAME as SCHEMA_REGISTRY
-from infra.schema_registry import SchemaRegistryServer
+from infra.schema_registry import NAME, SchemaRegistryServer
 
 KAFKA = "kafka"
 S3 = "s3"
 DAGSTER = "dagster"
 MONITORING = "monitoring"
+SCHEMA_REGISTRY = NAME
 COMPONENTS = (KAFKA, S3, DAGSTER)
 # Started only when they are asked for.
 OPTIONAL = (MONITORING, SCHEMA_REGISTRY)

@@ -37,6 +37,9 @@ def on_local_stack(settings: Settings) -> Settings:
     stack = Stack(settings.home)
     if not settings.bootstrap_servers:
         updates["bootstrap_servers"] = stack.status().bootstrap_servers or ""
+    if not settings.schema_registry_url:
+        # Also while it is down: a pipeline then waits for it.
+        updates["schema_registry_url"] = stack.schema_registry.url or ""
     if not settings.alertmanager_url:
         updates["alertmanager_url"] = stack.status().alertmanager_url or ""
     urls = (settings.snapshot_url, settings.archive_url)

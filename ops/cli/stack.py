@@ -49,6 +49,12 @@ def up(
             "--fetch-monitoring", help="Download Prometheus and Alertmanager with apt for this user; needs no root."
         ),
     ] = False,
+    schema_registry: Annotated[
+        bool,
+        typer.Option(
+            "--schema-registry", help="Also start a Schema Registry. From then on, every `up` in this home starts it."
+        ),
+    ] = False,
     json: Json = False,
 ) -> None:
     """Start the local stack: Kafka, an S3 server, Dagster and, if installed, Prometheus and Alertmanager."""
@@ -58,13 +64,15 @@ def up(
             from infra import tools
 
             tools.fetch(stack_of(settings).cache, tell)
-        now = start_stack(settings, tell)
+        now = start_stack(settings, tell, schema_registry=schema_registry)
     if json:
         answer(now.to_json())
         return
     say(f"Kafka    {now.bootstrap_servers or settings.bootstrap_servers}")
     if now.s3_endpoint:
         say(f"S3       {now.s3_endpoint}")
+    if now.schema_registry_url:
+        say(f"Schemas  {now.schema_registry_url}")
     say(f"Dagster  {now.dagster_url}")
     if now.prometheus_url:
         say(f"Alerts   {now.prometheus_url} (Prometheus), {now.alertmanager_url} (Alertmanager)")
@@ -73,15 +81,17 @@ def up(
     say("Next: rollforward deploy FILE --pipeline NAME")
 
 
-def start_stack(settings: Settings, tell: Progress) -> StackStatus:
+def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False) -> StackStatus:
     """Start what is missing. `settings` are the configured ones, without the stack's own broker in them."""
-    from infra.stack import MONITORING
+    from infra.stack import MONITORING, SCHEMA_REGISTRY
     from ops import warm_up
 
     components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
     stack = stack_of(settings)
     if stack.monitoring.installed():
         components.append(MONITORING)
+    if schema_registry or (stack.schema_registry.url and not settings.schema_registry_url):
+        components.append(SCHEMA_REGISTRY)
     with warm_up.meanwhile(settings) as warming:
         started = stack.up(
             components=components,
