@@ -17,8 +17,8 @@ import dagster as dg
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Broken, Deployed
-from ops.dagster.keys import key_part, source_keys
-from ops.dagster.outline import Column, Program, Result, Store
+from ops.dagster.keys import key_part, source_keys, target_key
+from ops.dagster.outline import Column, Program, Result, Store, Target
 from pipelines import names
 
 SHARED = "shared_topics"
@@ -42,6 +42,7 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
         for result in pipeline.outline.results:
             specs.append(_result(pipeline, result, _inputs(result, upstream), drawn))
             specs += [_store(pipeline, result, store) for store in result.stores]
+            specs += [_target(pipeline, result, target) for target in result.targets]
         if pipeline.outline.has_stages:
             specs.append(_dead_letters(pipeline, {key for topic in _topics(pipeline) for key in upstream[topic]}))
     return specs + [_broken(pipeline) for pipeline in broken]
@@ -173,6 +174,21 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
             "tasks": result.stage_tasks[stage],
             **({"dagster/column_schema": table_schema(store.columns)} if store.columns else {}),
         },
+    )
+
+
+def _target(pipeline: Deployed, result: Result, target: Target) -> dg.AssetSpec:
+    query = pipeline.outline.keys.tables[result.name]
+    return dg.AssetSpec(
+        target_key(query, target.kind, target.name),
+        deps=[query],
+        description=(
+            f"{markdown.code(target.name)}, which the `foreachBatch` function of {markdown.code(result.name)} writes.\n\n"
+            f"The write is {markdown.text(target.guarantee)}: {markdown.text(target.reason)}."
+        ),
+        group_name=pipeline.name,
+        kinds={"deltalake" if target.kind == "delta" else key_part(target.kind)[:50]},
+        metadata={"target": target.name, "guarantee": target.guarantee},
     )
 
 

@@ -3,6 +3,7 @@
     [<topic>]                        a source topic, once for all pipelines that read it
     [<pipeline>, <table>]            a result topic; also where another pipeline reads it as its source
     [<pipeline>, <store>_store]      a query's store
+    [<pipeline>, <query>, <target>]  where the foreachBatch function of a query writes
     [<pipeline>, dead_letters]       records that could not be used
     [<pipeline>, job]                the streaming job itself
     [<pipeline>, snapshots]          the snapshots of all its stores
@@ -59,6 +60,13 @@ def pipeline_keys(pipeline: str, queries: Iterable[str], stores: Iterable[str] |
     tables = {name: AssetKey([key_part(pipeline), key_part(name)]) for name in names}
     store_keys = {name: free(f"{key_part(name)}_store") for name in (names if stores is None else sorted(stores))}
     return PipelineKeys(tables, store_keys, free("dead_letters"), free("job"), free("snapshots"))
+
+
+def target_key(query: AssetKey, kind: str, name: str) -> AssetKey:
+    """The key of a target of the query: the last word of its name, and a hash that tells it from the others."""
+    word = ["", *re.findall(r"[A-Za-z0-9_]+", name)][-1][:50]
+    digest = hashlib.sha256(f"{kind} {name}".encode()).hexdigest()[:6]
+    return AssetKey([*query.path, f"{word}_{digest}"])
 
 
 def result_keys(pipelines: Mapping[str, Iterable[Query]]) -> dict[str, AssetKey]:

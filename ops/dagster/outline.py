@@ -50,6 +50,16 @@ class Store:
     holds_state: bool = False
 
 
+@dataclass(frozen=True)
+class Target:
+    """Where a `foreachBatch` function was seen to write, and what that write guarantees."""
+
+    kind: str
+    name: str
+    guarantee: str
+    reason: str
+
+
 class Rows(Enum):
     """Where a result's row count comes from."""
 
@@ -81,6 +91,7 @@ class Result:
     details: Mapping[str, str | int] = field(default_factory=dict)
     sink: str = ""
     stages: Mapping[str, int] | None = None
+    targets: tuple[Target, ...] = ()
 
     @property
     def stage_tasks(self) -> Mapping[str, int]:

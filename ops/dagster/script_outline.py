@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
+from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store, Target
 from pipelines import names
 from pipelines.plan.stage import Stage
 from pipelines.scripts.definition import QueryRecord, Script
@@ -49,5 +49,6 @@ def _result(pipeline: str, query: QueryRecord, stages: Sequence[Stage], program:
             **writes,
         },
         sink=query.sink,
+        targets=tuple(Target(*write) for write in query.writes),
         stages={stage.name: stage.tasks for stage in stages},
     )
