@@ -17,6 +17,7 @@ from infra.java import find_java
 from infra.s3 import BUCKET
 from infra.stack import Stack
 from pipelines.child_environment import child_environment
+from pipelines.formats import schemas
 from pipelines.settings import Settings, load_settings
 from statestore.errors import InvalidConfig
 
@@ -32,7 +33,7 @@ def settings_now(**overrides: object) -> Settings:
 
 
 def on_local_stack(settings: Settings) -> Settings:
-    """These settings, with what the local stack of their home gives."""
+    """These settings, with what the local stack of their home gives. This process uses their Schema Registry."""
     updates: dict[str, object] = {}
     stack = Stack(settings.home)
     if not settings.bootstrap_servers:
@@ -45,7 +46,9 @@ def on_local_stack(settings: Settings) -> Settings:
     urls = (settings.snapshot_url, settings.archive_url)
     if any(url.startswith("s3://") for url in urls) and not settings.s3_endpoint_url:
         updates |= _local_s3(settings, stack)
-    return settings.model_copy(update=updates)
+    settings = settings.model_copy(update=updates)
+    schemas.connect(settings)
+    return settings
 
 
 def _local_s3(settings: Settings, stack: Stack) -> dict[str, object]:

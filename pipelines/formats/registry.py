@@ -52,6 +52,13 @@ def result_value_codec(query: Query) -> Codec:
     return format_named(query.value_format).codec_class(layout)
 
 
+def register_result_schemas(query: Query) -> None:
+    """Register the schemas of a query's results, if its formats have any. Raises `InvalidConfig` if one is rejected."""
+    for name, codec_of in ((query.key_format, result_key_codec), (query.value_format, result_value_codec)):
+        if format_named(name).schema_type:
+            codec_of(query).header()
+
+
 def _other_than_string_keys(type_: SqlType) -> str | None:
     if type_.kind == "map" and type_.inner[0].kind != "string":
         return "its map keys are strings; use MAP<STRING, ...>"

@@ -114,7 +114,7 @@ class Metastore:
 
     def __init__(self, settings: Settings, engine: Engine | None = None, *, world: World | None = None) -> None:
         config = settings.kafka_config()
-        schemas.connect(settings)
+        self._settings = settings
         self.service = settings.service
         self._own_engine = engine is None
         self._engine = engine or open_database(settings.metastore)
@@ -191,6 +191,7 @@ class Metastore:
         """
         key = require_key(key or uuid.uuid4().hex)
         if statement.kind in (DEPLOY, SQL):
+            schemas.connect(self._settings)
             statement = replace(statement, text=with_inferred_columns(statement.text))
         check(statement, self._world.default_tasks)
         done, written = self._retried(lambda: self._attempt(statement, key), key)
