@@ -56,6 +56,8 @@ WORKER_POINTS = ("worker.staged",)
 PART_POINTS = ("stage.part-closed",)
 # Met only by a batch that is larger than the memory budget. `SECONDARY_POINTS` follow the last.
 LARGE_BATCH_POINTS = ("stage.spilled", "stage.in-secondary", "commit.queue-drained", "apply.marked")
+# Met only by a batch that is too large for the transaction timeout.
+SHORTEN_POINTS = ("driver.shortened",)
 # Met only where a driver computes a batch itself.
 SMALL_POINTS = ("driver.small",)
 # Met only where a period is computed again.
@@ -183,6 +185,7 @@ ALL_POINTS = (
     *WRITE_POINTS,
     *SCRIPT_POINTS,
     *PART_POINTS,
+    *SHORTEN_POINTS,
     *LARGE_BATCH_POINTS,
     *SMALL_POINTS,
     *REFUSE_POINTS,

@@ -20,6 +20,8 @@ from statestore.log.batch_log import Planned, Range, count_offsets
 _PARTS = 8
 # Of a megabyte each, all that a changelog takes by default, so many fit into the JVM's default memory.
 _STATES_THAT_FIT = 100
+# A batch that is too large for the transaction timeout is cut to this share of the limit.
+_TARGET_LOAD = 0.7
 
 
 def is_suspect(planned: Planned, rows: int = 1) -> bool:
@@ -27,12 +29,17 @@ def is_suspect(planned: Planned, rows: int = 1) -> bool:
     return planned.restarts > 0 and count_offsets(planned.ranges) * rows > _STATES_THAT_FIT
 
 
-def shortened(planned: Planned, cut: Cut | None = None) -> Planned:
-    """The batch over the first eighth of its offsets: as `cut` has them, or else of each partition."""
-    most = max(1, count_offsets(planned.ranges) // _PARTS)
+def shortened(planned: Planned, cut: Cut | None = None, most: int = 0) -> Planned:
+    """The batch over its first `most` offsets, by default an eighth: as `cut` has them, or else of each partition."""
+    most = most or max(1, count_offsets(planned.ranges) // _PARTS)
     ranges = (cut or _in_proportion)(planned.ranges, most)
     ends = {r.slot: r.end for r in ranges}
     return replace(planned, ranges=ranges, refused=tuple(r for r in planned.refused if r.offset < ends[r.slot]))
+
+
+def offsets_that_fit(planned: Planned, load: float) -> int:
+    """How many offsets can be committed in time, if the batch's longest transaction has this load."""
+    return max(1, int(count_offsets(planned.ranges) * _TARGET_LOAD / load))
 
 
 def _in_proportion(ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:

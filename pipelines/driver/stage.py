@@ -27,6 +27,7 @@ from pipelines.driver.batch_runner import Stager
 from pipelines.driver.poison_records import cause_of, data_error, without_refused
 from pipelines.driver.prefetch import Ahead
 from pipelines.driver.services import Services
+from pipelines.driver.shrink_batch import offsets_that_fit, shortened
 from pipelines.driver.tasks import Figures, StageTasks
 from pipelines.engine.clock import Progress
 from pipelines.engine.job import StagedBatch
@@ -48,6 +49,8 @@ from statestore.runtime.clock import now_ms
 log = structlog.get_logger()
 # The pause between retries of a sink that is unavailable doubles from the first to the longest.
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
+# Above this commit load, a batch of twice the size would be close to the transaction timeout.
+_NEAR_LIMIT = 0.35
 
 
 class BatchAborted(Exception):
@@ -171,7 +174,7 @@ class StageDriver:
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
         """3 to 6, again until the batch is done or the attempts are used up."""
         attempts = self._settings.batch_attempts
-        poisoned, searched_s = False, 0.0
+        poisoned, is_replanned, searched_s = False, True, 0.0
         small = self.pace.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
         small = small and self.stager.is_small(planned)
         # A small batch gets an extra attempt, so that Spark has as many as ever.
@@ -180,6 +183,10 @@ class StageDriver:
             if self.aborted.is_set():
                 raise BatchAborted
             try:
+                if not is_replanned:
+                    # The shorter plan may or may not be in the log.
+                    self.plan(planned)
+                    is_replanned = True
                 if poisoned:
                     search_started = time.monotonic()
                     planned, poisoned = self._refuse(planned), False
@@ -187,6 +194,12 @@ class StageDriver:
                 with self._traces.span("stage", batch=planned.batch, attempt=attempt):
                     begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
                     staged = begun or self._stage(planned)
+                while (shorter := self._shorter(planned, staged)) is not None:
+                    planned, is_replanned = shorter, False
+                    self.plan(planned)
+                    is_replanned = True
+                    reach("driver.shortened")
+                    staged = (self.stager.small(planned, attempt) if small else None) or self._stage(planned)
                 before_commit(staged)
                 commit_started = time.monotonic()
                 self.tasks.commit(planned, staged)
@@ -207,6 +220,27 @@ class StageDriver:
         figures = self.finish(planned)
         letters = staged.letters(is_retry=planned.restarts > 0 or attempt > first_attempt)
         return StageRun(planned, staged, figures, letters, commit_seconds, searched_s)
+
+    def _shorter(self, planned: Planned, staged: StagedBatch) -> Planned | None:
+        """A shorter batch, if a task could not commit the staged one within the transaction timeout.
+
+        Once one task has committed, the others must commit the same offsets. So this is decided before the first commit.
+        """
+        load = self.tasks.commit_load(planned, staged) if self.may_shorten and planned.recompute is None else 0.0
+        if load <= _NEAR_LIMIT:
+            return None
+        fit = offsets_that_fit(planned, load)
+        # The pace may double its bound after this batch.
+        self.pace.begin_with(max(1, fit // 2))
+        if load <= 1:
+            return None
+        shorter = shortened(planned, self.cut, fit)
+        offsets = count_offsets(shorter.ranges)
+        if offsets >= count_offsets(planned.ranges) or self.tasks.may_have_committed(planned, "is too large"):
+            self.log.warning("batch may exceed the transaction timeout", batch=planned.batch, load=round(load, 1))
+            return None
+        self.log.warning("shortening a batch to fit the transaction timeout", batch=planned.batch, offsets=offsets)
+        return shorter
 
     @property
     def _searches_poison(self) -> bool:

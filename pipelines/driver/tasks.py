@@ -29,6 +29,14 @@ class StageTasks:
         self._servers, self._traces = servers, traces
         self._commits = ThreadPoolExecutor(max_workers=count, thread_name_prefix=f"commit-{name}")
 
+    def commit_load(self, planned: Planned, staged: StagedBatch) -> float:
+        """The longest expected transaction of the staged tasks, as a multiple of what the transaction timeout allows."""
+        loads = (
+            self._servers.commit_load(f"{self._name}-{each.task}", batch=planned.batch, attempt=each.attempt)
+            for each in staged.results
+        )
+        return max(loads, default=0.0)
+
     def commit(self, planned: Planned, staged: StagedBatch) -> None:
         """Commit every task that staged something, in parallel. A task that committed the batch before says so."""
         # The thread's context holds the batch's trace.

@@ -368,6 +368,16 @@ class StoreServers:
             self._raise_if_fenced(server)
             raise
 
+    def commit_load(self, task: str, *, batch: int, attempt: int) -> float:
+        """See `StoreClient.commit_load`. Raises as `commit` does."""
+        server = self._server(task)
+        try:
+            epoch = self._assigned[task].epoch
+            return server.ask(lambda: server.client.commit_load(task, epoch=epoch, batch=batch, attempt=attempt))
+        except Unavailable:
+            self._raise_if_fenced(server)
+            raise
+
     def _raise_if_fenced(self, server: LocalServer | RemoteServer) -> None:
         if server.ended(wait_s=0.5) == EXIT_FENCED:
             raise Fenced("a store server was fenced by a newer driver", server=server.name)
