@@ -1,4 +1,4 @@
-"""Objects in an S3 bucket, below a prefix. The only file that imports boto3.
+"""Objects in an S3 bucket, below a prefix.
 
 Credentials come from boto3's own chain, or from profile `default` of a file that is named. botocore repeats what may pass (connections, 5xx, throttling with back-off).
 Large files go in parts, in parallel, through one transfer manager, whose bandwidth limit therefore holds for all of
@@ -9,28 +9,28 @@ limit of their own, at the same rate. `upload` knows no `If-None-Match`, so only
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-import boto3
-import botocore.session
 from boto3.s3.transfer import TransferConfig, create_transfer_manager
-from botocore.config import Config
-from botocore.credentials import SharedCredentialProvider
 from botocore.exceptions import (
     BotoCoreError,
     ClientError,
+    IncompleteReadError,
     NoCredentialsError,
     PartialCredentialsError,
     ProfileNotFound,
+    ReadTimeoutError,
+    ResponseStreamingError,
 )
 from s3transfer.exceptions import CancelledError, RetriesExceededError, S3UploadFailedError
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt
 
 from statestore.config import ObjectsConfig
 from statestore.errors import InvalidConfig, RollforwardError, Unavailable
 from statestore.objects.base import ObjectInfo, ObjectMissing, ObjectStore, UnfinishedUpload, require_key
+from statestore.objects.s3_client import new_client
 from statestore.objects.throttle import Throttle
 
 _MISSING = {"404", "NoSuchKey", "NotFound"}
@@ -48,7 +48,12 @@ _SMALL = 64 * 1024
 # Uploads of less are not seen by the transfer manager's limit (s3transfer's `BandwidthLimitedStream`).
 _UNSEEN = 256 * 1024
 _CONFLICT_TRIES = 5
-_PROFILE = "default"
+# Answers of servers that lack multi-object deletion.
+_UNSUPPORTED = {"NotImplemented", "501", "MethodNotAllowed"}
+
+
+class _CutOff(OSError):
+    """The body of an answer ended early."""
 
 
 def _code(error: ClientError) -> str:
@@ -63,10 +68,11 @@ class S3Objects(ObjectStore):
         self._prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
         self._where = config.endpoint_url or "aws"
         self.parallel = config.parallel
+        self._attempts = config.attempts
         self._extra = _encryption(config)
         self._throttle = Throttle(config.bandwidth_bytes_per_s)
         with self._errors("connect"):
-            self._client = _client(config)
+            self._client = new_client(config)
             self._transfers = create_transfer_manager(self._client, _transfer_config(config))
 
     @property
@@ -163,9 +169,18 @@ class S3Objects(ObjectStore):
         return True
 
     def get(self, key: str) -> bytes:
+        # botocore's own retries end when the headers have arrived.
+        again = Retrying(retry=retry_if_exception_type(_CutOff), stop=stop_after_attempt(self._attempts), reraise=True)
         with self._errors("get", key):
-            body: bytes = self._client.get_object(Bucket=self._bucket, Key=self._key(key))["Body"].read()
-            return body
+            return again(self._get, key)
+
+    def _get(self, key: str) -> bytes:
+        stream = self._client.get_object(Bucket=self._bucket, Key=self._key(key))["Body"]
+        try:
+            body: bytes = stream.read()
+        except (IncompleteReadError, ReadTimeoutError, ResponseStreamingError) as error:
+            raise _CutOff(str(error)) from error
+        return body
 
     def head(self, key: str) -> ObjectInfo | None:
         try:
@@ -188,14 +203,32 @@ class S3Objects(ObjectStore):
     def delete(self, keys: Iterable[str]) -> None:
         names = [self._key(key) for key in keys]
         for start in range(0, len(names), _DELETE_MAX):
-            objects = [{"Key": name} for name in names[start : start + _DELETE_MAX]]
             with self._errors("delete"):
-                answer = self._client.delete_objects(Bucket=self._bucket, Delete={"Objects": objects, "Quiet": True})
-            failed = [error for error in answer.get("Errors", []) if error.get("Code") not in _MISSING]
+                errors = self._delete(names[start : start + _DELETE_MAX])
+            failed = [error for error in errors if error.get("Code") not in _MISSING]
             if failed:
                 raise Unavailable(
                     "objects could not be deleted", url=self.url, failed=len(failed), error=failed[0].get("Message")
                 )
+
+    def _delete(self, names: Sequence[str]) -> Sequence[dict[str, str]]:
+        """Gives the errors of single objects."""
+        try:
+            objects = {"Objects": [{"Key": name} for name in names], "Quiet": True}
+            errors: Sequence[dict[str, str]] = self._client.delete_objects(Bucket=self._bucket, Delete=objects).get(
+                "Errors", []
+            )
+            return errors
+        except ClientError as error:
+            if _code(error) not in _UNSUPPORTED:
+                raise
+        for name in names:
+            try:
+                self._client.delete_object(Bucket=self._bucket, Key=name)
+            except ClientError as error:
+                if _code(error) not in _MISSING:
+                    raise
+        return []
 
     def refresh(self, key: str) -> bool:
         name = self._key(key)
@@ -252,35 +285,6 @@ class S3Objects(ObjectStore):
     def close(self) -> None:
         self._transfers.shutdown()
         self._client.close()
-
-
-def _client(config: ObjectsConfig) -> Any:
-    return boto3.Session(botocore_session=_session(config.credentials_file)).client(
-        "s3",
-        endpoint_url=config.endpoint_url or None,
-        region_name=config.region or None,
-        config=Config(
-            s3={"addressing_style": config.addressing},
-            retries={"mode": "standard", "total_max_attempts": config.attempts},
-            connect_timeout=config.timeout_s,
-            read_timeout=config.timeout_s,
-            # Each transfer of a part holds one connection.
-            max_pool_connections=2 * config.parallel + 4,
-        ),
-    )
-
-
-def _session(credentials_file: str) -> botocore.session.Session:
-    if not credentials_file:
-        return botocore.session.Session()
-    # A profile by name, or the environment's keys would go first, and its AWS_PROFILE would have to be in this file.
-    core = botocore.session.Session(profile=_PROFILE)
-    core.set_config_variable("credentials_file", credentials_file)
-    # A role or a sign-on of that name in ~/.aws/config would go before the file's key, too.
-    key = SharedCredentialProvider(credentials_file, _PROFILE).load()
-    if key is not None:
-        core.set_credentials(key.access_key, key.secret_key, key.token)
-    return core
 
 
 def _transfer_config(config: ObjectsConfig) -> TransferConfig:

@@ -1,0 +1,94 @@
+"""A boto3 client that also suits S3 servers other than Amazon's."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+from contextlib import suppress
+from typing import Any
+
+import boto3
+import botocore.session
+from botocore.config import Config
+from botocore.credentials import CredentialResolver, Credentials, SharedCredentialProvider
+from botocore.exceptions import BotoCoreError
+
+from statestore.config import ObjectsConfig
+
+_PROFILE = "default"
+_CHECKSUM_OPTIONS = ("request_checksum_calculation", "response_checksum_validation")
+
+
+def new_client(config: ObjectsConfig) -> Any:
+    """Credentials come from boto3's own chain, or from the profile `default` of `config.credentials_file`."""
+    # Many other servers reject the CRC32 checksums that boto3 adds by default. The AWS_ variables still decide if set.
+    checksums = [name for name in _CHECKSUM_OPTIONS if config.endpoint_url and f"AWS_{name.upper()}" not in os.environ]
+    client = boto3.Session(botocore_session=_session(config.credentials_file)).client(
+        "s3",
+        endpoint_url=config.endpoint_url or None,
+        region_name=config.region or None,
+        config=Config(
+            s3={"addressing_style": config.addressing},
+            retries={"mode": "standard", "total_max_attempts": config.attempts},
+            connect_timeout=config.timeout_s,
+            read_timeout=config.timeout_s,
+            # Each transfer of a part holds one connection.
+            max_pool_connections=2 * config.parallel + 4,
+            **dict.fromkeys(checksums, "when_required"),
+        ),
+    )
+    if config.endpoint_url:
+        client.meta.events.register("before-sign.s3.DeleteObjects", _add_content_md5)
+    return client
+
+
+def _add_content_md5(request: Any, **_: Any) -> None:
+    """Older servers require this header of a multi-object deletion."""
+    if "Content-MD5" not in request.headers:
+        digest = hashlib.md5(request.body, usedforsecurity=False).digest()
+        request.headers["Content-MD5"] = base64.b64encode(digest).decode()
+
+
+def _session(credentials_file: str) -> botocore.session.Session:
+    if not credentials_file:
+        return botocore.session.Session()
+    # A profile by name, or the environment's keys would go first, and its AWS_PROFILE would have to be in this file.
+    core = botocore.session.Session(profile=_PROFILE)
+    core.set_config_variable("credentials_file", credentials_file)
+    # A role or a sign-on of that name in ~/.aws/config would go before the file's key, too.
+    provider = _FileProvider(credentials_file)
+    if provider.load() is not None:
+        core.register_component("credential_provider", CredentialResolver([provider]))
+    return core
+
+
+class _FileProvider(SharedCredentialProvider):  # type: ignore[misc]
+    def __init__(self, path: str) -> None:
+        super().__init__(path, _PROFILE)
+        self.path = path
+
+    def read(self) -> Any:
+        return super().load()
+
+    def load(self) -> Credentials | None:
+        key = self.read()
+        return None if key is None else _FileCredentials(self, key)
+
+
+class _FileCredentials(Credentials):  # type: ignore[misc]
+    """Follows its file, so that a rotated key is used from the next request on."""
+
+    def __init__(self, provider: _FileProvider, key: Credentials) -> None:
+        super().__init__(key.access_key, key.secret_key, key.token)
+        self._provider, self._key = provider, key
+        self._version: tuple[int, int, int] | None = None
+
+    def get_frozen_credentials(self) -> Any:
+        # A file that is being replaced leaves the last key in use.
+        with suppress(OSError, BotoCoreError):
+            stat = os.stat(os.path.expanduser(self._provider.path))
+            version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+            if version != self._version and (key := self._provider.read()) is not None:
+                self._key, self._version = key, version
+        return self._key.get_frozen_credentials()
