@@ -1,6 +1,7 @@
 """The jars of the local stack: which ones, and where they lie on this machine.
 
-Owns the four sets (`kafka`: a broker; `s3proxy`: an S3 server; `maven`: it resolves scripts' packages and builds
+Owns the sets (`kafka`: a broker; `kafka-3.5`: an old one for tests;
+`s3proxy`: an S3 server; `maven`: it resolves scripts' packages and builds
 the Java programs of tests; `connector`: Spark's Kafka connector, for PySpark scripts), the lock file
 `jars.lock.json` beside this module, which pins every jar by version and SHA-256, and the cache:
 
@@ -41,6 +42,14 @@ DEFINITIONS = {
         roots=(
             Coordinate.parse("org.apache.kafka:kafka_2.13:4.3.1"),
             Coordinate.parse("org.apache.logging.log4j:log4j-slf4j-impl:2.25.4"),
+        ),
+        exact=False,
+    ),
+    # The oldest broker that is tested.
+    "kafka-3.5": Request(
+        roots=(
+            Coordinate.parse("org.apache.kafka:kafka_2.13:3.5.2"),
+            Coordinate.parse("org.slf4j:slf4j-simple:1.7.36"),
         ),
         exact=False,
     ),

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import structlog
+
 from ops.environment import Progress
 from ops.past import require_stopped
 from pipelines.admin.reset import HISTORY, Target, WasReset, reset
 from pipelines.admin.rewind import chosen, one_by_one
+from pipelines.admin.stages import stages_of
 from pipelines.deploy import DeployedQuery
 from pipelines.registry import Registry
+from pipelines.resolve import keep_old_results
 from pipelines.settings import Settings
+from statestore.kafka.admin import Admin
+
+log = structlog.get_logger()
 
 
 def reset_all(
@@ -34,9 +41,21 @@ def reset_all(
         reset_all(registry, settings, pipeline, query, target, dry_run=True, only_new=only_new)
 
     def done(one: DeployedQuery) -> WasReset:
+        if target.edge == HISTORY and not dry_run:
+            _keep_old_results(stages_of(one, registry)[-1], settings, tell)
         return reset(one, settings, registry, target, dry_run=dry_run, only_new=only_new, tell=tell)
 
     return [done(one) for one in found] if dry_run else one_by_one(found, done)
+
+
+def _keep_old_results(last: DeployedQuery, settings: Settings, tell: Progress) -> None:
+    topic = last.stage.output.topic
+    # A script's own sink topic is left alone.
+    is_ours = last.sql is not None or topic.startswith(f"{last.pipeline}-")
+    if is_ours and keep_old_results(topic, Admin(settings.kafka_config())):
+        text = f"set retention.ms of {topic} to -1, or Kafka would delete the results of archived records at once"
+        tell(last.stage.query, text)
+        log.warning(text)
 
 
 def bootstrap_all(

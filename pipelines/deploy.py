@@ -18,7 +18,7 @@ from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
 from pipelines.settings import Settings
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
-from statestore.kafka.admin import Admin
+from statestore.kafka.admin import Admin, is_same_id
 from statestore.log.batch_log import slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
 
@@ -279,7 +279,7 @@ def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
         expected[deployed.stage.output.topic] = deployed.internal_topic_id
     found = admin.describe(list(expected))
     for topic, topic_id in expected.items():
-        if topic not in found or found[topic].topic_id != topic_id:
+        if topic not in found or not is_same_id(topic_id, found[topic].topic_id):
             raise Unrecoverable(
                 "topic is missing" if topic not in found else "topic was deleted and recreated",
                 topic=topic,

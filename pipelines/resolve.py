@@ -63,12 +63,29 @@ def result_settings(query: Query, admin: Admin) -> dict[str, str]:
         policy = "compact,delete" if is_table else "delete"
         return {**settings, "cleanup.policy": policy, "retention.ms": str(query.output_retention_ms)}
     of_column = query.timestamp is not None or query.source.timestamp is not None
-    retention = "-1" if of_column else admin.configs(query.source.topic).get("retention.ms", "-1")
+    retention = "-1" if of_column else retention_of(query.source.topic, admin)
     if not is_table:
         return {**settings, "cleanup.policy": "delete", "retention.ms": retention}
     if query.window is not None and int(retention) >= 0:
         retention = str(max(int(retention), query.window.retention_ms))
     return {**settings, "cleanup.policy": "compact,delete", "retention.ms": retention}
+
+
+def retention_of(topic: str, admin: Admin) -> str:
+    """How long the topic keeps records, in ms; -1 for ever. A topic that is only compacted ignores its `retention.ms`."""
+    configs = admin.configs(topic)
+    return configs.get("retention.ms", "-1") if "delete" in configs.get("cleanup.policy", "delete") else "-1"
+
+
+def keep_old_results(topic: str, admin: Admin) -> bool:
+    """Turn off deletion by time, before results of archived input are written; gives whether it was on.
+
+    Results carry the times of their input, so the broker would delete them at its next retention check.
+    """
+    if not admin.describe([topic]) or int(retention_of(topic, admin)) < 0:
+        return False
+    admin.configure(topic, {"retention.ms": "-1"})
+    return True
 
 
 def record_size(sources: list[str], admin: Admin) -> dict[str, str]:

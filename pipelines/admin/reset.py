@@ -26,7 +26,7 @@ from pipelines.sources.archive import archived_spans
 from pipelines.sources.inputs import of_input
 from statestore.config import ObjectsConfig
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
-from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.log.batch_log import Planned, Range, slot_label, split_slot
 
 Progress = Callable[[str, str], None]
@@ -133,7 +133,7 @@ def _require_possible(
     """Refuses what a dry run shall refuse as well. A query that was reset or bootstrapped and never ran since is new, too."""
     present = {r.topic_id for r in ranges}
     for r in () if before is None else before.ranges:
-        if r.topic_id not in present:
+        if not any(is_same_id(r.topic_id, each) for each in present):
             raise Unrecoverable(
                 "source topic was deleted and recreated, so the stored offsets are no longer valid", topic=r.topic
             )

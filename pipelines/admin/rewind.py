@@ -28,7 +28,7 @@ from pipelines.reads.as_of import PastVersion, common_batch, past_version, requi
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
-from statestore.kafka.admin import Admin
+from statestore.kafka.admin import Admin, is_same_id
 from statestore.log.batch_log import Planned, Range, slot_of
 
 Progress = Callable[[str, str], None]
@@ -216,7 +216,7 @@ def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, 
 def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int, source: str) -> tuple[Range, ...]:
     found = admin.describe([source]).get(source)
     recorded = {r.topic_id for r in now.ranges if r.input == number}
-    if found is None or recorded != {found.topic_id}:
+    if found is None or not recorded or not all(is_same_id(each, found.topic_id) for each in recorded):
         raise Unrecoverable(
             "source topic is missing or was recreated, so the stored offsets are no longer valid", topic=source
         )

@@ -29,7 +29,8 @@ from pipelines.registry import PipelineDefinition
 from pipelines.resolve import resolved_as, result_settings
 from pipelines.settings import Settings
 from pipelines.sql import SqlError, parse_pipeline
-from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.admin import Admin, Topic, is_same_id
+from statestore.kafka.topic_settings import differences
 
 # A setting that differs here loses state or results, or stops a pipeline at a record; others are the operator's.
 _CHECKED = ("cleanup.policy", "message.timestamp.after.max.ms")
@@ -201,7 +202,7 @@ class _Look:
         hint = f"its state is lost: drop {pipeline} and deploy it again to recompute everything"
         if topic is None:
             yield Finding(pipeline, "topic", f"topic {name} does not exist", hint=hint)
-        elif topic.topic_id != topic_id:
+        elif not is_same_id(topic_id, topic.topic_id):
             yield Finding(pipeline, "topic", f"topic {name} was deleted and recreated", hint=hint)
         else:
             yield from self._shape(pipeline, topic, partitions, settings)
@@ -227,7 +228,7 @@ class _Look:
                 pipeline, "topic", text, hint="Kafka cannot remove partitions: drop the pipeline and deploy it again"
             )
         found = self._admin.configs(topic.name)
-        wrong = {key: settings[key] for key in _CHECKED if key in settings and found.get(key) != settings[key]}
+        wrong = differences({key: settings[key] for key in _CHECKED if key in settings}, found)
         if wrong:
             text = f"topic {topic.name} has {', '.join(f'{key}={found.get(key)}' for key in wrong)}"
             act = self._configure(topic.name, wrong)

@@ -14,6 +14,7 @@ from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin, Topic
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader, Record
+from statestore.kafka.topic_settings import differences
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
 SETTINGS = {
@@ -46,8 +47,7 @@ class CommandLog:
 
     def wrong_settings(self) -> dict[str, str]:
         """Settings that would let Kafka delete commands, with the values they should have."""
-        found = self.admin.configs(self.topic_name)
-        return {name: SETTINGS[name] for name in SETTINGS if found.get(name) != SETTINGS[name]}
+        return differences(SETTINGS, self.admin.configs(self.topic_name))
 
     def bounds(self) -> tuple[int, int]:
         """First offset of the log and the one after its last, open transactions included."""

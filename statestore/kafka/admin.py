@@ -5,14 +5,21 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import confluent_kafka as ck
+import structlog
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, OffsetSpec
 
 from statestore.errors import InvalidConfig, InvalidInput
+from statestore.kafka import topic_settings
 from statestore.kafka.connection import Asking, ask, unavailable
 from statestore.kafka.offsets import list_offsets, require_led
 
+log = structlog.get_logger()
+# The id of every topic on a cluster without topic ids.
+NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
+_SETTINGS_REFUSED = (ck.KafkaError.INVALID_CONFIG, ck.KafkaError.POLICY_VIOLATION)
 # What a broker says of a time that all its records are older than.
 _NO_RECORD = -1
 _NOT_TO_BE_SEEN = (ck.KafkaError.UNKNOWN_TOPIC_OR_PART, ck.KafkaError.TOPIC_AUTHORIZATION_FAILED)
@@ -60,7 +67,8 @@ class Admin(Asking):
 
         def question() -> dict[str, str]:
             entries = self._admin.describe_configs([resource], request_timeout=self._config.request_timeout_s)
-            return {name: entry.value for name, entry in entries[resource].result().items()}
+            found = entries[resource].result()
+            return topic_settings.ASSUMED | {name: entry.value for name, entry in found.items()}
 
         return ask(self._admin, self._config, "describe_configs", question, topic=topic)
 
@@ -144,12 +152,42 @@ class Admin(Asking):
         return found
 
     def _create(self, topics: list[NewTopic]) -> None:
-        for name, future in self._admin.create_topics(topics, request_timeout=self._config.request_timeout_s).items():
+        """A topic whose settings the cluster refuses is created with as many of the optional ones as it accepts."""
+        refused = self._refusals(topics)
+        for topic in (topic for topic in topics if topic.topic in refused):
+            wanted: dict[str, str] = topic.config or {}
+            accepts = partial(self._accepts, topic)
+            is_possible = accepts(topic_settings.required(wanted))
+            chosen = topic_settings.most_accepted(wanted, accepts) if is_possible else topic_settings.required(wanted)
+            if reason := self._refusals([_with_settings(topic, chosen)]).get(topic.topic):
+                hint = "correct the topic's settings, or ask the cluster's administrator to allow them or to create it"
+                raise InvalidConfig(
+                    "kafka rejected a request", topic=topic.topic, settings=chosen, error=reason, hint=hint
+                )
+            changed = {
+                name: chosen.get(name, "the broker's default") for name in wanted if chosen.get(name) != wanted[name]
+            }
+            log.warning(
+                "kafka refused some topic settings", topic=topic.topic, using=changed, error=refused[topic.topic]
+            )
+
+    def _accepts(self, topic: NewTopic, settings: dict[str, str]) -> bool:
+        return not self._refusals([_with_settings(topic, settings)], validate_only=True)
+
+    def _refusals(self, topics: list[NewTopic], *, validate_only: bool = False) -> dict[str, str]:
+        """Create the topics; gives the broker's reason for each one whose settings it refuses."""
+        timeout, refused = self._config.request_timeout_s, {}
+        futures = self._admin.create_topics(topics, request_timeout=timeout, validate_only=validate_only)
+        for name, future in futures.items():
             try:
                 future.result()
             except ck.KafkaException as raised:
-                if raised.args[0].code() != ck.KafkaError.TOPIC_ALREADY_EXISTS:
-                    raise unavailable("create_topics", raised.args[0].str(), self._config, topic=name) from raised
+                error = raised.args[0]
+                if error.code() in _SETTINGS_REFUSED:
+                    refused[name] = error.str()
+                elif error.code() != ck.KafkaError.TOPIC_ALREADY_EXISTS:
+                    raise unavailable("create_topics", error.str(), self._config, topic=name) from raised
+        return refused
 
     def _await(self, names: Sequence[str]) -> dict[str, Topic]:
         deadline = time.monotonic() + self._config.request_timeout_s
@@ -263,3 +301,12 @@ class Admin(Asking):
             self._admin.list_topics(timeout=min(10.0, self._config.request_timeout_s))
         except ck.KafkaException as raised:
             raise unavailable("metadata", raised.args[0].str(), self._config) from raised
+
+
+def _with_settings(topic: NewTopic, settings: dict[str, str]) -> NewTopic:
+    return NewTopic(topic.topic, topic.num_partitions, replication_factor=topic.replication_factor, config=settings)
+
+
+def is_same_id(recorded: str, found: str) -> bool:
+    """Whether a topic may be the one whose id was recorded. An id from before the cluster had topic ids fits any."""
+    return recorded in (found, NO_TOPIC_ID)

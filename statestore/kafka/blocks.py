@@ -28,10 +28,12 @@ from statestore.columnar.columns import Headers
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.kafka.connection import (
+    DAMAGED,
     DEFINITE,
     LOST_ITS_PLACE,
     PARTITION_END,
-    client_settings,
+    damaged,
+    reader_settings,
     unavailable,
 )
 from statestore.kafka.librdkafka import Consumer, Event, Records
@@ -161,7 +163,7 @@ class BlockReader:
             "reconnect.backoff.max.ms": 1_000,
             **fetching,
         }
-        return Consumer({**client_settings(self._config), **settings}, headers=headers)
+        return Consumer({**reader_settings(self._config), **settings}, headers=headers)
 
 
 class _Range:
@@ -240,6 +242,10 @@ class _Range:
             # The client gives its place up too when a broker comes back; only the log can tell.
             self._require_there()
             self._assign()
+        elif event.code in DAMAGED:
+            if event.offset < self._end:
+                raise damaged(event.text, self._topic, self._partition, event.offset)
+            self._ended = True
         elif event.code in DEFINITE:
             raise unavailable("read of a range", event.text, self._config, **self._where())
 

@@ -13,7 +13,8 @@ from confluent_kafka.admin import AdminClient
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential_jitter
 
 from statestore.config import KafkaConfig
-from statestore.errors import Unavailable
+from statestore.errors import DataCorrupted, Unavailable
+from statestore.kafka.oauth import with_provider
 from statestore.kafka.refusals import rejected_setting
 
 Answer = TypeVar("Answer")
@@ -29,6 +30,8 @@ DEFINITE = {
     ck.KafkaError._UNKNOWN_PARTITION,
     ck.KafkaError._AUTHENTICATION,
 }
+# A record batch that cannot be read. The client would go on behind it.
+DAMAGED = {ck.KafkaError._BAD_MSG, ck.KafkaError._BAD_COMPRESSION, ck.KafkaError._NOT_IMPLEMENTED}
 _PASSING = {
     ck.KafkaError._TRANSPORT,
     ck.KafkaError._ALL_BROKERS_DOWN,
@@ -39,6 +42,10 @@ _PASSING = {
     ck.KafkaError.UNKNOWN_LEADER_EPOCH,
     ck.KafkaError.NOT_LEADER_FOR_PARTITION,
     ck.KafkaError.LEADER_NOT_AVAILABLE,
+    # A new leader says so until its high watermark has caught up.
+    ck.KafkaError.OFFSET_NOT_AVAILABLE,
+    ck.KafkaError.REPLICA_NOT_AVAILABLE,
+    ck.KafkaError.KAFKA_STORAGE_ERROR,
     ck.KafkaError.REQUEST_TIMED_OUT,
     ck.KafkaError.NETWORK_EXCEPTION,
     ck.KafkaError.NOT_COORDINATOR,
@@ -61,10 +68,23 @@ def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
     }
 
 
+def reader_settings(config: KafkaConfig) -> dict[str, Any]:
+    """`client_settings` of a consumer that reads records. Unlike Java's client, librdkafka checks no CRCs by default."""
+    return {"check.crcs": True, **client_settings(config)}
+
+
+def damaged(error: str, topic: str | None, partition: int | None, offset: int) -> DataCorrupted:
+    """The error for a record batch that fails its CRC check or cannot be decompressed."""
+    hint = "check the disk of the partition's leader; make an intact replica the leader, or delete the damaged records"
+    return DataCorrupted(
+        "kafka returned a damaged record batch", topic=topic, partition=partition, offset=offset, error=error, hint=hint
+    )
+
+
 def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]) -> Client:
     """A client with these settings. Raises `InvalidConfig`, without their values, if it rejects one."""
     try:
-        return make(settings)
+        return make(with_provider(settings))
     except ck.KafkaException as raised:
         reason = raised.args[0].str()
     except (TypeError, ValueError, AttributeError) as raised:

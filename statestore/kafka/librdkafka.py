@@ -13,6 +13,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import repeat
 from typing import Any
 
@@ -25,7 +26,7 @@ from statestore.columnar.buffers import Field, column_of, held
 from statestore.columnar.columns import Headers, Timed
 from statestore.columnar.jit import fixed
 from statestore.errors import InvariantBroken
-from statestore.kafka import messages
+from statestore.kafka import messages, oauth
 from statestore.kafka.refusals import rejected_setting
 from statestore.layouts.timestamped import header_time
 
@@ -69,6 +70,25 @@ _err2str = _function(_SHORT, "err2str", _TEXT, ctypes.c_int)
 _topic_name = _function(_SHORT, "topic_name", _TEXT, _POINTER)
 _message_errstr = _function(_SHORT, "message_errstr", _TEXT, _POINTER)
 _message_headers = _function(_SHORT, "message_headers", ctypes.c_int, _POINTER, _POINTER)
+_Refresh = ctypes.CFUNCTYPE(None, _POINTER, _TEXT, _POINTER)
+_conf_set_refresh = _function(_SHORT, "conf_set_oauthbearer_token_refresh_cb", None, _POINTER, _Refresh)
+_conf_enable_sasl_queue = _function(_SHORT, "conf_enable_sasl_queue", None, _POINTER, ctypes.c_int)
+_sasl_in_background = _function(_LIBRARY, "sasl_background_callbacks_enable", _POINTER, _POINTER)
+_error_destroy = _function(_SHORT, "error_destroy", None, _POINTER)
+_set_token = _function(
+    _LIBRARY,
+    "oauthbearer_set_token",
+    ctypes.c_int,
+    _POINTER,
+    _TEXT,
+    ctypes.c_int64,
+    _TEXT,
+    _POINTER,
+    _SIZE,
+    _TEXT,
+    _SIZE,
+)
+_set_token_failure = _function(_LIBRARY, "oauthbearer_set_token_failure", ctypes.c_int, _POINTER, _TEXT)
 _header_get_all = _function(
     _SHORT,
     "header_get_all",
@@ -143,7 +163,11 @@ class Consumer:
 
     def __init__(self, settings: Mapping[str, object], *, headers: bool = False) -> None:
         self._headers = headers
-        self._handle: int | None = _consumer(settings)
+        plain = oauth.with_provider(settings)
+        provider = plain.pop(oauth.CALLBACK, None)
+        # The client calls it for as long as it lives.
+        self._refresh = None if provider is None else _Refresh(partial(_refresh_token, provider))
+        self._handle: int | None = _consumer(plain, self._refresh)
         _poll_set_consumer(self._handle)
         self._queue = _queue_get_consumer(self._handle)
         self._pointers = np.zeros(0, np.int64)
@@ -223,7 +247,22 @@ def queue_but(
         records = records.slice(1)
 
 
-def _consumer(settings: Mapping[str, object]) -> int:
+def _refresh_token(provider: oauth.Provider, handle: int, config: bytes | None, _opaque: int | None) -> None:
+    """Give the client a new token. It calls this from its background thread, and again 10 s after a failure."""
+    error = ctypes.create_string_buffer(_ERROR_BYTES)
+    try:
+        token, expiry_s, *rest = provider(None if config is None else config.decode())
+        principal, extensions = (*rest, *("", {})[len(rest) :])
+        pairs = [text.encode() for pair in extensions.items() for text in pair]
+        about = (token.encode(), int(expiry_s * 1000), principal.encode(), (_TEXT * len(pairs))(*pairs), len(pairs))
+        if _set_token(handle, *about, error, _ERROR_BYTES):
+            _set_token_failure(handle, b"the token function returned an invalid or expired token")
+    except Exception as raised:
+        # Its text may hold a secret.
+        _set_token_failure(handle, f"the token function raised {type(raised).__name__}".encode())
+
+
+def _consumer(settings: Mapping[str, object], refresh: Any) -> int:
     error = ctypes.create_string_buffer(_ERROR_BYTES)
     conf = _conf_new()
     for name, value in settings.items():
@@ -231,10 +270,17 @@ def _consumer(settings: Mapping[str, object]) -> int:
         if _conf_set(conf, name.encode(), text.encode(), error, _ERROR_BYTES):
             _conf_destroy(conf)
             raise rejected_setting(error.value.decode(errors="replace"), settings, name)
+    if refresh is not None:
+        _conf_set_refresh(conf, refresh)
+        _conf_enable_sasl_queue(conf, 1)
     handle: int | None = _new(_CONSUMER, conf, error, _ERROR_BYTES)
     if handle is None:
         _conf_destroy(conf)
         raise rejected_setting(error.value.decode(errors="replace"), settings)
+    if refresh is not None and (problem := _sasl_in_background(handle)):
+        _error_destroy(problem)
+        _destroy(handle)
+        raise rejected_setting("oauth_cb needs sasl.mechanism OAUTHBEARER and a SASL security.protocol", {})
     return handle
 
 
@@ -332,6 +378,6 @@ def _pairs(headers: ctypes.c_void_p) -> Headers:
     name, value, size = ctypes.c_char_p(), ctypes.c_void_p(), ctypes.c_size_t()
     found: list[tuple[str, bytes | None]] = []
     while not _header_get_all(headers, len(found), ctypes.byref(name), ctypes.byref(value), ctypes.byref(size)):
-        text = (name.value or b"").decode()
+        text = (name.value or b"").decode(errors="replace")
         found.append((text, None if value.value is None else ctypes.string_at(value.value, size.value)))
     return tuple(found)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any
 
 import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient, OffsetSpec
@@ -44,7 +46,7 @@ def list_all_offsets(
             for each in wanted
         ]
         return [
-            {(where.topic, where.partition): _real(future.result().offset, none) for where, future in futures.items()}
+            {(where.topic, where.partition): _real(_offset(future), none) for where, future in futures.items()}
             for futures in asked
         ]
 
@@ -68,6 +70,15 @@ def require_led(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck
         for number in asked:
             if number not in found.partitions or found.partitions[number].leader < 0:
                 raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, f"no broker leads {topic}-{number}"))
+
+
+def _offset(future: Future[Any]) -> int:
+    """The offset of a partition that has a leader. A broker that has just started may not know it yet."""
+    error = future.exception()
+    if isinstance(error, ck.KafkaException) and error.args[0].code() == ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
+        raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, error.args[0].str()))
+    offset: int = future.result().offset
+    return offset
 
 
 def _real(offset: int, none: int | None) -> int:

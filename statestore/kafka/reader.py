@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from operator import methodcaller
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import confluent_kafka as ck
 from confluent_kafka.admin import OffsetSpec
@@ -22,12 +22,14 @@ from confluent_kafka.admin import OffsetSpec
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.kafka.connection import (
+    DAMAGED,
     DEFINITE,
     LOST_ITS_PLACE,
     PARTITION_END,
     Asking,
-    client_settings,
+    damaged,
     new_client,
+    reader_settings,
     unavailable,
 )
 from statestore.kafka.offsets import list_all_offsets, list_offsets
@@ -139,7 +141,7 @@ class Reader(Asking):
             ck.Consumer,
             self._config,
             {
-                **client_settings(self._config),
+                **reader_settings(self._config),
                 "group.id": "rollforward-reader",
                 "enable.auto.commit": False,
                 "enable.auto.offset.store": False,
@@ -208,7 +210,7 @@ class Reader(Asking):
         """
         isolation = "read_uncommitted" if uncommitted else "read_committed"
         for messages in self._messages(topic, partition, start, end, isolation, _REPLAY_CHUNK):
-            yield [_record(message) for message in messages]
+            yield self._records(topic, messages)
 
     def newest(
         self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
@@ -219,8 +221,23 @@ class Reader(Asking):
         isolation = "read_uncommitted" if uncommitted else "read_committed"
         for messages in self._consumed(topic, spans, isolation, _REPLAY_CHUNK):
             newest = found[messages[0].partition()]  # type: ignore[index]
-            newest.update((record.key or b"", record) for record in map(_record, messages))
+            newest.update((record.key or b"", record) for record in self._records(topic, messages))
         return found
+
+    def _records(self, topic: str, messages: list[ck.Message]) -> list[Record]:
+        """Of one partition."""
+        try:
+            return [_record(message, tuple(message.headers() or ())) for message in messages]
+        except (SystemError, UnicodeDecodeError):
+            # The binding fails on a header name that is not UTF-8, which brokers accept. Our own consumer does not.
+            from statestore.kafka.blocks import BlockReader
+
+            records = [_record(message, ()) for message in messages]
+            start, end, partition = records[0].offset, records[-1].offset + 1, messages[0].partition() or 0
+            headers: dict[int, Any] = {}
+            for block in BlockReader(self._config).read_once(topic, partition, start=start, end=end, headers=True):
+                headers.update(zip(block.offsets.to_pylist(), block.record_headers, strict=True))
+            return [record._replace(headers=headers.get(record.offset, ())) for record in records]
 
     def _messages(
         self, topic: str, partition: int, start: int, end: int | None, isolation: str, most: int
@@ -303,6 +320,10 @@ class Reader(Asking):
                 ended_by = _Ended.AT_STOP if offset >= stop else ended_by
             elif error.code() == LOST_ITS_PLACE:
                 return taken, _Ended.ASTRAY
+            elif error.code() in DAMAGED:
+                if offset >= stop:
+                    return taken, _Ended.AT_STOP
+                raise damaged(error.str(), message.topic(), message.partition(), offset)
             elif error.code() in DEFINITE or error.fatal():
                 topic, partition = message.topic(), message.partition()
                 raise unavailable(
@@ -324,7 +345,6 @@ class Reader(Asking):
             )
 
 
-def _record(message: ck.Message) -> Record:
-    headers = tuple(message.headers() or ())
+def _record(message: ck.Message, headers: tuple[Any, ...]) -> Record:
     offset, time_ms = message.offset(), message.timestamp()[1]
     return Record(message.key(), message.value(), offset, time_ms, headers)  # type: ignore[arg-type]

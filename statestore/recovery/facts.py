@@ -14,7 +14,7 @@ from pathlib import Path
 
 from statestore.config import TaskSpec
 from statestore.errors import FormatUnsupported, RollforwardError, TaskCorrupted, Unrecoverable
-from statestore.kafka.admin import Admin
+from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint
 from statestore.local.directories import doubted, unfinished
@@ -128,16 +128,18 @@ def gather(
     delete_retention_ms = int(admin.configs(topic).get("delete.retention.ms", "86400000"))
     batches = topics.get(spec.batches_topic)
     new = unfinished(spec.folder)
+    # Positions and snapshots of a query that was deployed before the cluster had topic ids go on without them.
+    has_ids = spec.store.changelog_topic_id != NO_TOPIC_ID
     return Found(
         checkpoint,
         problem,
         position,
-        topics[topic].topic_id,
+        topics[topic].topic_id if has_ids else NO_TOPIC_ID,
         first,
         end,
         delete_retention_ms,
         asked.at_ms,
-        batches_topic_id="" if batches is None else batches.topic_id,
+        batches_topic_id="" if batches is None else batches.topic_id if has_ids else NO_TOPIC_ID,
         leftovers=(str(new),) if new.exists() else (),
         positions=_positions_since(spec, reader, checkpoint, position),
         rates=load_rates(spec.folder.parent),

@@ -1,0 +1,64 @@
+"""SASL/OAUTHBEARER tokens from a Python function, for the binding's clients and for our own consumer.
+
+The client setting `oauth_cb` names the function as `module:function`, so that it reaches other processes as text. The
+function is called as confluent-kafka calls its `oauth_cb`.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from statestore.errors import InvalidConfig
+
+CALLBACK = "oauth_cb"
+CONFIG = "sasl.oauthbearer.config"
+_METHOD, _TYPE = "sasl.oauthbearer.method", "sasl.oauthbearer.metadata.authentication.type"
+_EXTENSIONS = "sasl.oauthbearer.extensions"
+# Takes the value of `CONFIG`. Gives the token, its expiry in seconds since the epoch, and optionally principal and extensions.
+Provider = Callable[[str | None], tuple[Any, ...]]
+
+
+def with_provider(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings with a `Provider` under `CALLBACK`, if they ask for one. Raises `InvalidConfig`."""
+    found = dict(settings)
+    if found.get(_TYPE) == "aws_iam" and found.get(_METHOD) == "oidc":
+        # The binding would do this itself, but not for our own consumer.
+        del found[_TYPE], found[_METHOD]
+        found[CALLBACK] = _aws_provider(found.get(CONFIG, ""), found.pop(_EXTENSIONS, None))
+    elif isinstance(found.get(CALLBACK), str):
+        found[CALLBACK] = partial(_token, _imported(found[CALLBACK]))
+    return found
+
+
+def _imported(name: str) -> Provider:
+    try:
+        provider: Provider = pkgutil.resolve_name(name)
+        if callable(provider):
+            return provider
+        problem = "it is not a function"
+    except (ImportError, AttributeError, ValueError) as error:
+        # The text would repeat the setting, where someone may have put the token itself.
+        problem = type(error).__name__
+    hint = "set it to module:function, and install the module for drivers, Spark workers and store servers"
+    raise InvalidConfig("cannot import the OAuth token function", setting=CALLBACK, error=problem, hint=hint)
+
+
+def _token(provider: Provider, config: str | None) -> tuple[Any, ...]:
+    token, expiry_s, *rest = provider(config)
+    return (token, float(expiry_s), *rest)
+
+
+def _aws_provider(config: str, extensions: str | None) -> Provider:
+    try:
+        from confluent_kafka._oauthbearer.aws.aws_autowire import create_handler
+
+        handler = create_handler(config, extensions)
+    except (ImportError, ValueError, RuntimeError) as error:
+        problem = type(error).__name__
+    else:
+        return lambda given: handler(given or "")
+    hint = f"set {CONFIG} to region=...,audience=..."
+    raise InvalidConfig("cannot set up aws_iam authentication", setting=CONFIG, error=problem, hint=hint)

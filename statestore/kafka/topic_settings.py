@@ -1,0 +1,56 @@
+"""Topic settings that a cluster may refuse: old brokers do not know some, and managed services limit others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+TIMESTAMP_LIMIT = "message.timestamp.after.max.ms"
+RECORD_BYTES = "max.message.bytes"
+# A topic works without these. Each has the values to try when the wanted one is refused: the limits of managed services.
+OPTIONAL: dict[str, tuple[int, ...]] = {
+    TIMESTAMP_LIMIT: (),
+    RECORD_BYTES: (8 * 1024 * 1024, 2 * 1024 * 1024),
+    "segment.bytes": (50 * 1024 * 1024,),
+    "segment.ms": (4 * 3_600_000,),
+    "min.cleanable.dirty.ratio": (),
+}
+# Kafka's defaults, for the settings that we read and that a managed service may not report.
+ASSUMED = {RECORD_BYTES: "1048588", "compression.type": "producer"}
+# Some brokers lower "no limit" to the longest duration that they can store, which is about 292 years.
+_NO_LIMIT_MS = 100 * 365 * 86_400_000
+
+
+def required(settings: Mapping[str, str]) -> dict[str, str]:
+    """The settings without which the topic could lose data."""
+    return {name: value for name, value in settings.items() if name not in OPTIONAL}
+
+
+def most_accepted(wanted: Mapping[str, str], accepts: Callable[[dict[str, str]], bool]) -> dict[str, str]:
+    """The required settings, and each optional one with the first of its values that the cluster `accepts`."""
+    chosen = required(wanted)
+    for name in (name for name in wanted if name in OPTIONAL):
+        for value in (wanted[name], *_fallbacks(name, wanted[name])):
+            if accepts({**chosen, name: value}):
+                chosen[name] = value
+                break
+    return chosen
+
+
+def _fallbacks(name: str, wanted: str) -> list[str]:
+    """A record size is refused for being too large, the others for being too small."""
+    if not wanted.isdecimal():
+        return []
+    return [str(value) for value in OPTIONAL[name] if (value < int(wanted)) == (name == RECORD_BYTES)]
+
+
+def differences(wanted: Mapping[str, str], found: Mapping[str, str]) -> dict[str, str]:
+    """The wanted settings that a topic lacks, except for what `most_accepted` or the broker puts in their place."""
+    return {name: value for name, value in wanted.items() if not _is_met(name, value, found.get(name))}
+
+
+def _is_met(name: str, wanted: str, found: str | None) -> bool:
+    if found == wanted or name not in OPTIONAL:
+        return found == wanted
+    if found is None or found in _fallbacks(name, wanted):
+        return True
+    return name == TIMESTAMP_LIMIT and int(found) >= _NO_LIMIT_MS
