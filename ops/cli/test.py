@@ -47,6 +47,10 @@ def test(
             "--strict", help="Also fail on unlisted output topics, undeclared input topics and an empty error.txt."
         ),
     ] = False,
+    batch_records: Annotated[
+        int | None,
+        typer.Option("--batch-records", metavar="N", min=1, help="Split each query's input into batches of N records."),
+    ] = None,
     json: Json = False,
 ) -> None:
     """Run SQL statements over sample records and compare the output, without Kafka.
@@ -57,7 +61,7 @@ def test(
     """
     failed = passed = 0
     started = time.monotonic()
-    for outcome in _outcomes(folder, statements, inputs, outputs, strict=strict):
+    for outcome in _outcomes(folder, statements, inputs, outputs, strict=strict, batch_records=batch_records):
         passed, failed = passed + outcome.passed, failed + (not outcome.passed)
         _tell(outcome, as_json=json)
     if not json and folder is not None:
@@ -66,21 +70,28 @@ def test(
 
 
 def _outcomes(
-    folder: Path | None, statements: Path | None, inputs: Path | None, outputs: Path | None, *, strict: bool
+    folder: Path | None,
+    statements: Path | None,
+    inputs: Path | None,
+    outputs: Path | None,
+    *,
+    strict: bool,
+    batch_records: int | None,
 ) -> Iterator[Outcome]:
     from ops.testing import session
     from pipelines.testing.case import case_folders, read_files, read_folder
     from pipelines.testing.run import run_case
 
+    run = partial(run_case, spark=session, strict=strict, batch_records=batch_records)
     if folder is not None:
         if statements or inputs or outputs:
             raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
         for case in case_folders(folder):
-            yield run_case(partial(read_folder, case), case.name, session, strict=strict)
+            yield run(partial(read_folder, case), case.name)
         return
     if statements is None or inputs is None or outputs is None:
         raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
-    yield run_case(lambda: read_files(statements, inputs, outputs), statements.stem, session, strict=strict)
+    yield run(lambda: read_files(statements, inputs, outputs), statements.stem)
 
 
 def _tell(outcome: Outcome, *, as_json: bool) -> None:

@@ -1,14 +1,14 @@
-"""EXPLAIN: what a query reads, keeps and writes, and Spark's plan of one batch."""
+"""EXPLAIN: what a query reads, keeps and writes, who computes each of its steps, and Spark's plan of one batch."""
 
 from __future__ import annotations
 
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines import names
-from pipelines.engine.input import Input
-from pipelines.engine.job import drained, uncounted
-from pipelines.engine.jobs import job_of
+from pipelines.engine.spark_job import SparkJob
+from pipelines.engine.sql.program import described
 from pipelines.plan import Query
+from pipelines.plan.stage import stage_of
 
 
 def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
@@ -30,13 +30,15 @@ def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
         rows += [("store", query.store), ("changelog", names.changelog_topic(pipeline, query.store)), ("state", kept)]
     if query.window is not None:
         rows.append(("window", f"{query.window.kind} {query.window.size_ms} ms, grace {query.window.grace_ms} ms"))
-    return rows
+        rows.append(("late records", "dead letters" if query.on_late == "dead-letter" else "dropped"))
+    steps = described(stage_of(query)).steps
+    return [*rows, *((f"step {number}: {name}", how) for number, (name, how) in enumerate(steps, 1))]
 
 
 def spark_plan(query: Query, session: SparkSession) -> str:
     """The physical plan of a batch, as Spark formats it. Computes nothing."""
-    job = job_of(query)
-    return _explained(job.frame(Input(session, ()), count=uncounted, read=job.without_states(), write=drained))
+    program = described(stage_of(query)).program
+    return _explained(SparkJob(program, max(1, query.tasks), query.output_topic).frame(session))
 
 
 def _explained(frame: DataFrame) -> str:

@@ -17,8 +17,8 @@ from pipelines.delivery.base import Delivery, Sink
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
+from pipelines.engine.local import At
 from pipelines.engine.sink_runner import SinkRunner
-from pipelines.engine.small import At
 from pipelines.plan.stage import Stage, StageInput, StageOutput
 from statestore.errors import InvariantBroken, Unrecoverable
 from statestore.failpoints import reach

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import structlog
 from py4j.protocol import Py4JJavaError
@@ -16,17 +17,17 @@ from pyspark.sql import SparkSession
 
 from pipelines.deploy import DeployedQuery
 from pipelines.driver.backfills import period_of
-from pipelines.driver.poison_records import by_place, data_error
+from pipelines.driver.poison_records import data_error
 from pipelines.driver.services import Services
 from pipelines.engine.attempt import ServedAttempts
-from pipelines.engine.backfill_job import Compared, RecomputeJob
+from pipelines.engine.backfill_job import Compared, run_backfill
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.exchange import Exchange
 from pipelines.engine.job import StagedBatch
+from pipelines.engine.local import ATTEMPT, NotComputed, TooLarge
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
-from pipelines.engine.small import ATTEMPT, NotComputed, TooLarge
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.operators.base import BatchTime
 from pipelines.sources.inputs import StageSources
@@ -53,6 +54,7 @@ class Stager:
         self.compared = Compared()
         self.results: ResultLimit = ANY
         self._deployed, self._stage = deployed, deployed.stage
+        self._effective = replace(self._stage, on_error=self._stage.on_error or services.settings.on_error)
         self._kafka = services.settings.kafka_config()
         self._small_records = services.settings.small_batch_records
         self._small_bytes = services.settings.small_batch_bytes
@@ -80,7 +82,7 @@ class Stager:
         """The stage's session, once Spark is up, for one job of this thread. `long`: it may take minutes."""
         with self._claiming:
             if self._session is None:
-                self._session = self._spark.session().newSession()
+                self._session = self._spark.stage_session()
         context = self._session.sparkContext
         if not hasattr(self._claimed, "done"):
             # The stages of a query share a thread, and so a job group.
@@ -189,22 +191,20 @@ class Stager:
         if not count_offsets(recompute.ranges):
             return StagedBatch(0, 0, ())
         self._log.info("computing backfill", batch=planned.batch, request=recompute.request)
-        job = RecomputeJob(self._deployed.query, period_of(recompute, dry_run=dry_run))
-        with self._own_session(long=True) as session:
-            read = self._sources.topics[0].input(session, recompute.ranges)
-            with self._waiting(planned) as exchange:
-                staged = job.run(read, exchange, by_place(planned.refused))
-        self.compared = staged.compared
-        self._log.info("backfill computed", batch=planned.batch, **staged.compared.to_json())
+        period, batch = period_of(recompute, dry_run=dry_run), self._batch(planned, recompute.ranges)
+        with self._own_session(long=True) as session, self._waiting(planned) as exchange:
+            attempts = ServedAttempts(exchange, self._kafka)
+            staged, self.compared = run_backfill(self._effective, period, session, batch, attempts)
+        self._log.info("backfill computed", batch=planned.batch, **self.compared.to_json())
         reach("driver.recomputed")
-        return staged.batch
+        return staged
 
     def extents(self, part: Recompute) -> list[Extent] | None:
         """Where the records of a time range lie in its offset ranges; None if a record makes the job fail."""
         try:
             with self._own_session(long=True) as session:
-                read = self._sources.topics[0].input(session, part.ranges)
-                return find_extents(self._deployed.query, read, from_ms=part.from_ms, to_ms=part.to_ms)
+                parts = self._sources.topics[0].parts(part.ranges)
+                return find_extents(self._deployed.query, session, parts, from_ms=part.from_ms, to_ms=part.to_ms)
         except (PySparkException, Py4JJavaError) as error:
             if data_error(error) is None:
                 raise
@@ -213,14 +213,12 @@ class Stager:
     def failure(self, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
         """Why the batch fails of records in these ranges, staging nothing; None where it does not."""
         try:
-            with self._own_session(long=planned.recompute is not None) as session:
+            with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as exchange:
+                batch, attempts = self._batch(planned, ranges), ServedAttempts(exchange, self._kafka, trial=True)
                 if planned.recompute is None:
-                    with self._waiting(planned) as exchange:
-                        attempts = ServedAttempts(exchange, self._kafka, trial=True)
-                        self.runner.run(session, self._batch(planned, ranges), attempts)
+                    self.runner.run(session, batch, attempts)
                 else:
-                    job = RecomputeJob(self._deployed.query, period_of(planned.recompute))
-                    job.try_out(self._sources.topics[0].input(session, ranges), self.results, by_place(planned.refused))
+                    run_backfill(self._effective, period_of(planned.recompute), session, batch, attempts)
         except (PySparkException, Py4JJavaError) as error:
             reason = data_error(error)
             if reason is None:

@@ -31,10 +31,10 @@ from pipelines.driver.shrink_batch import offsets_that_fit, shortened
 from pipelines.driver.tasks import Figures, StageTasks
 from pipelines.engine.clock import Progress
 from pipelines.engine.job import StagedBatch
+from pipelines.engine.local import NotComputed
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import RetryLater
-from pipelines.engine.small import NotComputed
 from pipelines.sources.batch_sizer import pace_of
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.offset_tracker import Intake

@@ -15,6 +15,8 @@ import pyarrow.compute as pc
 
 from pipelines.engine.exchange import Exchange
 from pipelines.engine.job import TaskResult
+from pipelines.engine.record_size import ResultLimit
+from pipelines.operators.aggregate.state_codec import record_times
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
@@ -36,6 +38,7 @@ class Attempt(Protocol):
     is_committed: bool
     stream_time_ms: int
     notes: Mapping[str, int]
+    results: ResultLimit
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
         """See `RawState.get`."""
@@ -87,6 +90,7 @@ class _Served:
         self._client, self._task, self._attempt, self._part = client, task, attempt, part
         self._reading = self._exchange.read(client, task)
         self._writing: Writing | None = None
+        self.results = self._exchange.results
         self.is_committed = self._reading.already
         self._token = 0 if self.is_committed else self._reading.states(pa.array([], pa.binary()))[1]
         self.stream_time_ms = self._reading.stream_time_ms
@@ -108,9 +112,10 @@ class _Served:
         return self._exchange.task_name(self._task)
 
     def stage(self, rows: pa.RecordBatch) -> None:
-        self._exchange.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
+        self.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
         if not self._trial:
-            self._stream().add(rows)
+            at = rows.schema.get_field_index("time_ms")
+            self._stream().add(rows.set_column(at, "time_ms", record_times(rows.column(at))))
 
     def _stream(self) -> Writing:
         if self._writing is None:

@@ -1,49 +1,54 @@
-"""A period computed again: the query's own job over the source's records of that time, beginning without any state.
+"""A backfill: the query's own program over the source's records of a period, starting without state.
 
-    READ    no state: what is computed stands for itself
-    WRITE   keys of the period against those of the store: what differs is staged, what is too much is deleted
-
-Keys that are equal are left alone, so a period that is right changes nothing, however often it is computed. Records that
-came too late for their window count here: a difference is a correction. Bad records are left out, since they went to
-the dead letters when they came. Windows that the store does not keep any more are counted and left as they are.
+Each task compares what it computed with the period's keys in its store. It stages what differs and deletes what should
+not be there, so a period that is right changes nothing. Records that were late count here. Bad records are left out:
+they became dead letters when they arrived. Windows that have expired are counted and left as they are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, fields, replace
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, astuple, dataclass, field, replace
+from functools import cache
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from pipelines.engine.exchange import RESULT_DDL, ArrowFunction, Exchange, staged_rows, task_context
-from pipelines.engine.exchange import result as result_row
-from pipelines.engine.input import Input
-from pipelines.engine.job import Counts, Job, StagedBatch, collected, uncounted
-from pipelines.engine.jobs import job_of
-from pipelines.engine.record_size import ResultLimit
-from pipelines.operators.aggregate.ordered import RecordOrder
-from pipelines.operators.aggregate.spark_sql import LAST, state_parts
-from pipelines.operators.aggregate.state_codec import StateCodec
-from pipelines.plan import Query
-from pipelines.plan.periods import TimeGroup, require_time_group
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch
+from pipelines.engine.job import StagedBatch
+from pipelines.engine.program import Program, Routing
+from pipelines.engine.runners import ProgramRunner
+from pipelines.engine.sql.aggregation import AggregationParts
+from pipelines.operators.aggregate.elements import group_of
+from pipelines.operators.aggregate.operator import AggregateOperator
+from pipelines.operators.base import BatchTime, Inputs, TaskContext
+from pipelines.operators.columns import ERROR, KEY, TIME
+from pipelines.operators.overlay import Overlay
+from pipelines.operators.stores import RawState, Store
+from pipelines.plan import ON_COMMIT, Query
+from pipelines.plan.periods import require_time_group
+from pipelines.plan.stage import Stage
 from pipelines.reads.store_reader import decode_key
+from statestore.layouts import named, timestamped, window
+from statestore.layouts.local import is_local
 from statestore.layouts.segments import Segments, default_interval_ms
-from statestore.log.batch_log import Order
 from statestore.runtime.clock import now_ms
-from statestore.server.client import Reading, StoreClient
-from statestore.server.staging import DELETED, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA
-from statestore.store import Isolation
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 _NEVER_MS = 1 << 61
-COMPARED_DDL = "{result}, keys bigint, equal bigint, changed bigint, added bigint, removed bigint, expired bigint"
-Entries = dict[bytes, tuple[bytes, int, bytes | None]]
+_PAGE = 50_000
+_ABOVE_ALL_KEYS = named.PREFIX + b"\xff"
 
 
 @dataclass(frozen=True)
 class Compared:
-    """What a period has computed again, against the stream's own result, in keys. `expired` are kept by no store.
+    """How a period's keys compare with the store's. `expired` are kept by no store.
 
-    `tasks` had something to say: one that has committed the batch before is not asked again.
+    `tasks` took part: one that committed the batch before is not asked again.
     """
 
     tasks: int = 0
@@ -60,201 +65,171 @@ class Compared:
         return asdict(self)
 
 
-_FIGURES = [field.name for field in fields(Compared)][2:]
-
-
 @dataclass(frozen=True)
 class Period:
-    """What is computed: keys whose time lies from `from_ms`, included, to `to_ms`, not included."""
+    """The keys whose time lies from `from_ms`, included, to `to_ms`, not included."""
 
     from_ms: int
     to_ms: int
     dry_run: bool = False
 
 
-class RecomputeJob:
-    """The job of one period of one plan."""
+def run_backfill(
+    stage: Stage, period: Period, session: SparkSession, batch: Batch, attempts: ServedAttempts
+) -> tuple[StagedBatch, Compared]:
+    """Stage what differs, or in a dry run only compare. Raises what Spark raises; then nothing may be committed."""
+    from pyspark.accumulators import AddingAccumulatorParam
 
-    def __init__(self, query: Query, period: Period) -> None:
-        self.query, self.period = query, period
-        self.group = require_time_group(query)
-        self.job: Job = job_of(narrowed(query, self.group, period))
-
-    def run(self, records: Input, exchange: Exchange, refused: dict[tuple[int, int], str]) -> Staged:
-        """Stage what differs, or with a dry run only compare. Raises what Spark raises; then nothing may be committed."""
-        counts = Counts.of(records)
-        frame = self.job.frame(
-            records,
-            count=counts.add,
-            read=self.job.without_states(),
-            write=self._write(exchange),
-            refused=refused,
-            result_ddl=COMPARED_DDL.format(result=RESULT_DDL),
-        )
-        rows = collected(frame, large=self.job.large_rows)
-        staged = counts.staged([row for row in rows if row.rows > 0])
-        sums = {name: sum(row[name] for row in rows) for name in _FIGURES}
-        # The stream has counted these records already.
-        return Staged(replace(staged, records=0, dead_letters=0), Compared(len(rows), staged.records, **sums))
-
-    def try_out(self, records: Input, results: ResultLimit, refused: dict[tuple[int, int], str]) -> None:
-        """Compute everything and stage nothing. Raises what Spark raises."""
-        write, read = _fitting(results, self.query, self.period), self.job.without_states()
-        frame = self.job.frame(records, count=uncounted, read=read, write=write, refused=refused)
-        collected(frame, large=self.job.large_rows)
-
-    def _write(self, exchange: Exchange) -> ArrowFunction:
-        return _writer(exchange, self.query, self.period)
+    reports: list[tuple[int, Compared]] = []
+    reported = session.sparkContext.accumulator(reports, AddingAccumulatorParam([]))  # type: ignore[type-var]
+    program = backfill_program(stage, period, lambda task, compared: reported.add([(task, compared)]))
+    attempts = replace(attempts, trial=attempts.trial or period.dry_run)
+    staged = ProgramRunner(stage, program).run(session, batch, attempts)
+    # A task may have run more than once.
+    figures = map(astuple, dict(reported.value).values())
+    compared = replace(Compared(*map(sum, zip(*figures, strict=True))), records=staged.records)
+    # The stream has counted these records already.
+    return replace(staged, records=0, dead_letters=0), compared
 
 
-@dataclass(frozen=True)
-class Staged:
-    """A job that has succeeded: what the driver may commit, and how it compares."""
-
-    batch: StagedBatch
-    compared: Compared
-
-
-def narrowed(query: Query, group: TimeGroup, period: Period) -> Query:
-    """The query over the rows of one period; no record is too late for it."""
-    rows = group.rows(query, period.from_ms, period.to_ms)
+def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compared], None]) -> Program:
+    """The program of a period. Every task runs, since one without rows may hold keys that should not be there."""
+    query = stage.definition
+    assert isinstance(query, Query)
+    rows = require_time_group(query).rows(query, period.from_ms, period.to_ms)
     where = rows if query.where is None else f"({query.where}) AND {rows}"
-    window = None if query.window is None else replace(query.window, grace_ms=_NEVER_MS)
-    return replace(query, where=where, window=window)
+    unbounded = None if query.window is None else replace(query.window, grace_ms=_NEVER_MS)
+    parts = AggregationParts(replace(query, where=where, window=unbounded, emission=ON_COMMIT), stage.on_error)
 
+    def program(*, combined: bool) -> Program:
+        merging = parts.aggregation.for_merging() if combined else None
+        operator = parts.operator(merging, keeps_before=False)
+        if query.window is not None:
+            advance = query.window.advance_ms
+            operator = replace(operator, window_range=(-(-period.from_ms // advance), -(-period.to_ms // advance)))
+        # The stream has left out the records whose results are too large, so this has to as well.
+        correction = _Correction(query, period, parts.rendering(operator), report)
+        steps = (correction, *parts.after(correction.schema, always_deletes=True))
+        return Program((parts.branch(merging),), Routing.KEY, steps, every_task=True)
 
-def _types(query: Query) -> list[pa.DataType]:
-    return RecordOrder(query).types
-
-
-def _writer(exchange: Exchange, query: Query, period: Period) -> ArrowFunction:
-    """WRITE: every task compares, also one without rows, which may have keys that should not be there."""
-
-    def write(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        context = task_context()
-        task, attempt = context.partitionId(), context.taskAttemptId()
-        wanted = _computed(query, period, batches)
-        name = exchange.task_name(task)
-        with exchange.client(task) as client:
-            reading = exchange.read(client, task)
-            if reading.already:
-                return
-            _, token = reading.states(pa.array([], pa.binary()))
-            known = _stored(client, name, query, period)
-            compared, changes = compare(known, wanted, _readable_from(query, reading))
-            rows = 0
-            if changes and not period.dry_run:
-                order = Order(reading.stream_time_ms, 0) if query.in_record_order else None
-                staged = pa.RecordBatch.from_pylist(changes, schema=SCHEMA)
-                # Other tasks may have committed theirs when this one's commit failed of it.
-                exchange.results.require(staged.column("key"), staged.column("value"), staged.column("emit"))
-                writing = exchange.write(client, task, attempt=attempt, token=token, order=order)
-                writing.add(staged)
-                rows = writing.close()
-            reading.close()
-        yield _with_figures(result_row(task, attempt, rows), compared)
-
-    return write
-
-
-def _fitting(results: ResultLimit, query: Query, period: Period) -> ArrowFunction:
-    """WRITE of a trial: takes every result of the period that is not too large, and stages none."""
-
-    def write(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        shown = [(key, value) for key, (_, _, value) in _computed(query, period, batches).items() if value is not None]
-        keys, values = ([row[at] for row in shown] for at in (0, 1))
-        results.require(pa.array(keys, pa.binary()), pa.array(values, pa.binary()))
-        yield from ()
-
-    return write
-
-
-def _in_period(query: Query, period: Period) -> TimeGroupTest:
-    return TimeGroupTest(query, require_time_group(query), period)
-
-
-@dataclass(frozen=True)
-class TimeGroupTest:
-    """Whether a stored key is of a period."""
-
-    query: Query
-    group: TimeGroup
-    period: Period
-
-    def __call__(self, key: bytes) -> bool:
-        # Called for every stored key in every slice, and a window's start needs no decoding.
-        time_ms = _window_start(key) if self.query.window else self.group.of_key(decode_key(self.query, key))
-        return time_ms is not None and self.period.from_ms <= time_ms < self.period.to_ms
-
-
-def _computed(query: Query, period: Period, batches: Iterable[pa.RecordBatch]) -> Entries:
-    """State, time and shown value of every key of the period that the task has computed."""
-    mine = _in_period(query, period)
-    parts = [part.name for aggregate in query.aggregates for part in state_parts(aggregate)]
-    codec = StateCodec(_types(query))
-    found: Entries = {}
-    for batch in batches:
-        if LAST in batch.schema.names:
-            batch = batch.filter(batch.column(LAST))
-        if batch.num_rows == 0:
-            continue
-        columns = [column.to_pylist() for column in staged_rows(batch, parts, codec).columns]
-        for key, state, time_ms, emit, value, _dead in zip(*columns, strict=True):
-            if mine(key):
-                found[key] = (state, time_ms, value if emit == EMIT_VALUE else None)
-    return found
-
-
-def _stored(client: StoreClient, name: str, query: Query, period: Period) -> dict[bytes, bytes]:
-    """The committed entries of the period."""
-    mine = _in_period(query, period)
-    return {
-        key: state
-        for chunk in client.entries(name, isolation=Isolation.READ_COMMITTED.value)
-        for key, state in zip(chunk.column(0).to_pylist(), chunk.column(1).to_pylist(), strict=True)
-        if mine(key)
-    }
-
-
-def _readable_from(query: Query, reading: Reading) -> int | None:
-    """The first window that the store still gives; None without windows."""
-    if query.window is None:
-        return None
-    retention_ms = query.window.retention_ms
-    segments = Segments(query.store, retention_ms, default_interval_ms(retention_ms))
-    return segments.readable_from(reading.stream_time_ms)
+    plain = program(combined=False)
+    return plain if parts.why_not_combined else replace(program(combined=True), fallback=plain)
 
 
 def compare(
-    known: dict[bytes, bytes], wanted: Entries, readable_from: int | None = None
-) -> tuple[Compared, list[dict[str, object]]]:
-    """How two versions of a period compare, and the rows of `staging.SCHEMA` that make the second of the first."""
-    changes: list[dict[str, object]] = []
-    equal = changed = added = expired = 0
-    for key, (state, time_ms, value) in sorted(wanted.items()):
-        old = known.get(key)
-        if old is None and readable_from is not None and _window_start(key) < readable_from:
-            expired += 1
-            continue
-        if old == state:
-            equal += 1
-            continue
-        changed, added = changed + (old is not None), added + (old is None)
-        # A group that HAVING hides now may have been shown before.
-        emit = EMIT_VALUE if value is not None else EMIT_TOMBSTONE
-        changes.append({"key": key, "state": state, "time_ms": time_ms, "emit": emit, "value": value, "dead": None})
-    surplus = sorted(set(known) - set(wanted))
-    for key in surplus:
-        tombstone = {"key": key, "state": DELETED, "time_ms": now_ms(), "emit": EMIT_TOMBSTONE}
-        changes.append({**tombstone, "value": None, "dead": None})
-    figures = (len(wanted), equal, changed, added, len(surplus), expired)
-    return Compared(1, 0, *figures), changes
+    known: dict[bytes, bytes], wanted: dict[bytes, bytes], readable_from: int | None = None
+) -> tuple[Compared, dict[bytes, bytes | None]]:
+    """How two versions of a period's entries compare, and the writes that turn the first into the second.
+
+    Only groups are counted. Of an element, only its presence matters.
+    """
+    writes: dict[bytes, bytes | None] = dict.fromkeys(sorted(known.keys() - wanted.keys()))
+    counts = dict.fromkeys(("keys", "equal", "changed", "added", "expired"), 0)
+    removed = sum(not is_local(key) for key in writes)
+    for key, state in sorted(wanted.items()):
+        if key in known:
+            outcome = "equal" if known[key] == state or is_local(key) else "changed"
+        else:
+            outcome = "expired" if readable_from is not None and window.unpack(key)[1] < readable_from else "added"
+        if outcome in ("changed", "added"):
+            writes[key] = state
+        if not is_local(key):
+            counts["keys"] += 1
+            counts[outcome] += 1
+    return Compared(1, 0, removed=removed, **counts), writes
 
 
-def _window_start(key: bytes) -> int:
-    return int.from_bytes(key[-12:-4], "big")
+@dataclass(frozen=True)
+class _Correction:
+    """The operator. It yields the updates of the groups that differ; one with `ERROR` is deleted."""
+
+    query: Query
+    period: Period
+    aggregate: AggregateOperator
+    report: Callable[[int, Compared], None]
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.aggregate.updater.schema.append(pa.field(ERROR, pa.string()))
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        computed = self.aggregate.compute(inputs, _Scratch(context.task, context.tasks, context.time, context))
+        entries, readable_from, now = computed.state.seal(), self._readable_from(context), now_ms()
+        mine = self._in_period()
+        pairs = zip(entries["key"].to_pylist(), entries["value"].to_pylist(), strict=True)
+        wanted = {key: state for key, state in pairs if mine(key)}
+        known = {
+            key: state
+            for key, state in _entries(context.primary)
+            if mine(key) and (readable_from is None or window.unpack(key)[1] >= readable_from)
+        }
+        compared, writes = compare(known, wanted, readable_from)
+        self.report(context.task, compared)
+        if not writes:
+            return
+        keys = pa.array(list(writes), pa.binary())
+        times = [
+            now if state is None else int.from_bytes(state[: timestamped.SIZE], "big") for state in writes.values()
+        ]
+        context.primary.put(keys, pa.array(writes.values(), pa.binary()), pa.array(times, pa.int64()))
+        if computed.updates is not None:
+            updates = computed.updates.filter(pc.is_in(computed.updates[KEY], value_set=keys))
+            yield updates.append_column(ERROR, pa.nulls(len(updates), pa.string()))
+        surplus = [key for key, state in writes.items() if state is None and not is_local(key)]
+        yield pa.RecordBatch.from_pylist([{KEY: key, TIME: now, ERROR: "deleted"} for key in surplus], self.schema)
+
+    def _in_period(self) -> Callable[[bytes], bool]:
+        query, times = self.query, range(self.period.from_ms, self.period.to_ms)
+        if query.window is not None:
+            return lambda key: window.unpack(key)[1] in times
+        group = require_time_group(query)
+
+        def holds(key: bytes) -> bool:
+            time_ms = group.of_key(decode_key(query, key))
+            return time_ms is not None and time_ms in times
+
+        of_elements = cache(holds)
+        return lambda key: of_elements(group_of(key, windowed=False)) if is_local(key) else holds(key)
+
+    def _readable_from(self, context: TaskContext) -> int | None:
+        """The start of the first window that the store still has; None without windows."""
+        if self.query.window is None:
+            return None
+        retention_ms = self.query.window.retention_ms
+        segments = Segments(self.query.store, retention_ms, default_interval_ms(retention_ms))
+        return segments.readable_from(context.stream_time_ms)
 
 
-def _with_figures(row: pa.RecordBatch, compared: Compared) -> pa.RecordBatch:
-    arrays = [pa.array([getattr(compared, name)], pa.int64()) for name in _FIGURES]
-    return pa.RecordBatch.from_arrays([*row.columns, *arrays], names=[*row.schema.names, *_FIGURES])
+def _entries(state: RawState) -> Iterator[tuple[bytes, bytes]]:
+    lower: bytes | None = b""
+    while lower is not None:
+        page = state.scan(pa.array([lower], pa.binary()), pa.array([_ABOVE_ALL_KEYS], pa.binary()), _PAGE)
+        keys = page["key"].to_pylist()
+        yield from zip(keys, page["value"].to_pylist(), strict=True)
+        lower = keys[-1] + b"\0" if len(keys) == _PAGE else None
+
+
+@dataclass
+class _Scratch:
+    """The context of a task that has no state, has seen no time, and discards its dead letters."""
+
+    task: int
+    tasks: int
+    time: BatchTime
+    real: TaskContext
+    notes: dict[str, int] = field(default_factory=dict)
+    stream_time_ms: int = -1
+    late: int = 0
+    primary: RawState = field(default_factory=lambda: Overlay(None))
+
+    def store(self, name: str) -> Store:
+        return Store(name, self.primary, self.time.processing_ms)
+
+    def dead_letters(self, texts: pa.StringArray) -> None:
+        pass
+
+    def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
+        pass
+
+    def oversized(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> dict[int, str]:
+        return self.real.oversized(keys, values)

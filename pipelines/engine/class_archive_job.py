@@ -6,36 +6,51 @@
 from __future__ import annotations
 
 import sys
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from pipelines.engine.batch import BatchJob
-from pipelines.engine.input import GivenPart, Input
-from pipelines.engine.job import drained, uncounted
+from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.batch_input import Batch, SourcePart
+from pipelines.engine.exchange import Exchange
+from pipelines.engine.input import GivenPart
+from pipelines.engine.runners import program_of
+from pipelines.engine.spark_job import SparkJob
 from pipelines.formats.records import GivenRecords
+from pipelines.plan.stage import stage_of
 from pipelines.settings import load_settings
 from pipelines.spark.session import start_session
 from pipelines.sql import parse_pipeline
+from statestore.config import KafkaConfig
 
 _TIMEOUT_S = 180.0
 _SQL = """
 CREATE STREAM training (name VARCHAR, amount BIGINT, price DOUBLE) WITH (kafka_topic='training', value_format='json');
 CREATE TABLE trained AS SELECT name, COUNT(*) AS n, SUM(amount) AS total, AVG(price) AS mean
-  FROM training WHERE amount > 0 GROUP BY name HAVING COUNT(*) > 0 EMIT CHANGES;
+  FROM training WHERE REGEXP_REPLACE(name, 'a+', 'b') <> '' GROUP BY name HAVING COUNT(*) > 0 EMIT CHANGES;
 CREATE TABLE updated AS SELECT name, COUNT(*) AS n, MAX(amount) AS most FROM training GROUP BY name EMIT CHANGES;
 """
 
 
+class _Committed(ServedAttempts):
+    """Tasks that have committed their batch already, and so need no server."""
+
+    def open(self, task: int, attempt: int, part: int, parts: int) -> Any:
+        return nullcontext(SimpleNamespace(is_committed=True, notes={}, stream_time_ms=-1, close=lambda *_: None))
+
+
 def train(session: SparkSession) -> None:
-    """Plan and run a small batch of each query the way a driver does: one whose keys Spark updates, one where it does not."""
+    """Plan and run a small batch of each query as a driver does: one with a Spark segment, and one without."""
     values = [b'{"name":"a","amount":1,"price":2.5}'] * 8
     given = GivenRecords(0, pa.nulls(8, pa.binary()), pa.array(values), pa.array(range(8)), pa.array([0] * 8))
-    records = Input(session, (GivenPart((given,)),))
-    for query in parse_pipeline(_SQL, pipeline="training", default_tasks=2).queries:
-        job = BatchJob(query)
-        job.frame(records, count=uncounted, read=job.without_states(), write=drained).select("*").collect()
+    batch = Batch(("training",), (SourcePart(0, 0, GivenPart((given,))),))
+    for query in parse_pipeline(_SQL, pipeline="training", default_tasks=4).queries:
+        job = SparkJob(program_of(stage_of(query)), query.tasks, "")
+        job.run(session, batch, _Committed(Exchange(query.name, 0, 0, ()), KafkaConfig(""), trial=True))
 
 
 def main() -> None:

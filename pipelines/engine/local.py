@@ -11,17 +11,29 @@ import pyarrow as pa
 from pipelines.engine.attempt import Attempts
 from pipelines.engine.batch_input import Batch, BranchReader, parts_of_task
 from pipelines.engine.job import TaskResult
-from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
+from pipelines.engine.program import Program, Routing, Segment, SparkSegment
 from pipelines.engine.routing import by_key
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime
-from statestore.errors import InvariantBroken
+from statestore.errors import InvariantBroken, Unavailable
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 TaskRows = list[tuple[int, pa.RecordBatch]]
+# The number of the first attempt in the driver. Later ones count down, while Spark's count up from 0.
+ATTEMPT = -1
+# Runs a task's work at the address of its server, and gives it up if that server is lost.
+At = Callable[[str, Callable[[], list[TaskResult]]], list[TaskResult]]
+
+
+class TooLarge(Exception):
+    """A batch of few records has more bytes than a driver should hold."""
+
+
+class NotComputed(Unavailable):
+    """The driver could not compute a batch, and not because of a server or the broker. Spark has to try it."""
 
 
 class LocalExecutor:
@@ -67,17 +79,25 @@ class LocalExecutor:
     def _through(
         self, segments: Iterable[Segment], rows: Iterable[pa.RecordBatch], time: BatchTime
     ) -> Iterable[pa.RecordBatch]:
+        in_spark: list[SparkSegment] = []
         for segment in segments:
-            rows = (
-                segment.function(rows, time) if isinstance(segment, ArrowSegment) else self._spark(segment, rows, time)
-            )
-        return rows
+            if isinstance(segment, SparkSegment):
+                in_spark.append(segment)
+            else:
+                rows, in_spark = segment.function(self._spark(in_spark, rows, time), time), []
+        return self._spark(in_spark, rows, time)
 
-    def _spark(self, segment: SparkSegment, rows: Iterable[pa.RecordBatch], time: BatchTime) -> list[pa.RecordBatch]:
+    def _spark(
+        self, segments: list[SparkSegment], rows: Iterable[pa.RecordBatch], time: BatchTime
+    ) -> Iterable[pa.RecordBatch]:
+        if not segments:
+            return rows
         batches = [each for each in rows if each.num_rows]
         if not batches:
             return []
         if self._session is None:
             raise InvariantBroken("a program with a Spark segment was run without Spark")
         frame = self._session().createDataFrame(pa.Table.from_batches(batches)).coalesce(1)
-        return list(segment.function(frame, time).toArrow().to_batches())
+        for segment in segments:
+            frame = segment.function(frame, time)
+        return list(frame.toArrow().to_batches())

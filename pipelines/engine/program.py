@@ -34,7 +34,10 @@ TOPIC, PARTITION, HEADERS, TASK = "__topic", "__partition", "__headers", "__task
 
 @dataclass(frozen=True)
 class ArrowSegment:
-    """Stateless code over Arrow batches. It is pickled to the workers, and yields rows of `schema`."""
+    """Stateless code over Arrow batches. It is pickled to the workers, and yields rows of `schema`.
+
+    The last segment before `Routing.KEY` may yield batches of any schemas that the first step understands.
+    """
 
     function: Callable[[Iterable[pa.RecordBatch], BatchTime], Iterator[pa.RecordBatch]]
     schema: pa.Schema
@@ -106,6 +109,7 @@ class Program:
 
     every_task: run the operators in tasks without rows too, as timers and watermarks need.
     internal: whether the output topic is internal.
+    fallback: computes a batch in which a step raises `NeedsFallback`. It must give every record the same task.
     """
 
     branches: tuple[Branch, ...]
@@ -114,6 +118,7 @@ class Program:
     every_task: bool = False
     internal: bool = False
     clock: Clock = field(default_factory=Clock)
+    fallback: Program | None = None
 
     @property
     def spark_segments(self) -> list[SparkSegment]:

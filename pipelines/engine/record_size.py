@@ -6,6 +6,7 @@ at when they are staged, and what is too large counts against the record that it
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pyarrow as pa
@@ -47,6 +48,13 @@ class ResultLimit:
 
     def require(self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None) -> None:
         """Raise `ResultTooLarge` if a result is larger; without `emits` every row is one."""
+        for _, error in self.oversized(keys, values, emits):
+            raise error
+
+    def oversized(
+        self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None
+    ) -> Iterator[tuple[int, ResultTooLarge]]:
+        """The rows of the results that are too large, each with its error."""
         most = min(self.compressed, self.plain) - _ROOM
         if keys.nbytes + values.nbytes <= most:
             return
@@ -55,7 +63,10 @@ class ResultLimit:
         if emits is not None:
             large = pc.and_(large, pc.equal(emits, EMIT_VALUE))
         for row in pc.indices_nonzero(large).to_pylist():
-            self._require(keys[row].as_buffer(), values[row].as_buffer())
+            try:
+                self._require(keys[row].as_buffer(), values[row].as_buffer())
+            except ResultTooLarge as error:
+                yield row, error
 
     def _require(self, key: pa.Buffer | None, value: pa.Buffer | None) -> None:
         data = b"".join(memoryview(part) for part in (key, value) if part is not None)

@@ -24,6 +24,9 @@ def by_key(rows: pa.RecordBatch, tasks: int) -> Iterator[tuple[int, pa.RecordBat
         yield 0, rows
         return
     owners = column.to_numpy() if TASK in rows.schema.names else tasks_of(column.cast(pa.binary()), tasks)
+    if owners[0] == owners[-1] and (owners == owners[0]).all():
+        yield int(owners[0]), rows
+        return
     # NumPy's stable sort of 16-bit integers is a radix sort.
     rows = rows.take(pa.array(np.argsort(owners.astype(np.uint16), kind="stable")))
     start = 0

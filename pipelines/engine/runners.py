@@ -11,20 +11,20 @@ from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.job_runner import JobRunner
-from pipelines.engine.local import LocalExecutor
+from pipelines.engine.local import At, LocalExecutor, TooLarge
 from pipelines.engine.program import Program
-from pipelines.engine.small import At, TooLarge
 from pipelines.engine.spark_job import SparkJob
-from pipelines.plan import Query
-from pipelines.plan.stage import Stage
+from pipelines.operators.base import NeedsFallback
+from pipelines.plan.stage import SQL_QUERY, Stage
 from statestore.errors import FormatUnsupported
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 # "module:function" of what makes a `Program` from a `Stage`. Scripts are not here: their programs come from the script.
-_KINDS: dict[str, str] = {}
+_KINDS: dict[str, str] = {SQL_QUERY: "pipelines.engine.sql.program:sql_program"}
+# What needs a fallback tends to recur, and each time costs a failed job. So the next batches go there directly.
+_FALLBACK_BATCHES = 16
 
 
 class Runner(Protocol):
@@ -59,15 +59,35 @@ class ProgramRunner:
         self._every_task = program.every_task
         self._job = SparkJob(program, stage.tasks, stage.output.topic)
         self._local = LocalExecutor(program, stage.tasks, stage.output.topic)
+        self._fallback = None if program.fallback is None else ProgramRunner(stage, program.fallback)
+        self._falling_back = 0
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
         if not (batch.parts or self._every_task or attempts.trial):
             return StagedBatch(0, 0, (), by_spark=False)
-        return self._job.run(session, batch, attempts)
+        return self._with_fallback(lambda runner: runner._job.run(session, batch, attempts))
 
     def run_locally(
         self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
     ) -> StagedBatch:
+        return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, most_bytes, at))
+
+    def _with_fallback(self, stage: Callable[[ProgramRunner], StagedBatch]) -> StagedBatch:
+        if self._fallback is None:
+            return stage(self)
+        if self._falling_back > 0:
+            self._falling_back -= 1
+            return stage(self._fallback)
+        try:
+            return stage(self)
+        except Exception as error:
+            # From a Spark worker comes only the text of the traceback.
+            if not isinstance(error, NeedsFallback) and f".{NeedsFallback.__name__}: " not in str(error):
+                raise
+        self._falling_back = _FALLBACK_BATCHES
+        return stage(self._fallback)
+
+    def _locally(self, batch: Batch, attempts: ServedAttempts, attempt: int, most_bytes: int, at: At) -> StagedBatch:
         totals = [0, 0, 0, 0]
 
         def count(*figures: int) -> None:
@@ -96,6 +116,4 @@ def program_of(stage: Stage) -> Program:
 
 def runner_of(stage: Stage) -> Runner:
     """The runner of a stage whose definition is complete."""
-    if isinstance(stage.definition, Query):
-        return JobRunner(stage.definition)
     return ProgramRunner(stage, program_of(stage))

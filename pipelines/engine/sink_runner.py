@@ -9,7 +9,7 @@ from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.small import At
+from pipelines.engine.local import At
 from statestore.errors import InvariantBroken, Unavailable
 
 if TYPE_CHECKING:

@@ -1,4 +1,8 @@
-"""Runs a program as one Spark job per batch. After routing, Spark's partition n is task n."""
+"""Runs a program as one Spark job per batch.
+
+After routing, Spark's partition n is task n. A Spark task has a fixed cost of some tens of milliseconds, so where no Spark
+segment follows the routing, one Spark task per core serves several tasks in turn.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +10,19 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial, reduce
-from operator import sub
+from itertools import groupby
+from operator import itemgetter, sub
 
 import pyarrow as pa
 from pyspark import Accumulator, TaskContext
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch, BranchReader, SourcePart, dealt, parts_of_task
-from pipelines.engine.exchange import ArrowFunction, Exchange, task_context
+from pipelines.engine.exchange import Exchange
 from pipelines.engine.input import KafkaPart
-from pipelines.engine.job import StagedBatch, TaskResult, collected
+from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.program import TASK, ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.routing import PACKED, by_key, packed, unpacked
@@ -30,6 +35,10 @@ from statestore.log.batch_log import Range
 
 RESULTS = pa.schema([("task", pa.int32()), *((name, pa.int64()) for name in ("attempt", "rows", "dropped", "dead"))])
 _PROPERTY = "rollforward.batch"
+_ARROW_BYTES, _PACKED_BYTES = "spark.sql.execution.arrow.maxBytesPerBatch", 8 * 1024 * 1024
+ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+# From the rows of a Spark task to each of our tasks that it serves, with that task's rows.
+Served = Callable[[Iterable[pa.RecordBatch]], Iterable[tuple[int, Inputs]]]
 # Called in the worker.
 Current = Callable[[], tuple[Batch, ServedAttempts]]
 
@@ -65,7 +74,7 @@ class SparkJob:
     def _collect(self, built: _Built) -> StagedBatch:
         before = [counter.value for counter in built.counters]
         # A new frame each time: one that has run keeps its shuffle files, and so its results.
-        rows = collected(built.frame.select("*"), large=self._is_packed)
+        rows = _collected(built.frame.select("*"), large=self._is_packed)
         records, bad, values, read_bytes = map(sub, (counter.value for counter in built.counters), before)
         return StagedBatch(records, bad, tuple(TaskResult(*row) for row in rows), values, read_bytes)
 
@@ -90,7 +99,7 @@ class SparkJob:
         frame, inputs, schema = self._routed(session, current, time, count)
         for step in self._groups:
             if isinstance(step, SparkSegment):
-                frame, inputs, schema = step.function(frame, time), _of_branch_0, None
+                frame, inputs, schema = step.function(frame, time), partial(_own_task, _of_branch_0), None
                 continue
             last = RESULTS if step.is_last else step.steps[-1].schema if step.steps else schema
             frame = _mapped(frame, partial(_run_group, step, inputs, current), last)
@@ -98,22 +107,33 @@ class SparkJob:
 
     def _routed(
         self, session: SparkSession, current: Current, time: BatchTime, count: Count
-    ) -> tuple[DataFrame, Callable[[Iterable[pa.RecordBatch]], Inputs], pa.Schema | None]:
-        """A frame with one partition per task, how the first group gets its rows from it, and their schema if known."""
+    ) -> tuple[DataFrame, Served, pa.Schema | None]:
+        """The routed frame, how the first group gets its rows from it, and their schema if known."""
         program, tasks = self._program, self._tasks
         branches = [BranchReader.of(program, number) for number in range(len(program.branches))]
         main = [(reader, rest) for reader, rest in branches if reader.branch.forward is None] or branches
         last = main[0][1][-1] if main[0][1] else main[0][0]
         schema = None if isinstance(last, SparkSegment) else last.schema
+        first = self._groups[0]
+        assert isinstance(first, StepGroup)
+        hands = min(tasks, session.sparkContext.defaultParallelism) if first.is_last else tasks
         if program.routing is Routing.SOURCE and not any(rest for _, rest in branches):
             readers = [reader for reader, _ in branches]
-            return _numbers(session, tasks), partial(_read_task, readers, current, count, tasks), schema
+            return (
+                session.range(0, tasks, 1, numPartitions=hands),
+                partial(_read_task, readers, current, count, tasks),
+                schema,
+            )
         # A union numbers its partitions from branch to branch. With forwarded branches first, theirs tell the task.
         order = sorted(range(len(branches)), key=lambda number: program.branches[number].forward is None)
         frames = [self._branch(session, number, *branches[number], current, time, count) for number in order]
         if self._is_packed:
-            return reduce(DataFrame.union, frames).repartitionById(tasks, TASK), unpacked, schema
-        return frames[0], _of_branch_0, schema
+            shuffled = reduce(DataFrame.union, frames).repartitionById(tasks, TASK)
+            # A coalesced partition knows only the tasks that have rows.
+            if hands < tasks and not first.every_task and not first.unhandled:
+                return shuffled.coalesce(hands), _packed_tasks, schema
+            return shuffled, partial(_own_task, unpacked), schema
+        return frames[0], partial(_own_task, _of_branch_0), schema
 
     def _branch(
         self,
@@ -145,6 +165,19 @@ class SparkJob:
         return _mapped(frame, partial(_chained, functions), schema) if functions else frame
 
 
+def _collected(frame: DataFrame, *, large: bool) -> list[Row]:
+    """Run the frame. If its rows are `large`, bound the JVM's Arrow batches in bytes; a session runs one frame at a time."""
+    if not large:
+        return frame.collect()
+    conf = frame.sparkSession.conf
+    before = str(conf.get(_ARROW_BYTES))
+    conf.set(_ARROW_BYTES, _PACKED_BYTES)
+    try:
+        return frame.collect()
+    finally:
+        conf.set(_ARROW_BYTES, before)
+
+
 def _numbers(session: SparkSession, count: int) -> DataFrame:
     return session.range(0, count, 1, numPartitions=count)
 
@@ -157,6 +190,13 @@ def _mapped(frame: DataFrame, function: ArrowFunction, schema: pa.Schema | None)
 
 
 # In the workers.
+
+
+def _spark_task() -> TaskContext:
+    context = TaskContext.get()
+    if context is None:
+        raise InvariantBroken("a worker's function was called outside a Spark task")
+    return context
 
 
 def _count(counters: Sequence[Accumulator[int]], *figures: int) -> None:
@@ -188,12 +228,28 @@ def _read_hand(
 
 def _read_task(
     readers: Sequence[BranchReader], current: Current, count: Count, tasks: int, numbers: Iterable[pa.RecordBatch]
-) -> Inputs:
+) -> Iterator[tuple[int, Inputs]]:
     batch, _ = current()
-    for task in _hands(numbers):
+
+    def inputs(task: int) -> Inputs:
         for number, reader in enumerate(readers):
             for rows in reader.rows(batch, parts_of_task(batch, task, tasks), count):
                 yield number, rows
+
+    return ((task, inputs(task)) for task in _hands(numbers))
+
+
+def _own_task(
+    inputs: Callable[[Iterable[pa.RecordBatch]], Inputs], batches: Iterable[pa.RecordBatch]
+) -> list[tuple[int, Inputs]]:
+    return [(_spark_task().partitionId(), inputs(batches))]
+
+
+def _packed_tasks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Inputs]]:
+    """The rows of a task are adjacent: coalescing reads one partition after the other."""
+    blocks = ((task, batch.slice(row, 1)) for batch in batches for row, task in enumerate(batch[TASK].to_pylist()))
+    for task, mine in groupby(blocks, itemgetter(0)):
+        yield task, unpacked(block for _, block in mine)
 
 
 def _run_segment(segment: ArrowSegment, current: Current, rows: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -203,7 +259,7 @@ def _run_segment(segment: ArrowSegment, current: Current, rows: Iterable[pa.Reco
 def _pack(
     branch: int, tasks: int, by_source: bool, hands: int, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    task = task_context().partitionId() % hands
+    task = _spark_task().partitionId() % hands
     for rows in batches:
         yield from packed([(task, rows)] if by_source else by_key(rows, tasks), branch)
 
@@ -214,15 +270,16 @@ def _of_branch_0(batches: Iterable[pa.RecordBatch]) -> Inputs:
 
 def _run_group(
     group: StepGroup,
-    inputs: Callable[[Iterable[pa.RecordBatch]], Inputs],
+    served: Served,
     current: Current,
     batches: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    (batch, attempts), spark = current(), task_context()
-    if spark.partitionId() >= group.tasks:
-        raise InvariantBroken("a Spark segment changed the partitioning", partition=spark.partitionId())
+    (batch, attempts), attempt = current(), _spark_task().taskAttemptId()
     results: list[TaskResult] = []
-    yield from group.run(inputs(batches), batch, attempts, spark.partitionId(), spark.taskAttemptId(), results.append)
+    for task, inputs in served(batches):
+        if task >= group.tasks or any(result.task == task for result in results):
+            raise InvariantBroken("a Spark segment changed the partitioning", partition=task)
+        yield from group.run(inputs, batch, attempts, task, attempt, results.append)
     if results:
         yield pa.RecordBatch.from_pylist([asdict(result) for result in results], schema=RESULTS)
 

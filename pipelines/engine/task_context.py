@@ -7,7 +7,6 @@ from base64 import b64encode
 from collections.abc import Sequence
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from pipelines.engine import program
 from pipelines.engine.attempt import Attempt
@@ -66,14 +65,15 @@ class AttemptContext:
                 texts.append(json.dumps({"reason": reason, **place, **payload}))
             self.dead_letters(pa.array(texts, pa.string()))
 
+    def oversized(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> dict[int, str]:
+        return {row: str(error) for row, error in self._attempt.results.oversized(keys, values)}
+
     def output(self, rows: pa.RecordBatch) -> None:
         """Stage result records; the columns are those of `program.py`."""
         rows = self._live(rows)
         names, now_ms = rows.schema.names, self.time.processing_ms
         times = rows.column(program.TIME).fill_null(now_ms) if program.TIME in names else _repeated(now_ms, len(rows))
-        # Kafka's client would replace 0 with the time of sending.
-        columns = {"key": rows.column(program.KEY), "value": rows.column(program.VALUE)}
-        columns["time_ms"] = pc.if_else(pc.equal(times, 0), 1, times)
+        columns = {"key": rows.column(program.KEY), "value": rows.column(program.VALUE), "time_ms": times}
         if program.EMIT in names:
             columns["emit"] = rows.column(program.EMIT)
         columns |= {name: rows.column(column) for name, column in _ADDRESS.items() if column in names}

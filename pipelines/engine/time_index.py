@@ -6,16 +6,21 @@ Without this index, each slice of a backfill would read the source to its end.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+import pyarrow as pa
+from pyspark.sql import SparkSession
 from pyspark.sql.functions import expr
+from pyspark.sql.pandas.types import from_arrow_schema
 
-from pipelines.engine.input import Input
-from pipelines.engine.job import uncounted
-from pipelines.engine.ordered import with_places
-from pipelines.formats.decode import decoded_ddl, decoder
+from pipelines.engine.batch_input import uncounted
+from pipelines.engine.input import Part
+from pipelines.engine.program import Reading
+from pipelines.engine.sql.steps import SourceRows, columns_read
+from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import ERROR, OFFSET, SOURCE_PARTITION
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
 from statestore.log.batch_log import Range
@@ -35,17 +40,26 @@ class Extent(NamedTuple):
     rows: int
 
 
-def find_extents(query: Query, records: Input, *, from_ms: int, to_ms: int) -> list[Extent]:
+def find_extents(
+    query: Query, session: SparkSession, parts: Sequence[Part], *, from_ms: int, to_ms: int
+) -> list[Extent]:
     """Run a Spark job that locates the records of a time range. Raises what Spark raises."""
     group = require_time_group(query)
     time = f"({group.expression or '`ROWTIME`'})"
-    decode = with_places(decoder(query.source, (), uncounted), raw_keys=False)
+    source = SourceRows(query.source, columns_read([group.expression]))
+
+    def read(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in numbers:
+            for number in batch.column(0).to_pylist():
+                yield from source.decode(parts[number].records(), Reading(query.source.topic, uncounted, BatchTime()))
+
     rows = (
-        records.decoded(decode, f"{decoded_ddl(query.source)}, __partition int, __offset bigint")
-        .where(f"__error IS NULL AND {group.rows(query, from_ms, to_ms)}")
-        .selectExpr(f"{time} - pmod({time}, {group.unit_ms}) AS time_ms", "__partition", "__offset")
-        .groupBy("time_ms", "__partition")
-        .agg(expr("min(__offset)"), expr("max(__offset) + 1"), expr("count(*)"))
+        session.range(0, len(parts), 1, numPartitions=max(1, len(parts)))
+        .mapInArrow(read, from_arrow_schema(source.schema))
+        .where(f"{ERROR} IS NULL AND {group.rows(query, from_ms, to_ms)}")
+        .selectExpr(f"{time} - pmod({time}, {group.unit_ms}) AS time_ms", SOURCE_PARTITION, OFFSET)
+        .groupBy("time_ms", SOURCE_PARTITION)
+        .agg(expr(f"min({OFFSET})"), expr(f"max({OFFSET}) + 1"), expr("count(*)"))
         .collect()
     )
     return [Extent(*row) for row in rows]

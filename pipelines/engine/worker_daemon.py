@@ -20,14 +20,17 @@ import pyspark.daemon
 import pyspark.sql.pandas.serializers
 import pyspark.worker
 
-import pipelines.engine.exchange
-import pipelines.engine.input  # noqa: F401
+import pipelines.engine.spark_job
+import pipelines.engine.sql.program  # noqa: F401
 from pipelines.engine import jit_warmup
+from pipelines.operators.aggregate.registry import AGGREGATES, aggregator_class
 from statestore.runtime.no_pandas import keep_pandas_out
 
 if __name__ == "__main__":
     keep_pandas_out()
     jit_warmup.ready()
+    for function in AGGREGATES:
+        aggregator_class(function)
     gc.disable()
     gc.collect()
     gc.freeze()

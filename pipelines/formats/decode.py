@@ -14,7 +14,6 @@ from pipelines.formats.windowed_keys import split_keys
 from pipelines.plan import Source
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.time_pattern import time_reader
-from pipelines.sql.types import parse_type
 
 Decoder = Callable[[Iterable[Records]], Iterator[pa.RecordBatch]]
 # Is given the records of a block, the bad ones among them, how many have a value, and the bytes of all values.
@@ -33,15 +32,6 @@ RAW = pa.struct(
     ]
 )
 PLACES = ("ROWPARTITION", "ROWOFFSET")
-RAW_DDL = "struct<topic:string,partition:int,offset:bigint,timestamp_ms:bigint,key:binary,value:binary>"
-
-
-def decoded_ddl(source: Source) -> str:
-    """Schema of the decoded rows as Spark DDL: the source's columns, ROWTIME, `__error`, `__raw`."""
-    columns = [f"`{column.name}` {parse_type(column.type).ddl}" for column in source.columns]
-    places = ["ROWPARTITION int", "ROWOFFSET bigint"] if source.places else []
-    bounds = [f"{name} bigint" for name in bounds_of(source)]
-    return ", ".join([*columns, "ROWTIME bigint", *bounds, *places, "__error string", f"__raw {RAW_DDL}"])
 
 
 def bounds_of(source: Source) -> tuple[str, ...]:
@@ -58,7 +48,9 @@ def decoder(
     version1: bool = False,
     used: Collection[str] | None = None,
 ) -> Decoder:
-    """A function from blocks of records, as `records.py` says, to `decoded_ddl` rows.
+    """A function from blocks of records, as `records.py` says, to rows.
+
+    Their columns are the source's, ROWTIME, the window bounds and `PLACES` if it has them, `__error` and `__raw`.
 
     `__raw` holds the record as it was read wherever it may have to become a dead letter: on an error, and where one
     of the columns `raw_if_null` is null. With None it is held for every row. `count` is given the records and the bad
@@ -111,18 +103,6 @@ def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | No
     reasons = pa.array([refused.get((records.partition, at)) for at in records.offsets.to_pylist()], pa.string())
     kept = reasons.is_null()
     return _only(records.values, kept), kept, reasons
-
-
-def with_columns(decode: Decoder, extra: Mapping[str, Callable[[Records], pa.Array]]) -> Decoder:
-    """The decoder with more columns of the records at the end, by name."""
-
-    def run(blocks: Iterable[Records]) -> Iterator[pa.RecordBatch]:
-        for records in blocks:
-            for rows in decode([records]):
-                columns = [*rows.columns, *(column_of(records) for column_of in extra.values())]
-                yield pa.RecordBatch.from_arrays(columns, names=[*rows.schema.names, *extra])
-
-    return run
 
 
 def _raw(topic: str, records: Records, wanted: pa.BooleanArray) -> pa.Array:

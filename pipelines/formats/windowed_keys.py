@@ -51,9 +51,3 @@ def join_key(key: bytes, start: int, end: int, window_type: str) -> bytes:
     if window_type == SESSION:
         return session.pack(key, start, end)
     return key + start.to_bytes(_BOUND, "big", signed=True)
-
-
-def joined_key(expression: str, window_type: str) -> str:
-    """The same as Spark SQL, from a row's key and its bounds. Null for a null key."""
-    bounds = ("WINDOWEND", "WINDOWSTART") if window_type == SESSION else ("WINDOWSTART",)
-    return f"concat({expression}, {', '.join(f'CAST({bound} AS BINARY)' for bound in bounds)})"

@@ -21,6 +21,10 @@ PENDING = "pending"
 DUE_MS = "due_ms"
 
 
+class NeedsFallback(Exception):
+    """Raised by a step to have the whole batch computed by `Program.fallback`."""
+
+
 @dataclass(frozen=True)
 class BatchTime:
     """The time of one batch. It is part of the batch's plan record, so a retry sees the same.
@@ -63,6 +67,10 @@ class TaskContext(Protocol):
 
     def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
         """Stage source records as dead letters. They are read from Kafka again."""
+        ...
+
+    def oversized(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> dict[int, str]:
+        """The records that are too large for the output topic: the reason, by row. Staging one fails the batch."""
         ...
 
 

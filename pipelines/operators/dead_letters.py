@@ -1,4 +1,4 @@
-"""Dead letters over Arrow columns: what `merge.DEAD` says in SQL, but without line breaks in base64."""
+"""Dead letters: their text, and the staging of bad rows."""
 
 from __future__ import annotations
 
@@ -6,21 +6,57 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.json.writer import base64_texts, json_texts
-from pipelines.operators.aggregate.spark_sql import NO_KEY
+from pipelines.operators.base import TaskContext
+from pipelines.operators.columns import DEAD, ERROR, OFFSET, SOURCE_PARTITION
 
+NO_KEY = "group by key is null"
+# What the reason of every late record begins with.
+LATE = "late record"
 _PLACE = ("topic", "partition", "offset", "timestamp_ms")
 _BYTES = ("key", "value")
+_LINE = 76
 
 
-def dead_letters(reasons: pa.StringArray, records: pa.StructArray) -> pa.StringArray:
-    """One text a record, of type `decode.RAW`. A reason that is null is that there is no key."""
+def dead_letters(reasons: pa.StringArray, records: pa.StructArray, *, line_breaks: bool = False) -> pa.StringArray:
+    """One JSON text for each record of type `decode.RAW`. A null reason means that the group key is null.
+
+    With `line_breaks`, base64 is cut into lines as Spark does it.
+    """
     pieces: list[pa.Array | str] = ['{"reason":', json_texts(reasons.fill_null(NO_KEY))]
     for name in _PLACE:
         pieces += [f',"{name}":', json_texts(records.field(name))]
-    pieces += [_optional(name, records.field(name)) for name in _BYTES]
+    for name in _BYTES:
+        texts = base64_texts(records.field(name))
+        if line_breaks:
+            texts = pa.array([text and _in_lines(text) for text in texts.to_pylist()], pa.string())
+        pieces.append(pc.binary_join_element_wise(f',"{name}":"', texts, '"', "").fill_null(""))
     return pc.binary_join_element_wise(*pieces, "}", "")
 
 
-def _optional(name: str, column: pa.BinaryArray) -> pa.StringArray:
-    """The field of bytes as it is written; nothing for null."""
-    return pc.binary_join_element_wise(f',"{name}":"', base64_texts(column), '"', "").fill_null("")
+def _in_lines(text: str) -> str:
+    return "\\r\\n".join(text[start : start + _LINE] for start in range(0, len(text), _LINE))
+
+
+class BadRows:
+    """Collects a task's bad rows of one topic. Those without a text are rejected together, so Kafka is read once."""
+
+    def __init__(self, topic: str, context: TaskContext) -> None:
+        self._topic, self._context = topic, context
+        self._partitions: list[int] = []
+        self._offsets: list[int] = []
+        self._reasons: list[str] = []
+
+    def add(self, rows: pa.RecordBatch, reasons: list[str] | None = None) -> None:
+        """Rows with their source position. Without `reasons`, they have `DEAD` or else `ERROR`."""
+        if reasons is None:
+            self._context.dead_letters(rows[DEAD].drop_null())
+            rows = rows.filter(rows[DEAD].is_null())
+            reasons = rows[ERROR].to_pylist()
+        self._partitions += rows[SOURCE_PARTITION].to_pylist()
+        self._offsets += rows[OFFSET].to_pylist()
+        self._reasons += reasons
+
+    def stage(self) -> None:
+        """Call it once, after the last row."""
+        if self._reasons:
+            self._context.reject(self._topic, self._partitions, self._offsets, self._reasons)

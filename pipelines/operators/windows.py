@@ -1,11 +1,10 @@
-"""Which windows rows fall into, which are late, and the keys under which windows are stored. Over whole columns.
+"""Tumbling and hopping windows over whole columns: which take a row, and the keys under which they are stored.
 
-The rules are those of `statestore.windows`, the bytes those of `statestore.layouts.window`.
+Window n starts at n times the advance. The rules are those of `statestore.windows`, and the bytes those of
+`statestore.layouts.window`.
 """
 
 from __future__ import annotations
-
-from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
@@ -20,35 +19,28 @@ _SUFFIX = np.dtype([("start", ">i8"), ("sequence", ">i4")])
 SUFFIX_BYTES = _SUFFIX.itemsize
 
 
-@dataclass(frozen=True)
-class Assigned:
-    """The windows that take a row: `row` is its number, `starts` the window's start in ms; None without windows.
-
-    `dropped` counts the windows that were closed when their record came.
-    """
-
-    row: _Ints
-    starts: _Ints | None
-    dropped: int
-
-    @property
-    def is_identity(self) -> bool:
-        """Whether every row is there, once."""
-        return self.starts is None
+def first_windows(window: Window, times: _Ints) -> _Ints:
+    """The first window that ends after each time."""
+    found: _Ints = np.maximum(times - (window.size_ms - window.advance_ms), 0) // window.advance_ms
+    return found
 
 
-def assign(window: Window | None, times: _Ints, stream_times: _Ints) -> Assigned:
-    """Every row's windows, earliest first. `stream_times` are those at each row, its own time included."""
-    if window is None:
-        return Assigned(np.arange(len(times)), None, 0)
-    size, advance = window.size_ms, window.advance_ms
-    first = np.maximum(times - size + advance, 0) // advance * advance
-    counts = np.where(times >= 0, (times - first) // advance + 1, 0)
-    row = np.repeat(np.arange(len(times)), counts)
-    number = np.arange(len(row)) - np.repeat(np.cumsum(counts) - counts, counts)
-    starts = first[row] + number * advance
-    closed = window_ends(starts, size) <= stream_times[row] - window.grace_ms
-    return Assigned(row[~closed], starts[~closed], int(closed.sum()))
+def last_windows(window: Window, times: _Ints) -> _Ints:
+    """The last window that holds each time."""
+    return times // window.advance_ms
+
+
+def first_open(window: Window, stream_times: _Ints) -> _Ints:
+    """The first window that is still open at each stream time."""
+    return first_windows(window, stream_times - window.grace_ms)
+
+
+def expanded(firsts: _Ints, counts: _Ints) -> tuple[_Ints | None, _Ints]:
+    """For rows in at least one window each, every pair of a row and a window. The rows are None if each has one."""
+    if counts.sum() == len(counts):
+        return None, firsts
+    rows = np.repeat(np.arange(len(counts)), counts)
+    return rows, np.arange(len(rows)) + np.repeat(firsts - (np.cumsum(counts) - counts), counts)
 
 
 def window_ends(starts: _Ints, size_ms: int) -> _Ints:
@@ -58,11 +50,16 @@ def window_ends(starts: _Ints, size_ms: int) -> _Ints:
 
 
 def store_keys(keys: pa.BinaryArray, starts: _Ints | None) -> pa.BinaryArray:
-    """The keys as the store has them: with the window's start and sequence 0, as they are without windows."""
+    """The keys as the store has them: followed by the window's start and sequence 0, if there is a window."""
     if starts is None:
         return keys
     suffixes = np.zeros(len(starts), dtype=_SUFFIX)
     suffixes["start"] = starts
-    offsets = np.arange(len(starts) + 1, dtype=np.int32) * _SUFFIX.itemsize
-    buffers = [None, pa.py_buffer(offsets.tobytes()), pa.py_buffer(suffixes.tobytes())]
-    return pc.binary_join_element_wise(keys, pa.Array.from_buffers(pa.binary(), len(starts), buffers), b"")
+    return suffixed(keys, suffixes)
+
+
+def suffixed(keys: pa.BinaryArray, suffixes: npt.NDArray[np.generic]) -> pa.BinaryArray:
+    """Each key followed by the bytes of its NumPy item."""
+    raw = pa.py_buffer(suffixes.tobytes())
+    ends = pa.Array.from_buffers(pa.binary(suffixes.itemsize), len(suffixes), [None, raw])
+    return pc.binary_join_element_wise(keys, ends.cast(pa.binary()), b"")

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from pipelines.formats import kafka as kafka_format
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.key_encoder import key_bytes_of
+from pipelines.formats.encode import key_encoder
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.plan import GroupKey, Query
 from pipelines.sql.types import parse_type
@@ -108,7 +108,7 @@ def stored_keys(query: Query, keys: Sequence[Key]) -> list[bytes] | None:
         return []
     parts = zip(*keys, strict=True)
     columns = [pa.array(part, arrow_type(key.type)) for key, part in zip(query.group_by, parts, strict=True)]
-    found: list[bytes] = key_bytes_of(query)(columns).to_pylist()
+    found: list[bytes] = key_encoder(query).stored(columns).to_pylist()
     return found
 
 

@@ -8,18 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.deploy import DeployedQuery, sql_queries
-from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.registry import result_key_codec
-from pipelines.operators.aggregate.results import Value, value_of
-from pipelines.operators.aggregate.spark_sql import state_parts
-from pipelines.operators.aggregate.state_codec import StateCodec
+from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.plan import Aggregate, Query
 from pipelines.reads.keys import Key, same_key, stored_keys
 from pipelines.registry import PipelineDefinition, Registry
@@ -91,15 +87,6 @@ def decode_key(query: Query, raw: bytes) -> dict[str, Any]:
     }
 
 
-@dataclass(frozen=True)
-class _Column:
-    """An aggregate as a column of rows: its name there, how many parts its state has, and its value of them."""
-
-    name: str
-    parts: int
-    value: Value
-
-
 class StoreReader:
     """Reads one query's store, wherever its tasks are."""
 
@@ -108,12 +95,8 @@ class StoreReader:
         self._specs = deployed.task_specs(settings.states)
         self._settings = settings
         self._registry = registry
-        parts = [state_parts(aggregate) for aggregate in self._query.aggregates]
-        self._columns = [
-            _Column(column_of(aggregate, self._query), len(own), value_of(aggregate))
-            for aggregate, own in zip(self._query.aggregates, parts, strict=True)
-        ]
-        self._codec = StateCodec([arrow_type(part.type) for own in parts for part in own])
+        self._names = [column_of(aggregate, self._query) for aggregate in self._query.aggregates]
+        self._aggregation = Aggregation.of(self._query.aggregates)
 
     def find(self, key: Key, isolation: Isolation) -> Iterator[Row]:
         """The entry of a key's values, if there is one; with windows, one for each that is kept.
@@ -202,16 +185,12 @@ class StoreReader:
             database.close()
 
     def _rows(self, chunk: pa.RecordBatch) -> Iterator[Row]:
-        # What a table's rows count for is no result.
+        # A table's rows and the elements of sets are no results.
         chunk = chunk.filter(pc.invert(are_local(chunk.column(0))))
-        times, columns = self._codec.decode(chunk.column(1))
-        names = [column.name for column in self._columns]
-        given = iter(columns)
-        values = [
-            map(column.value, *(part.to_pylist() for part in islice(given, column.parts))) for column in self._columns
-        ]
+        times, states = self._aggregation.decode(chunk.column(1))
+        values = map(python_values, self._aggregation.results(states).values())
         for key, time_ms, *found in zip(chunk.column(0).to_pylist(), times.to_pylist(), *values, strict=True):
-            yield Row(decode_key(self._query, key), dict(zip(names, found, strict=True)), time_ms)
+            yield Row(decode_key(self._query, key), dict(zip(self._names, found, strict=True)), time_ms)
 
 
 def entries_of(

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from heapq import nlargest
 from statistics import linear_regression, mean
 
-from pipelines.operators.aggregate.spark_sql import has_fixed_states
+from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
@@ -156,7 +156,8 @@ def pace_of(stage: Stage, settings: Settings) -> Pace:
     query = stage.definition
     if not isinstance(query, Query):
         return Pace(bounds)
-    return Pace(bounds, 1 if query.window is None else query.window.overlap, fixed_states=has_fixed_states(query))
+    fixed_states = Aggregation.of(query.aggregates).has_fixed_states
+    return Pace(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)
 
 
 def shares(backlog: dict[int, int], most: int) -> dict[int, int]:

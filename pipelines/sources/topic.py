@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from pipelines.engine.input import Input, KafkaPart, Part, PartsInTurn
+from pipelines.engine.input import KafkaPart, Part, PartsInTurn
 from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
 from pipelines.sources.timestamp_search import RecordTimes
 from statestore.config import KafkaConfig, ObjectsConfig
@@ -28,8 +28,6 @@ from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned, Range
 
 if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
-
     from pipelines.sources.archive_timestamps import ArchivedTimes
 
 log = structlog.get_logger()
@@ -247,10 +245,6 @@ class SourceTopic:
     def archived(self) -> Spans:
         """First and end of the offsets that the archive holds, by partition; empty without an archive."""
         return archived_spans(self._archive, self.topic)
-
-    def input(self, session: SparkSession, ranges: tuple[Range, ...]) -> Input:
-        """Exactly the records of `ranges`: from Kafka, and from the archive what it has no more. Nothing is read yet."""
-        return Input(session, self.parts(ranges))
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
         """The same, as one part for each range that is not empty."""

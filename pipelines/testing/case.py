@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,19 +15,23 @@ STATEMENTS, INPUT, OUTPUT, ERROR = "statements.sql", "input.json", "output.json"
 
 @dataclass(frozen=True)
 class Case:
-    """`error` is the content of error.txt: the last statement must be rejected. None if records are expected."""
+    """`error` is the content of error.txt: the last statement must be rejected. None if records are expected.
+
+    `batch_records` is the number of records in each of a query's batches; None for one batch.
+    """
 
     name: str
     statements: str
     inputs: list[Record]
     outputs: list[Record]
     error: str | None = None
+    batch_records: int | None = None
 
 
 def read_files(statements: Path, inputs: Path, outputs: Path) -> Case:
     """A case of three files. Raises `InvalidInput`."""
     records = read_records(inputs, "inputs"), read_records(outputs, "outputs")
-    return Case(statements.stem, read_text(statements), *records)
+    return Case(statements.stem, read_text(statements), *records, batch_records=_batch_records(inputs))
 
 
 def read_folder(folder: Path) -> Case:
@@ -37,7 +42,16 @@ def read_folder(folder: Path) -> Case:
         return Case(folder.name, statements, inputs, [], read_text(folder / ERROR).strip())
     if not (folder / OUTPUT).exists():
         raise InvalidInput("the case has no expected result", folder=folder, hint=f"add {OUTPUT} or {ERROR}")
-    return Case(folder.name, statements, inputs, read_records(folder / OUTPUT, "outputs"))
+    outputs = read_records(folder / OUTPUT, "outputs")
+    size = _batch_records(folder / INPUT) if inputs else None
+    return Case(folder.name, statements, inputs, outputs, batch_records=size)
+
+
+def _batch_records(inputs: Path) -> int | None:
+    size = json.loads(read_text(inputs)).get("batch_records")
+    if size is not None and (type(size) is not int or size < 1):
+        raise InvalidInput('"batch_records" must be an integer of at least 1', file=inputs)
+    return size
 
 
 def case_folders(root: Path) -> list[Path]:

@@ -61,7 +61,8 @@ def same(wanted: Record, actual: Record) -> bool:
         equal(wanted.key, actual.key)
         and equal(wanted.value, actual.value)
         and wanted.window == actual.window
-        and (wanted.timestamp is None or wanted.timestamp == actual.timestamp)
+        # A stored state has the time 1 in place of 0, as a record in Kafka has.
+        and (wanted.timestamp in (None, actual.timestamp) or (wanted.timestamp, actual.timestamp) == (0, 1))
         and (wanted.headers is None or wanted.headers == (actual.headers or ()))
     )
 

@@ -15,6 +15,7 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, query_to_json
+from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql import Code, Parsed, SqlError
 from pipelines.sql.error import Refusal, locate, reject
 from pipelines.sql.parser import tree as t
@@ -155,6 +156,10 @@ class Definitions:
         plans = {pipeline: query for _, pipeline, query in self.catalogue.queries()}
         for pipeline in self._memory.in_order("pipeline"):
             yield replace(plans[pipeline], emission=EVERY_RECORD)
+
+    def chains(self) -> Iterator[list[Stage]]:
+        """The stages of each of `queries`."""
+        return ([stage_of(query)] for query in self.queries())
 
 
 def _refused(parsed: Parsed, refusal: Refusal) -> SqlError:

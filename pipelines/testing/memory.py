@@ -19,8 +19,9 @@ from pipelines.engine.input import GivenPart
 from pipelines.engine.job import TaskResult
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.program import Program
+from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.formats.records import GivenRecords
-from pipelines.operators.base import BatchTime
+from pipelines.operators.base import BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
 from statestore.log.batch_log import Order
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
@@ -65,7 +66,8 @@ class BatchOutput:
 class _MemoryAttempt:
     is_committed = False
 
-    def __init__(self, task: MemoryTask, log: Mapping[tuple[str, int], list[Message]]) -> None:
+    def __init__(self, task: MemoryTask, log: Mapping[tuple[str, int], list[Message]], results: ResultLimit) -> None:
+        self.results = results
         self.stream_time_ms = task.order.stream_time_ms
         self.notes: Mapping[str, int] = dict(task.notes)
         self.rows: list[pa.RecordBatch] = []
@@ -85,6 +87,7 @@ class _MemoryAttempt:
         return pa.Table.from_pylist(found, SCANNED)
 
     def stage(self, rows: pa.RecordBatch) -> None:
+        self.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
         self.rows.append(rows)
 
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
@@ -100,7 +103,7 @@ class _MemoryAttempt:
 
 
 class MemoryStage:
-    """One stage with its tasks' committed state."""
+    """One stage with its tasks' committed state. `results` is how large a result may be."""
 
     def __init__(
         self,
@@ -112,24 +115,34 @@ class MemoryStage:
         self.stage, self.clock = stage, program.clock
         self.tasks = [MemoryTask() for _ in range(max(1, stage.tasks))]
         self.progress: dict[str, int] = {}
-        self._executor = LocalExecutor(program, len(self.tasks), stage.output.topic, session)
+        self.results = ANY
+        self._executor, self._fallback = (
+            LocalExecutor(each, len(self.tasks), stage.output.topic, session)
+            for each in (program, program.fallback or program)
+        )
         self._log = log
         self._attempts: dict[int, _MemoryAttempt] = {}
 
     @contextmanager
     def open(self, task: int, attempt: int, part: int, parts: int) -> Iterator[Attempt]:
-        yield self._attempts.setdefault(task, _MemoryAttempt(self.tasks[task], self._log))
+        yield self._attempts.setdefault(task, _MemoryAttempt(self.tasks[task], self._log, self.results))
 
     def run(self, batch: Batch) -> BatchOutput:
         """Compute and commit one batch. If it raises, nothing is committed."""
-        self._attempts = {}
-        for work in self._executor.tasks(batch, self, 0, uncounted).values():
-            work()
+        try:
+            self._stage(self._executor, batch)
+        except NeedsFallback:
+            self._stage(self._fallback, batch)
         output = BatchOutput()
         for task, attempt in sorted(self._attempts.items()):
             self._commit(self.tasks[task], attempt, output)
         self.progress = self.clock.progress(self.progress, batch.time.marks, [task.notes for task in self.tasks])
         return output
+
+    def _stage(self, executor: LocalExecutor, batch: Batch) -> None:
+        self._attempts = {}
+        for work in executor.tasks(batch, self, 0, uncounted).values():
+            work()
 
     def _commit(self, task: MemoryTask, attempt: _MemoryAttempt, output: BatchOutput) -> None:
         task.notes |= attempt.changed_notes

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from pipelines.formats import schemas
 from pipelines.plan import Source
 from pipelines.sql import Code, SqlError, parse_script
 from pipelines.sql.parser.statements import count_statements
@@ -41,13 +42,15 @@ def run_case(
     """Read and run one case. Anything that goes wrong becomes the outcome's error.
 
     With `strict`, the case must list the records of every output topic, send input only to topics that its statements
-    declare, and name the error that it expects. `batch_records` is the batch size of aggregations (see `evaluate`).
+    declare, and name the error that it expects. `batch_records` is the size of a query's batches; it overrides the
+    case's own.
     """
     try:
         case = read()
-        if case.error is not None:
-            return Outcome(name, _check_rejection(case.statements, case.error, strict=strict))
-        return Outcome(name, _check_records(case, spark, strict=strict, batch_records=batch_records))
+        with schemas.using(schemas.MemorySchemas()):
+            if case.error is not None:
+                return Outcome(name, _check_rejection(case.statements, case.error, strict=strict))
+            return Outcome(name, _check_records(case, spark, strict=strict, batch_records=batch_records))
     except (SqlError, RollforwardError) as error:
         return Outcome(name, str(error))
     except Exception as error:  # a case that crashes is a failed case, and the others go on
@@ -103,7 +106,8 @@ def _check_records(case: Case, spark: Session, *, strict: bool, batch_records: i
 
 def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:
     """What the case's queries write to each topic, as Kafka would have it. Raises `SqlError` and `InvalidInput`."""
-    topics, written = _run(case, spark)
+    with schemas.using(schemas.MemorySchemas()):
+        topics, written = _run(case, spark)
     return {name: topics[name].records[first:] for name, first in written.items()}
 
 
@@ -116,16 +120,20 @@ def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[
     for parsed in parse_script(case.statements):
         definitions.execute(parsed)
     topics = topics_of(_sources(definitions))
-    for name, stored in definitions.inserted:
+    log = list(definitions.inserted)
+    for name, stored in log:
         topics[name].records.append(stored)
     for record in case.inputs:
         topic = topics.get(record.topic) or topics.setdefault(record.topic, Topic(Source("", record.topic, "json", ())))
         topic.put(record)
+        log.append((record.topic, topic.records[-1]))
     written: dict[str, int] = {}
-    for query in definitions.queries():
-        target = topics[query.output_topic]
-        written.setdefault(query.output_topic, len(target.records))
-        target.records += evaluate(query, topics[query.source.topic], spark(), batch_records)
+    for stages in definitions.chains():
+        name = stages[-1].output.topic
+        written.setdefault(name, len(topics[name].records))
+        results = evaluate(stages, log, topics[name].source, spark, batch_records or case.batch_records)
+        topics[name].records += results
+        log += [(name, each) for each in results]
     return topics, written
 
 

@@ -11,14 +11,12 @@ from ops.backfill import require_whole
 from ops.dagster.backfill import backfill_assets
 from ops.dagster.deployed import Deployed
 from pipelines.driver.backfills import planned_recompute
-from pipelines.engine.backfill_job import Compared, compare
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
 from pipelines.recomputes import RecomputeRow
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import Range
-from statestore.server.staging import DELETED, EMIT_TOMBSTONE, EMIT_VALUE
 
 STREAM = (
     "CREATE STREAM s (a VARCHAR KEY, n INT, d DATE, t TIMESTAMP, year INT, month INT, day INT)"
@@ -109,28 +107,3 @@ def test_what_is_asked_for_are_whole_days_or_hours() -> None:
     for group, bounds in (("d", (0, HOUR_MS)), ("t", (0, 1)), ("t", (HOUR_MS, HOUR_MS))):
         with pytest.raises(InvalidInput, match="time range"):
             require_whole(query(group), *bounds)
-
-
-def test_only_what_differs_is_changed() -> None:
-    known = {b"same": b"1", b"other": b"1", b"hidden": b"1", b"surplus": b"1"}
-    wanted = {
-        b"same": (b"1", 5, b"v1"),
-        b"other": (b"2", 5, b"v2"),
-        b"hidden": (b"2", 5, None),
-        b"new": (b"3", 5, b"v3"),
-    }
-    compared, changes = compare(known, wanted)
-    assert Compared(1, 0, keys=4, equal=1, changed=2, added=1, removed=1) == compared
-    assert {
-        b"hidden": (b"2", EMIT_TOMBSTONE, None),
-        b"new": (b"3", EMIT_VALUE, b"v3"),
-        b"other": (b"2", EMIT_VALUE, b"v2"),
-        b"surplus": (DELETED, EMIT_TOMBSTONE, None),
-    } == {row["key"]: (row["state"], row["emit"], row["value"]) for row in changes}
-    assert [] == compare({b"same": b"1"}, {b"same": (b"1", 5, b"v1")})[1]
-
-
-def test_windows_that_no_store_keeps_are_left_as_they_are() -> None:
-    old, new = (b"k" + start.to_bytes(8, "big") + bytes(4) for start in (10, 20))
-    compared, changes = compare({}, {old: (b"1", 5, b"v"), new: (b"1", 5, b"v")}, readable_from=15)
-    assert (1, 1, [new]) == (compared.expired, compared.added, [row["key"] for row in changes])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
@@ -79,7 +80,8 @@ class Bids:
     def letters(self) -> list[tuple[int, bool]]:
         """Auctions among the dead letters, and whether each says what failed."""
         found = read_topic(self._bootstrap, f"{self._topic}-dead-letters")
-        return [(json.loads(present(m.value()))["auction"], b"poison" in headers_of(m)["reason"]) for m in found]
+        says = re.compile(rb"poison|cannot compute the filter")
+        return [(json.loads(present(m.value()))["auction"], bool(says.search(headers_of(m)["reason"]))) for m in found]
 
 
 @pytest.fixture

@@ -12,11 +12,9 @@ import pyarrow as pa
 import pytest
 
 from pipelines import names
-from pipelines.engine import projection
-from pipelines.engine.exchange import staged_rows
-from pipelines.operators.aggregate.spark_sql import MERGED
 from pipelines.operators.aggregate.state_codec import StateCodec, record_times
 from pipelines.settings import Settings
+from statestore.server.staging import SCHEMA
 from statestore.store import Isolation
 from tests.support.feed import create_topic, headers_of, read_topic
 from tests.support.pipeline import PipelineUnderTest
@@ -34,16 +32,9 @@ IN_2100_MS = 4_102_444_800_000
 
 
 def rows(times: list[int]) -> pa.RecordBatch:
-    count = len(times)
-    columns: dict[str, pa.Array] = {
-        "__key": pa.array([b"k%d" % number for number in range(count)]),
-        "__time": pa.array(times, pa.int64()),
-        "__emit": pa.array([1] * count, pa.int8()),
-        "__value": pa.array([b"{}"] * count),
-        "__dead": pa.nulls(count, pa.string()),
-        f"{MERGED}A0": pa.array(range(count), pa.int64()),
-    }
-    return pa.RecordBatch.from_pydict(columns)
+    count, at = len(times), record_times(pa.array(times, pa.int64()))
+    keys, states = [b"k%d" % number for number in range(count)], CODEC.encode(at, [pa.array(range(count))])
+    return pa.record_batch([keys, states, at, [1] * count, [b"{}"] * count, [None] * count], schema=SCHEMA)
 
 
 @pytest.fixture
@@ -58,7 +49,7 @@ def test_a_store_built_from_its_changelog_has_the_times_that_were_written(world:
     task = world.running
     staged = task.begin_stage(batch=0, attempt=1, token=task.token)
     # Of a changelog's records the last one is sent in another way.
-    staged.add(staged_rows(rows([0, 5, 0]), ["A0"], CODEC))
+    staged.add(rows([0, 5, 0]))
     task.close_stage(staged)
     assert task.commit(batch=0, attempt=1, plan=PLAN, ends={"0": 1})
     written = list(task.entries(None, None, Isolation.READ_COMMITTED))
@@ -117,11 +108,6 @@ def test_a_record_without_a_time_is_a_dead_letter(settings: Settings, kafka: str
         assert {b"record has no time"} == {headers_of(letter)["reason"] for letter in letters}
     finally:
         pipeline.close()
-
-
-def test_results_without_a_state_have_such_times_too() -> None:
-    staged = projection._staged_rows(rows([0, 7, 0]))
-    assert [1, 7, 1] == staged.column("time_ms").to_pylist()
 
 
 def test_only_a_time_of_0_is_another() -> None:

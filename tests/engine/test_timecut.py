@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from itertools import accumulate
 from typing import Any
 
-import pyarrow as pa
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from pipelines.driver.poison_records import without_refused
-from pipelines.operators.aggregate.ordered import record_order
 from pipelines.plan import Window
 from pipelines.sources.batch_sizer import FULL, Bounds, Pace
 from pipelines.sources.offset_tracker import Intake
 from pipelines.sources.time_alignment import TimeCut
 from statestore.log.batch_log import Planned, Range, count_offsets
-from tests.engine.ordered_model import Input
-from tests.engine.test_record_order import QUERY, Task
+from tests.aggregate.model import Input, Model, merged
+from tests.support.sql_run import query_of
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
 NOW_MS = 1_700_000_000_000
-WINDOWED = replace(QUERY, window=Window("tumbling", 10 * MINUTE_MS, 10 * MINUTE_MS, 5 * MINUTE_MS, 2 * HOUR_MS))
+COUNTS = """CREATE STREAM s (k STRING KEY, x INT) WITH (kafka_topic='s', value_format='json');
+CREATE TABLE q AS SELECT k, COUNT(*) AS n FROM s GROUP BY k;"""
+WINDOWED = query_of(COUNTS, window=Window("tumbling", 10 * MINUTE_MS, 10 * MINUTE_MS, 5 * MINUTE_MS, 2 * HOUR_MS))
 
 
 class Log:
@@ -80,7 +79,7 @@ def inputs(log: Log, ranges: tuple[Range, ...]) -> list[Input]:
 
 def dropped(log: Log, taken: list[tuple[Range, ...]]) -> int:
     """How many records come late."""
-    task = Task(WINDOWED)
+    task = Model(WINDOWED)
     for ranges in taken:
         task.batch(inputs(log, ranges))
     return task.dropped
@@ -131,9 +130,7 @@ def logs(draw: st.DrawFn) -> Log:
 
 
 def in_order(records: list[Input]) -> list[Input]:
-    columns = {"__partition": [r.partition for r in records], "__offset": [r.offset for r in records]}
-    order = record_order(pa.table({**columns, "__time": pa.array([r.time for r in records], pa.int64())}))
-    return [records[n] for n in order.to_pylist()]
+    return merged(records)
 
 
 @settings(deadline=None)

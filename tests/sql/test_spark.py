@@ -18,21 +18,12 @@ import pyarrow as pa
 import pytest
 from pyspark.errors import SparkRuntimeException
 from pyspark.sql import DataFrame, Row, SparkSession
-from pyspark.sql.functions import expr
 
-from pipelines.engine.job import uncounted
-from pipelines.engine.ordered import with_places
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.decode import decoder
+from pipelines.formats.encode import key_encoder, value_encoder
 from pipelines.formats.json.row_writer import dump
-from pipelines.formats.key_encoder import key_bytes_of
-from pipelines.formats.records import GivenRecords
-from pipelines.formats.spark_encoder import value_bytes
 from pipelines.operators.aggregate.functions.sums import listed_sum
-from pipelines.operators.aggregate.ordered import NO_TIME, RecordOrder
-from pipelines.operators.aggregate.spark_sql import DROPPED, MERGED, STREAM_TIME, MergeSql, key_bytes, state_parts
-from pipelines.operators.aggregate.state_codec import StateCodec
-from pipelines.plan import Aggregate, GroupKey, Query, query_to_json
+from pipelines.plan import GroupKey, Query, query_to_json
 from pipelines.reads.keys import stored_keys
 from pipelines.reads.store_reader import decode_key
 from pipelines.sql import parse_pipeline
@@ -42,8 +33,7 @@ from pipelines.sql.parser.expression import read_expression
 from pipelines.sql.parser.tokens import read_statements
 from pipelines.sql.types import array_of, parse_type
 from pipelines.testing.session import SMALL
-from statestore.store import Isolation
-from tests.support.given_reader import GivenReader
+from tests.support.sql_run import SqlRun, record
 
 STREAM = (
     "CREATE STREAM s (a INT, b BIGINT, d DOUBLE, f BOOLEAN, t VARCHAR, m DECIMAL(10, 2), na INT, nb BIGINT, nd DOUBLE,"
@@ -423,27 +413,16 @@ class TestDecimalSums:
         "carry": ([99_999_999_999_999_999_999, 1, -(10**20) - 1], -1),
     }
 
-    def test_a_batch_is_added_up_exactly(self, spark: SparkSession) -> None:
-        scales = (0, 18, 38)
-        aggregates = tuple(Aggregate(f"A{s}", "sum", f"`X{s}`", f"decimal(38,{s})") for s in scales)
-        key = GroupKey("K", "`K`", "string")
-        sql = MergeSql(replace(plan("a, COUNT(*) AS n", "GROUP BY a"), group_by=(key,), aggregates=aggregates))
-        rows = [
-            (key, *(of_digits(amount, s) for s in scales), 1)
-            for key, (amounts, _) in self.AMOUNTS.items()
-            for amount in amounts
-        ]
-        schema = f"K string, {', '.join(f'X{s} decimal(38,{s})' for s in scales)}, ROWTIME long"
-        # Two parts of the input: what Spark hands on of one has to fit by itself.
-        frame = spark.createDataFrame(rows[:2], schema).union(spark.createDataFrame(rows[2:], schema))
-        grouped = frame.withColumn("__key", expr("K")).groupBy("__key").agg(*map(expr, sql.grouped())).toArrow()
-        for s in scales:
-            grouped = grouped.append_column(f"__s_A{s}", pa.nulls(len(grouped), pa.decimal128(38, s)))
-        (found,) = sql.adding(iter)(grouped.combine_chunks().to_batches())
-        for s in scales:
-            expected = {key: of_digits(sum_, s) for key, (_, sum_) in self.AMOUNTS.items()}
-            sums = found.column(f"__p_A{s}").to_pylist()
-            assert expected == dict(zip(found.column("__key").to_pylist(), sums, strict=True))
+    @pytest.mark.parametrize("scale", SCALES)
+    def test_a_batch_is_added_up_exactly(self, scale: int) -> None:
+        run = SqlRun(
+            f"CREATE STREAM s (k STRING KEY, x DECIMAL(38, {scale})) WITH (kafka_topic='s', value_format='json');"
+            "CREATE TABLE q AS SELECT k, SUM(x) AS x FROM s GROUP BY k;"
+        )
+        rows = [(key, of_digits(amount, scale)) for key, (amounts, _) in self.AMOUNTS.items() for amount in amounts]
+        run.batch([record(key, partition=int(n > 1), x=amount) for n, (key, amount) in enumerate(rows)])
+        expected = {key: of_digits(sum_ or 0, scale) for key, (_, sum_) in self.AMOUNTS.items()}
+        assert expected == {row.key["K"]: row.value["X"] for row in run.pulled()}
 
     def test_a_list_is_added_up_exactly(self, spark: SparkSession) -> None:
         lists: list[list[int | None] | None]
@@ -557,13 +536,17 @@ class TestStores:
             for count in (1,) if form == "kafka" else (1, 2):
                 keys = tuple(GroupKey(f"K{at}", "`K`", type_) for at in range(count))
                 query = replace(plan("a, COUNT(*) AS n", "GROUP BY a"), key_format=form, group_by=keys)
-                written = [bytes(row[0]) for row in frame.selectExpr(key_bytes(query, keys)).collect()]
+                written = [bytes(row[0]) for row in frame.selectExpr(key_bytes(query)).collect()]
                 for value, stored in zip(values, written, strict=True):
                     found = stored_keys(query, [(value,) * count])
                     assert found is None or stored in found, (type_, value)
                     compared.add(type_ if found else "")
         assert {type_ for type_, _ in fits} - {"double"} <= compared
         assert ("double" in compared) == (form == "kafka")
+
+
+def key_bytes(query: Query) -> str:
+    return key_encoder(query).spark([key.expression for key in query.group_by])
 
 
 def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
@@ -573,19 +556,17 @@ def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
     raws = [b"", b"\x00,\xff", bytes(range(256)), None]
     columns = pa.array(raws, pa.binary())
     frame = spark.createDataFrame(pa.table({"B": columns, "V": columns}))
-    written = frame.selectExpr(key_bytes(query, query.group_by), value_bytes(query)).collect()
+    written = [key for (key,) in frame.selectExpr(key_bytes(query)).collect()]
     texts = [None if raw is None else b64encode(raw) for raw in raws]
-    assert [b'""', *texts[1:3], None] == [None if key is None else bytes(key) for key, _ in written]
-    assert [b'""', *texts[1:3], b""] == [bytes(value) for _, value in written]
-    assert [b'""', *texts[1:3], None] == key_bytes_of(query)([columns]).to_pylist()
-    assert [{"B": raw} for raw in raws[:3]] == [decode_key(query, bytes(key)) for key, _ in written[:3]]
+    assert [b'""', *texts[1:3], None] == [None if key is None else bytes(key) for key in written]
+    assert [b'""', *texts[1:3], b""] == value_encoder(query).encode([columns]).to_pylist()
+    assert [b'""', *texts[1:3], None] == key_encoder(query).stored([columns]).to_pylist()
+    assert [{"B": raw} for raw in raws[:3]] == [decode_key(query, bytes(key)) for key in written[:3]]
     # A plan of before goes on under the keys that it has written.
     before = replace(query, base64_keys=False)
     plain = pa.array([b"abc", b'a"'], pa.binary())
-    (stored, quoted) = (
-        spark.createDataFrame(pa.table({"B": plain})).selectExpr(key_bytes(before, query.group_by)).collect()
-    )
-    assert [b"abc", b'"a"""'] == [bytes(stored[0]), bytes(quoted[0])] == key_bytes_of(before)([plain]).to_pylist()
+    (stored, quoted) = spark.createDataFrame(pa.table({"B": plain})).selectExpr(key_bytes(before)).collect()
+    assert [b"abc", b'"a"""'] == [bytes(stored[0]), bytes(quoted[0])] == key_encoder(before).stored([plain]).to_pylist()
     assert query_to_json(before) == query_to_json(query).replace('"base64_keys":true,', "")
 
 
@@ -594,22 +575,15 @@ def told_and_read(spark: SparkSession) -> tuple[list[bytes], list[dict[str, Any]
     """By call, after each row: what the result topic says, and what a reader of the store that was written then."""
     calls = [call for each in TestStores.CALLS.values() for call in each]
     selected = ", ".join(f"{call} AS `{call}`" for call in calls)
-    query = parse_pipeline(
-        f"{TestStores.STREAM} CREATE TABLE q WITH (emit='every-record') AS SELECT k, {selected} FROM s GROUP BY k;",
-        pipeline="p",
-    ).queries[0]
+    stream = TestStores.STREAM.replace("'in'", "'s'")
+    run = SqlRun(
+        f"{stream} CREATE TABLE q WITH (emit='every-record') AS SELECT k, {selected} FROM s GROUP BY k;", 1, spark
+    )
+    # Key n gets the first n rows.
+    rows = TestStores.ROWS
     with interpreted(spark):
-        results = emitted(query, [json.dumps(row).encode() for row in TestStores.ROWS], spark)
-    parts = [part for aggregate in query.aggregates for part in state_parts(aggregate)]
-    types = [arrow_type(part.type) for part in parts]
-    merged = [
-        results.column(f"{MERGED}{part.name}").combine_chunks().cast(type_)
-        for part, type_ in zip(parts, types, strict=True)
-    ]
-    states = StateCodec(types).encode(pa.array(range(1, len(results) + 1)), merged).to_pylist()
-    reader = GivenReader(replace(query, tasks=1), {f"{at}".encode(): state for at, state in enumerate(states)})
-    read = [row.value for row in reader.scan(None, None, Isolation.READ_COMMITTED)]
-    return results.column("__value").to_pylist(), read
+        results = run.messages([record(str(n), **row) for n in range(len(rows)) for row in rows[: n + 1]])
+    return [each.value for each in results[-len(rows) :]], [row.value for row in run.pulled()]
 
 
 @contextmanager
@@ -623,26 +597,6 @@ def interpreted(spark: SparkSession) -> Iterator[None]:
     finally:
         for name, value in before.items():
             spark.conf.set(name, value)
-
-
-def emitted(query: Query, values: list[bytes], spark: SparkSession) -> pa.Table:
-    """What the engine gives to be written after each of these records, which have one key: results and merged parts."""
-    count = len(values)
-    records = GivenRecords(
-        partition=0,
-        keys=pa.array([b"k"] * count, pa.binary()),
-        values=pa.array(values, pa.binary()),
-        offsets=pa.array(range(count), pa.int64()),
-        times=pa.array(range(1, count + 1), pa.int64()),
-    )
-    sql, order = MergeSql(query), RecordOrder(query)
-    decoded = pa.Table.from_batches(with_places(decoder(query.source, None, uncounted), raw_keys=False)([records]))
-    rows = sql.with_keys(spark.createDataFrame(decoded)).selectExpr(*order.inputs()).toArrow()
-    assert len(rows) == rows.column("__dead").null_count, rows.column("__dead").to_pylist()
-    taken = order.rows(rows, lambda keys: pa.nulls(len(keys), pa.binary()), NO_TIME).rows
-    for name in ("__token", STREAM_TIME, DROPPED):
-        taken = taken.append_column(name, pa.nulls(len(taken), pa.int64()))
-    return sql.results(spark.createDataFrame(taken)).toArrow()
 
 
 def exact(text: str | bytes) -> Any:

@@ -10,10 +10,11 @@ import pyarrow as pa
 import pytest
 
 from pipelines.deploy import deployed_queries
+from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import decoder
 from pipelines.formats.records import GivenRecords
 from pipelines.metastore import backup, command
-from pipelines.operators.aggregate.spark_sql import state_parts
+from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.dead_letters import dead_letters
 from pipelines.plan import plan_hash, query_from_json
 from pipelines.reads.store_reader import entries_of
@@ -88,7 +89,7 @@ def read_store(folder, name):
 def test_plan_1_keeps_its_hash_and_its_state_schema(name):
     query = plan_of(name)
     assert PLANS[name]["hash"] == plan_hash(query)
-    assert PLANS[name]["state_types"] == [part.type for each in query.aggregates for part in state_parts(each)]
+    assert list(map(arrow_type, PLANS[name]["state_types"])) == Aggregation.of(query.aggregates).types
 
 
 @pytest.mark.parametrize("letter", golden("dead_letters.json"), ids=lambda letter: letter["value"])

@@ -106,7 +106,7 @@ class Aggregator(ABC):
 
     @abstractmethod
     def merge(self, states: State, groups: Groups) -> State:
-        """One state per group from several, oldest first. Call it on the aggregator that `for_merging` gives."""
+        """One state per group from several, oldest first; some may be empty. Call it on `for_merging`'s aggregator."""
 
     @abstractmethod
     def result(self, state: State) -> pa.Array:

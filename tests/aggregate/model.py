@@ -66,7 +66,9 @@ class Model:
         window = self.query.window
         if window is None:
             return [None]
-        starts = range(0, time + 1, window.advance_ms)
+        starts = range(
+            max(0, time - window.size_ms) // window.advance_ms * window.advance_ms, time + 1, window.advance_ms
+        )
         return [start for start in starts if start <= time < start + window.size_ms]
 
 

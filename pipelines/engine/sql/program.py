@@ -1,0 +1,24 @@
+"""The program of a stage whose definition is a SQL `Query`, and its description for EXPLAIN."""
+
+from __future__ import annotations
+
+from pipelines.engine.program import Program
+from pipelines.engine.sql.aggregation import AggregationParts
+from pipelines.engine.sql.stateless import stateless_program
+from pipelines.engine.sql.steps import Described
+from pipelines.plan import Query
+from pipelines.plan.stage import Stage
+
+
+def sql_program(stage: Stage) -> Program:
+    """`stage.on_error` decides what becomes of a record on which an expression fails."""
+    return described(stage).program
+
+
+def described(stage: Stage) -> Described:
+    """The program with a description of each step."""
+    query = stage.definition
+    assert isinstance(query, Query)
+    if query.stateless:
+        return stateless_program(query, stage.on_error)
+    return AggregationParts(query, stage.on_error).program()

@@ -1,0 +1,134 @@
+"""What the programs of all SQL queries share: decoding the source, and computing the result's key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Segment
+from pipelines.engine.sql.text_routing import TextRouting
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.decode import PLACES, bounds_of, decoder
+from pipelines.formats.encode import KeyEncoder, key_encoder, source_keys
+from pipelines.formats.records import Records
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
+from pipelines.operators.dead_letters import dead_letters
+from pipelines.plan import Output, Query, Source
+from pipelines.plan.expressions import columns_of
+
+STOP = "stop"
+# What every segment before the operator passes on.
+RECORD_COLUMNS = (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD)
+
+
+@dataclass(frozen=True)
+class Described:
+    """A program, with the name of each step and how it is computed."""
+
+    program: Program
+    steps: tuple[tuple[str, str], ...]
+
+
+def how(segment: Segment) -> str:
+    """Who computes a segment, and why."""
+    return "Arrow: it has kernels for all these expressions" if isinstance(segment, ArrowSegment) else segment.label
+
+
+def columns_read(expressions: Iterable[str | None]) -> frozenset[str]:
+    """The names of all columns that some expressions read."""
+    return frozenset().union(*(columns_of(each) for each in expressions if each is not None))
+
+
+@dataclass(frozen=True)
+class SourceRows:
+    """Decodes a source to the columns that are `used`, `RECORD_COLUMNS` and `ERROR`.
+
+    copies: further columns, each a copy of a source column.
+    null_is_bad: where one of these columns is null the row may become a dead letter, so its text is prepared.
+    tombstones_are_bad: a record without a value is a dead letter.
+    row_keys: adds `ROW`.
+    routing: adds `DEAD_TASK`.
+    """
+
+    source: Source
+    used: frozenset[str]
+    copies: dict[str, str] = field(default_factory=dict)
+    null_is_bad: tuple[str, ...] = ()
+    tombstones_are_bad: bool = False
+    row_keys: bool = False
+    routing: TextRouting | None = None
+
+    @property
+    def schema(self) -> pa.Schema:
+        types = {column.name: arrow_type(column.type) for column in self.source.columns}
+        fields = [(name, kind) for name, kind in types.items() if name in self.used]
+        fields += [(name, pa.int64()) for name in (ROWTIME, *bounds_of(self.source))]
+        fields += zip(PLACES, (pa.int32(), pa.int64()), strict=True) if self.source.places else []
+        fields += [(name, types[of]) for name, of in self.copies.items()]
+        fields += [(SOURCE_PARTITION, pa.int32()), (OFFSET, pa.int64()), (DEAD, pa.string()), (ERROR, pa.string())]
+        fields += [(ROW, pa.binary())] if self.row_keys else []
+        return pa.schema([*fields, (DEAD_TASK, pa.int32())] if self.routing else fields)
+
+    def branch(self, *segments: Segment) -> Branch:
+        """The branch that reads the stage's first input."""
+        return Branch((0,), self.decode, self.schema, segments, handles_refused=True)
+
+    def decode(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
+        """See `Branch.decode`."""
+        routing = self.routing if reading.text_routing else None
+        decode = decoder(
+            self.source,
+            None if routing else self.null_is_bad,
+            reading.count,
+            reading.refused,
+            version1=reading.text_routing,
+            used=self.used | set(self.copies.values()),
+        )
+        schema, row_keys = self.schema, source_keys(self.source)
+        for records in blocks:
+            for rows in decode([records]):
+                count = len(rows)
+                added = {name: rows[of] for name, of in self.copies.items()}
+                added[SOURCE_PARTITION] = pa.array(np.full(count, records.partition, np.int32))
+                added |= {OFFSET: records.offsets, DEAD: self._letters(rows)}
+                if self.row_keys:
+                    added[ROW] = row_keys(records.keys)
+                if self.routing:
+                    added[DEAD_TASK] = routing.tasks(rows) if routing else pa.nulls(count, pa.int32())
+                yield pa.record_batch([added[n] if n in added else rows[n] for n in schema.names], schema=schema)
+
+    def _letters(self, rows: pa.RecordBatch) -> pa.StringArray:
+        errors, raw, none = rows[ERROR], rows["__raw"], pa.nulls(len(rows), pa.string())
+        if raw.null_count == len(raw):
+            return none
+        wanted = errors.is_valid() if self.tombstones_are_bad else pc.not_equal(errors, NULL_VALUE).fill_null(False)
+        for name in self.null_is_bad:
+            wanted = pc.or_(wanted, rows[name].is_null())
+        if not wanted.true_count:
+            return none
+        return pc.replace_with_mask(none, wanted, dead_letters(errors.filter(wanted), raw.filter(wanted)))
+
+
+@dataclass(frozen=True)
+class StoredKeys:
+    """Gives each row's stored key from the columns `names`, or from `KEY` if Spark has encoded it."""
+
+    encoder: KeyEncoder
+    names: Sequence[str]
+
+    def __call__(self, rows: pa.RecordBatch) -> pa.BinaryArray:
+        return rows[KEY] if KEY in rows.schema.names else self.encoder.stored([rows[name] for name in self.names])
+
+
+def key_columns(query: Query) -> tuple[list[Output], StoredKeys]:
+    """What a segment has to compute for the key, and how the key follows from that."""
+    encoder = key_encoder(query)
+    columns = [Output(key.name, key.expression, key.type) for key in query.group_by]
+    if columns and not encoder.exact:
+        columns.append(Output(KEY, encoder.spark([key.expression for key in query.group_by]), "bytes"))
+    return columns, StoredKeys(encoder, tuple(key.name for key in query.group_by))

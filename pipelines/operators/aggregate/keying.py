@@ -1,0 +1,204 @@
+"""The step of an aggregation before the shuffle: it gives rows their key, task and order, and may combine them.
+
+It yields batches of one source partition each, of one of these kinds:
+
+    records    key, task, time, order, source position, key columns, and each aggregate's value
+    combined   the same with partial states in place of values, for rows of one key that fall into the same windows
+    bad rows   task, source position, reason and, if known, the dead letter
+
+A bad row goes to its source partition modulo the number of tasks, whatever its reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.aggregate.aggregation import Aggregation
+from pipelines.operators.aggregate.base import RECORD_ERRORS, Rows
+from pipelines.operators.aggregate.groups import Groups, Ints, flags
+from pipelines.operators.aggregate.order import ORDER, PartitionTime, sequence_of
+from pipelines.operators.base import BatchTime, NeedsFallback
+from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TASK, TIME
+from pipelines.operators.dead_letters import NO_KEY
+from pipelines.operators.windows import first_open, first_windows, last_windows
+from pipelines.plan import Query
+from statestore.columnar.murmur3 import tasks_of
+
+# How many records a combined row stands for.
+RECORDS = "__records"
+TOO_FAR_AHEAD = "event time is further in the future than MAX_FUTURE_TIME allows"
+_CHUNK_ROWS, _CHUNK_BYTES = 200_000, 32 * 1024 * 1024
+# After a large chunk in which combining saves less than this share of the rows, some chunks are not grouped.
+_SAVING_MIN, _JUDGED_ROWS_MIN, _UNGROUPED_CHUNKS = 0.4, 50_000, 8
+_SAMPLE_ROWS = 1_000
+
+
+def value_column(name: str) -> str:
+    """The column of an aggregate's values."""
+    return f"__a_{name}"
+
+
+def state_column(number: int) -> str:
+    """A column of the partial states."""
+    return f"__s{number}"
+
+
+@dataclass
+class _Reader:
+    """What one call keeps from chunk to chunk."""
+
+    times: dict[int, PartitionTime] = field(default_factory=dict)
+    typical_ms: dict[int, int] = field(default_factory=dict)
+    ungrouped: int = 0
+
+
+@dataclass(frozen=True)
+class Keying:
+    """The function of an Arrow segment.
+
+    carried: the key columns that are needed after the shuffle.
+    arguments: the input column of each aggregate; empty if it has no argument.
+    merging: the aggregation for partial states; None to send records.
+    """
+
+    query: Query
+    aggregation: Aggregation
+    stored_keys: Callable[[pa.RecordBatch], pa.BinaryArray]
+    carried: tuple[str, ...]
+    arguments: tuple[str, ...]
+    merging: Aggregation | None = None
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
+        reader = _Reader()
+        for partition, rows in _chunks(batches):
+            keys = self.stored_keys(rows)
+            reasons = self._reasons(rows, keys, time)
+            good = reasons.is_null()
+            if good.false_count:
+                yield self._bad_rows(partition, rows, reasons)
+            if self.query.changelog:
+                good = pc.and_(good, rows[ROW].is_valid())
+            if good.false_count:
+                rows, keys = rows.filter(good), keys.filter(good)
+            if not len(rows):
+                continue
+            if self.merging is not None:
+                yield self._combined(self.merging, rows, keys, partition, reader)
+            elif self.query.changelog:
+                yield from self._for_every_task(rows, keys, partition, reader)
+            else:
+                owners = tasks_of(keys, self.query.tasks)
+                order = self._order(rows, owners, partition, reader)
+                yield pa.record_batch({KEY: keys, TASK: owners, **self._record_columns(rows, order)})
+
+    def _reasons(self, rows: pa.RecordBatch, keys: pa.BinaryArray, time: BatchTime) -> pa.StringArray:
+        reasons = rows[ERROR]
+        if self.query.changelog:
+            # A table's tombstones and its rows without a group are changes like any other.
+            return pc.if_else(pc.equal(reasons, NULL_VALUE), None, reasons)
+        if keys.null_count:
+            reasons = pc.coalesce(reasons, pc.if_else(keys.is_null(), NO_KEY, None))
+        if self.query.max_future_ms is not None:
+            ahead = pc.greater(rows[ROWTIME], time.processing_ms + self.query.max_future_ms)
+            reasons = pc.coalesce(reasons, pc.if_else(ahead, TOO_FAR_AHEAD, None))
+        return reasons
+
+    def _bad_rows(self, partition: int, rows: pa.RecordBatch, reasons: pa.StringArray) -> pa.RecordBatch:
+        columns = {name: rows[name] for name in (SOURCE_PARTITION, OFFSET, DEAD)}
+        owners = rows[DEAD_TASK].fill_null(partition % self.query.tasks)
+        return pa.record_batch({TASK: owners, ERROR: reasons, **columns}).filter(reasons.is_valid())
+
+    def _order(self, rows: pa.RecordBatch, owners: np.ndarray, partition: int, reader: _Reader) -> Ints:
+        followed = reader.times.setdefault(partition, PartitionTime(self.query.tasks))
+        return followed.advance(rows[ROWTIME].to_numpy(), owners)
+
+    def _values(self, rows: pa.RecordBatch) -> list[pa.Array]:
+        pairs = zip(self.aggregation.aggregators, self.arguments, strict=True)
+        return [each.prepare(rows[name]) if name else pa.nulls(len(rows)) for each, name in pairs]
+
+    def _record_columns(self, rows: pa.RecordBatch, order: Ints) -> dict[str, pa.Array]:
+        columns = {TIME: rows[ROWTIME], ORDER: pa.array(order)}
+        columns |= {name: rows[name] for name in (SOURCE_PARTITION, OFFSET, *self.carried)}
+        named = zip(self.query.aggregates, self._values(rows), strict=True)
+        return columns | {value_column(call.name): values for call, values in named if call.argument is not None}
+
+    def _for_every_task(
+        self, rows: pa.RecordBatch, keys: pa.BinaryArray, partition: int, reader: _Reader
+    ) -> Iterator[pa.RecordBatch]:
+        """A table's row goes to every task, since any may hold its old group. Only its new group's task gets the key."""
+        count = len(rows)
+        columns = self._record_columns(rows, self._order(rows, np.zeros(count, np.int32), partition, reader))
+        owners = np.where(flags(keys.is_valid()), tasks_of(keys.fill_null(b""), self.query.tasks), -1)
+        for task in range(self.query.tasks):
+            mine = pc.if_else(pa.array(owners == task), keys, None)
+            yield pa.record_batch({KEY: mine, TASK: np.full(count, task, np.int32), ROW: rows[ROW], **columns})
+
+    def _combined(
+        self, merging: Aggregation, rows: pa.RecordBatch, keys: pa.BinaryArray, partition: int, reader: _Reader
+    ) -> pa.RecordBatch:
+        window, count = self.query.window, len(rows)
+        times: Ints = rows[ROWTIME].to_numpy()
+        is_grouped = not reader.ungrouped
+        groups = Groups.of(keys) if is_grouped else Groups.singles(count)
+        order = sequence = None
+        is_sequenced = merging.types != self.aggregation.types
+        if window is not None or is_sequenced:
+            order = self._order(rows, tasks_of(keys, self.query.tasks), partition, reader)
+            sequence = sequence_of(order, partition, rows[OFFSET].to_numpy()) if is_sequenced else None
+        if order is not None and window is not None and is_grouped:
+            typical_ms = reader.typical_ms.setdefault(
+                partition, int(np.sort(times[:_SAMPLE_ROWS])[min(count, _SAMPLE_ROWS) // 2])
+            )
+            firsts = first_windows(window, times)
+            # A row stays alone if it is late, or likely to be late by the committed stream time, which is unknown here.
+            alone = firsts < first_open(window, np.maximum(order, typical_ms))
+            groups = groups.split(firsts + last_windows(window, times) if window.overlap > 1 else firsts)
+            if alone.any():
+                ids = np.where(alone, groups.count + np.arange(count), groups.ids)
+                groups = Groups.numbered(ids, groups.count + count)
+        if not is_grouped:
+            reader.ungrouped -= 1
+        elif count >= _JUDGED_ROWS_MIN and groups.count > count * (1 - _SAVING_MIN):
+            reader.ungrouped = _UNGROUPED_CHUNKS
+        try:
+            states = [
+                each.add(each.empty(groups.count), Rows(groups, values, sequence=sequence))
+                for each, values in zip(merging.aggregators, self._values(rows), strict=True)
+            ]
+        except RECORD_ERRORS as error:
+            raise NeedsFallback(f"partial aggregation failed: {error}") from error
+        columns = {KEY: keys, **{name: rows[name] for name in self.carried}}
+        if window is not None:
+            columns |= {ORDER: pa.array(order), SOURCE_PARTITION: rows[SOURCE_PARTITION], OFFSET: rows[OFFSET]}
+        if is_grouped:
+            # The windows of a group are open at its last row's order, or else that row would be alone.
+            columns = {name: column.take(groups.lasts) for name, column in columns.items()}
+            times = groups.reduce(np.maximum, times, -1)
+        if window is not None:
+            columns[RECORDS] = pa.array(groups.sizes)
+        flat = (column for state in states for column in state)
+        return pa.record_batch({**columns, TIME: times, **{state_column(n): each for n, each in enumerate(flat)}})
+
+
+def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Large batches of one partition each, in order."""
+    held: list[pa.RecordBatch] = []
+    current = count = size = 0
+    for batch in batches:
+        partitions = batch[SOURCE_PARTITION].to_numpy()
+        cuts = [0, *(np.flatnonzero(partitions[1:] != partitions[:-1]) + 1).tolist(), len(batch)] if len(batch) else []
+        for start, end in pairwise(cuts):
+            if held and (partitions[start] != current or count >= _CHUNK_ROWS or size >= _CHUNK_BYTES):
+                yield current, pa.concat_batches(held)
+                held, count, size = [], 0, 0
+            held.append(batch[start:end])
+            current, count, size = int(partitions[start]), count + end - start, size + held[-1].nbytes
+    if held:
+        yield current, pa.concat_batches(held)

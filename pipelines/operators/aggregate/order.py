@@ -1,0 +1,52 @@
+"""Record order: a task takes the earliest of its partitions' next records, and of equal ones that of the lowest partition.
+
+That is the order by `ORDER`, partition and offset, where `ORDER` is the largest time so far among the task's rows of the
+row's own partition. It is also the stream time at that row, unless the committed stream time is larger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.operators.aggregate.groups import Ints
+from pipelines.operators.columns import OFFSET, SOURCE_PARTITION
+
+ORDER = "__order"
+_OFFSET_BITS = 48
+
+
+class PartitionTime:
+    """Follows one partition in one batch, and gives `ORDER`."""
+
+    def __init__(self, tasks: int) -> None:
+        self._largest = np.full(tasks, -1, np.int64)
+
+    def advance(self, times: Ints, owners: np.ndarray) -> Ints:
+        """`ORDER` for the partition's next rows, at least one. `owners` are their tasks."""
+        order = times
+        if times[0] < self._largest.max() or (times[1:] < times[:-1]).any():
+            order, start = np.empty_like(times), 0
+            by_task = np.argsort(owners.astype(np.uint16), kind="stable")
+            for task, count in enumerate(np.bincount(owners).tolist()):
+                rows, start = by_task[start : start + count], start + count
+                order[rows] = np.maximum(np.maximum.accumulate(times[rows]), self._largest[task])
+        np.maximum.at(self._largest, owners, times)
+        return order
+
+
+def sequence_of(order: Ints, partition: int, offsets: Ints) -> tuple[Ints, Ints]:
+    """`Rows.sequence` for record order."""
+    return order, offsets + (partition << _OFFSET_BITS)
+
+
+def in_record_order(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """A task's rows in record order. Each batch has rows of one partition, and a partition's batches are in order."""
+    rows = pa.concat_batches(
+        sorted(batches, key=lambda each: (each[SOURCE_PARTITION][0].as_py(), each[OFFSET][0].as_py()))
+    )
+    order = rows[ORDER].to_numpy()
+    # The stable sort merges the partitions' sorted runs.
+    return rows.take(np.argsort(order, kind="stable")) if (order[1:] < order[:-1]).any() else rows

@@ -1,0 +1,87 @@
+"""Updates of groups, and the records that they become.
+
+An update has the group's stored key, its time, the key columns and window bounds, and each aggregate's result. With
+HAVING, a group that is hidden now needs a tombstone only if it was shown before. So its earlier results travel as a row
+of their own, marked `EARLIER`, directly before the update, and the same expression judges both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.encode import KeyEncoder, ValueEncoder
+from pipelines.operators.aggregate.groups import Groups, flags
+from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import EMIT, ERROR, KEY, PASSED, TIME, VALUE
+from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE
+
+EARLIER = "__earlier"
+RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64()), (EMIT, pa.int8())])
+
+
+@dataclass(frozen=True)
+class Updates:
+    """`before`, if it is kept, has a row for each update: the aggregates' earlier results, and `EARLIER` if it has any."""
+
+    rows: pa.RecordBatch
+    before: pa.RecordBatch | None = None
+
+    @classmethod
+    def joined(cls, pieces: Sequence[Updates]) -> Updates:
+        """Several, one after the other."""
+        if len(pieces) == 1:
+            return pieces[0]
+        before = [each.before for each in pieces if each.before is not None]
+        return cls(pa.concat_batches([each.rows for each in pieces]), pa.concat_batches(before) if before else None)
+
+    def one_per_key(self) -> Updates:
+        """The last update of each key, with what was before its first."""
+        groups = Groups.of(self.rows[KEY])
+        lasts = np.sort(groups.lasts)
+        firsts = groups.reduce(np.minimum, np.arange(len(groups)), len(groups))[groups.ids[lasts]]
+        return Updates(self.rows.take(lasts), None if self.before is None else self.before.take(firsts))
+
+    def to_batch(self) -> pa.RecordBatch:
+        """The rows for the segment that computes HAVING and the result columns."""
+        if self.before is None:
+            return self.rows
+        count, names = len(self.rows), self.before.schema.names
+        now = self.rows.append_column(EARLIER, pa.repeat(False, count))
+        earlier = pa.record_batch({name: (self.before if name in names else now)[name] for name in now.schema.names})
+        pairs = np.flatnonzero(np.stack([flags(self.before[EARLIER]), np.ones(count, np.bool_)], axis=1))
+        return pa.concat_batches([earlier, now]).take((pairs >> 1) + (pairs & 1) * count)
+
+
+@dataclass(frozen=True)
+class UpdateEncoder:
+    """The function of an Arrow segment: one row of `RECORDS` for each computed update. `ERROR` marks a deleted group.
+
+    always_deletes: every hidden group gets a tombstone.
+    """
+
+    keys: KeyEncoder
+    outputs: tuple[str, ...]
+    values: ValueEncoder
+    always_deletes: bool = False
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        carried = False
+        for rows in (each for each in batches if len(each)):
+            names = rows.schema.names
+            shown = flags(rows[PASSED] if PASSED in names else rows[ERROR].is_null())
+            was_shown = np.full(len(rows), self.always_deletes)
+            if EARLIER in names:
+                earlier = flags(rows[EARLIER])
+                was_shown = np.concatenate([[carried], (earlier & shown)[:-1]])[~earlier]
+                carried = bool(earlier[-1] and shown[-1])
+                rows, shown = rows.filter(~earlier), shown[~earlier]
+            values = self.values.encode([rows[name] for name in self.outputs])
+            if not shown.all():
+                values = pc.if_else(pa.array(shown), values, pa.scalar(None, pa.binary()))
+            emits = np.where(shown, EMIT_VALUE, np.where(was_shown, EMIT_TOMBSTONE, EMIT_NOTHING)).astype(np.int8)
+            yield pa.record_batch([self.keys.output(rows[KEY]), values, rows[TIME], pa.array(emits)], schema=RECORDS)

@@ -1,0 +1,14 @@
+"""The names of the hidden columns that the operators of SQL queries share. No user's column begins with `__`."""
+
+KEY, VALUE, TIME, EMIT, TASK = "__key", "__value", "__time", "__emit", "__task"
+# Why a row is bad, and the text of its dead letter if that is known already.
+ERROR, DEAD = "__error", "__dead"
+# The source record.
+SOURCE_PARTITION, OFFSET = "__source_partition", "__offset"
+# Set only in a batch of release 0.1.0: the task that would write the row's dead letter.
+DEAD_TASK = "__dead_task"
+# The key of a source table's row.
+ROW = "__row"
+# Whether the filter accepted the row, where it drops none.
+PASSED = "__passed"
+ROWTIME = "ROWTIME"

@@ -1,0 +1,115 @@
+"""The last step of a stateless query: computed columns become records, and bad rows dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.encode import KeyEncoder, ValueEncoder
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.aggregate.groups import Bools, flags
+from pipelines.operators.base import Inputs, TaskContext
+from pipelines.operators.columns import ERROR, KEY, OFFSET, PASSED, ROWTIME, SOURCE_PARTITION, TIME, VALUE
+from pipelines.operators.dead_letters import BadRows
+from pipelines.operators.windows import suffixed
+
+NO_TIME = "result has no time"
+RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64())])
+# Blocks are joined up to this size: each call has a fixed cost.
+_BATCH_BYTES = 4 * 1024 * 1024
+
+
+@dataclass(frozen=True)
+class Projection:
+    """A source tombstone becomes a tombstone, and so does a row that has not `PASSED`. `TIME` replaces the row's time.
+
+    stored_keys: the key of each row; None if results have none.
+    bounds: the columns that follow the key, if results stay in their window.
+    keeps_tombstones: false if source tombstones have no result.
+    needs_key: rows without a key have no result.
+    exploded: a record may have several rows, which are adjacent. If one is bad, none has a result.
+    stops: a result that is too large fails the batch.
+    """
+
+    topic: str
+    stored_keys: Callable[[pa.RecordBatch], pa.BinaryArray] | None
+    keys: KeyEncoder
+    outputs: tuple[str, ...]
+    values: ValueEncoder
+    bounds: tuple[str, ...]
+    keeps_tombstones: bool
+    needs_key: bool
+    exploded: bool
+    stops: bool
+    schema: pa.Schema = RECORDS
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        bad = BadRows(self.topic, context)
+        for rows in self._joined(rows for _, rows in inputs):
+            yield self._records(rows, bad, context)
+        bad.stage()
+
+    def _joined(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Larger batches, none of which ends within a record."""
+        held: list[pa.RecordBatch] = []
+        size = 0
+        for rows in batches:
+            if size >= _BATCH_BYTES:
+                numbers = _record_numbers(pa.concat_batches([held[-1][-1:], rows])) if self.exploded else np.zeros(1)
+                rest = int(np.count_nonzero(numbers[1:] == 0))
+                if rest < len(rows):
+                    yield pa.concat_batches([*held, rows[:rest]])
+                    held, size, rows = [], 0, rows[rest:]
+            held.append(rows)
+            size += rows.nbytes
+        if held:
+            yield pa.concat_batches(held)
+
+    def _records(self, rows: pa.RecordBatch, bad: BadRows, context: TaskContext) -> pa.RecordBatch:
+        names, times = rows.schema.names, rows[ROWTIME]
+        deleted = flags(pc.equal(rows[ERROR], NULL_VALUE))
+        shown = flags(rows[PASSED] if PASSED in names else rows[ERROR].is_null())
+        failed = flags(rows[ERROR].is_valid()) & ~deleted
+        if failed.any():
+            bad.add(rows.filter(failed))
+        if TIME in names:
+            timeless = shown & ~flags(pc.greater_equal(rows[TIME], 0))
+            bad.add(rows.filter(timeless), [NO_TIME] * int(timeless.sum()))
+            failed, times = failed | timeless, pc.if_else(pa.array(shown), rows[TIME], times)
+        keys, values = self._keys(rows), self.values.encode([rows[name] for name in self.outputs])
+        if not shown.all():
+            values = pc.if_else(pa.array(shown), values, pa.scalar(None, pa.binary()))
+        dropped = failed if self.keeps_tombstones else failed | deleted
+        if self.needs_key:
+            dropped = dropped | flags(keys.is_null())
+        too_large = {} if self.stops else context.oversized(keys, values)
+        if places := [row for row in too_large if not dropped[row]]:
+            bad.add(rows.take(places), [too_large[row] for row in places])
+            dropped = dropped.copy()
+            dropped[places] = True
+        records = pa.record_batch([keys, values, times], schema=RECORDS)
+        return records.filter(~self._whole_records(rows, dropped)) if dropped.any() else records
+
+    def _keys(self, rows: pa.RecordBatch) -> pa.BinaryArray:
+        if self.stored_keys is None:
+            return pa.nulls(len(rows), pa.binary())
+        keys = self.stored_keys(rows)
+        for name in self.bounds:
+            keys = suffixed(keys, rows[name].fill_null(0).to_numpy().astype(">i8"))
+        return self.keys.output(keys)
+
+    def _whole_records(self, rows: pa.RecordBatch, some: Bools) -> Bools:
+        if not self.exploded:
+            return some
+        numbers = _record_numbers(rows)
+        return np.isin(numbers, numbers[some])
+
+
+def _record_numbers(rows: pa.RecordBatch) -> np.ndarray:
+    """Numbers from 0 that are equal for the rows of one record."""
+    changes = (np.diff(rows[SOURCE_PARTITION].to_numpy()) != 0) | (np.diff(rows[OFFSET].to_numpy()) != 0)
+    return np.concatenate([[0], np.cumsum(changes)])
