@@ -52,7 +52,8 @@ class ScriptContext:
     def launch_jvm(self, options: Mapping[str, str]) -> None:
         """Launch the JVM unless it runs."""
         self._read_submit_args()
-        jvm.launch(self._settings, self._work, {**SCRIPT_OPTIONS, **options}).result()
+        # Not `jvm.launch`: its thread would wait for PySpark's lock, which `getOrCreate` holds in this one.
+        SparkContext._ensure_initialized(conf=jvm.spark_conf(self._settings, self._work, {**SCRIPT_OPTIONS, **options}))
 
     def _read_submit_args(self) -> None:
         self._submitted |= submit_options(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""))
