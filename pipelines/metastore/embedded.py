@@ -55,9 +55,10 @@ def deploy(
     *,
     origin: str = "",
     backfill: BackfillSchedule | None = None,
+    replaces: bool = False,
 ) -> tuple[PipelineDefinition, bool]:
     """Deploy a script; gives the definition and whether it changed anything. Raises as `Metastore.execute` does."""
-    outcome = execute(deploy_script(sql, pipeline, origin=origin, backfill=backfill), settings)
+    outcome = execute(deploy_script(sql, pipeline, origin=origin, backfill=backfill, replaces=replaces), settings)
     return registry.pipeline(pipeline), outcome.changed
 
 

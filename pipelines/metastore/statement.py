@@ -53,6 +53,7 @@ class Statement:
 
     `origin` is the pipeline that a deployed one is a copy of, and empty for any other statement. `backfill` is the
     schedule to set: a deploy without one keeps the current schedule, a `schedule` statement without one removes it.
+    A deploy that `replaces` may change the code of a deployed pipeline.
     """
 
     kind: str
@@ -62,21 +63,26 @@ class Statement:
     origin: str = ""
     backfill: BackfillSchedule | None = None
     job: Job | None = None
+    replaces: bool = False
 
     @property
     def logged(self) -> str:
         """The text that the command log shows, and that a repeated idempotency key must match."""
-        return self.text if self.backfill is None else f"{self.text}\n-- {self.backfill.describe()}"
+        text = f"{self.text}\n-- with --replace" if self.replaces else self.text
+        return text if self.backfill is None else f"{text}\n-- {self.backfill.describe()}"
 
 
-def deploy_script(sql: str, pipeline: str, *, origin: str = "", backfill: BackfillSchedule | None = None) -> Statement:
+def deploy_script(
+    sql: str, pipeline: str, *, origin: str = "", backfill: BackfillSchedule | None = None, replaces: bool = False
+) -> Statement:
     """The script becomes the pipeline."""
-    return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill)
+    return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill, replaces=replaces)
 
 
-def deploy_job(pipeline: str, job: Job) -> Statement:
+def deploy_job(pipeline: str, job: Job, *, replaces: bool = False) -> Statement:
     """The PySpark script becomes the pipeline."""
-    return Statement(DEPLOY_JOB, pipeline, f"-- deploy {job.script['file']} (code {job.script['code'][:12]})", job=job)
+    text = f"-- deploy {job.script['file']} (code {job.script['code'][:12]})"
+    return Statement(DEPLOY_JOB, pipeline, text, job=job, replaces=replaces)
 
 
 def add_query(pipeline: str, job: Job) -> Statement:
