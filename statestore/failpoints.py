@@ -139,6 +139,7 @@ REWRITE_POINTS = (
 )
 # Met only by a reset or rewind of a query with several stages.
 REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
+REPLACE_POINTS = ("replace.stored", "replace.stopped")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order in which one statement meets them, then those of rarer work on the log.
@@ -207,6 +208,7 @@ ALL_POINTS = (
     *PAST_POINTS,
     *REWRITE_POINTS,
     *REWRITE_CHAIN_POINTS,
+    *REPLACE_POINTS,
     *CLONE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
