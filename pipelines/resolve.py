@@ -41,7 +41,8 @@ def resolved(query: Query, admin: Admin) -> Query:
 
 def resolved_as(query: Query, deployed: Query) -> Query:
     """The plan with what was left open taken from its deployed form, so that the two can be compared."""
-    query = replace(query, start_offsets=deployed.start_offsets)
+    # A plan from before `on_late` existed keeps dropping late records.
+    query = replace(query, start_offsets=deployed.start_offsets, on_late=deployed.on_late and query.on_late)
     if not query.stateless:
         return query
     partitions = query.output_partitions or deployed.output_partitions

@@ -3,12 +3,15 @@
 import json
 import random
 from base64 import b64decode
+from dataclasses import replace
 
 import pytest
 
 from pipelines.engine.record_size import ResultLimit
-from pipelines.plan import EVERY_RECORD, ON_COMMIT, Window
-from tests.support.sql_run import NOW_MS, SqlRun, record
+from pipelines.plan import EVERY_RECORD, ON_COMMIT, Window, query_from_json, query_to_json, same_plan
+from pipelines.resolve import resolved_as
+from pipelines.sql import SqlError
+from tests.support.sql_run import NOW_MS, SqlRun, query_of, record
 
 STREAM = """CREATE STREAM s (k STRING KEY, t STRING, m DECIMAL(38, 0), o STRUCT<g STRING>)
   WITH (kafka_topic='s', value_format='json');"""
@@ -96,3 +99,34 @@ def test_a_bound_on_future_time_rejects_the_outlier_and_not_the_records_after_it
     times = [NOW_MS, NOW_MS + 60_000, NOW_MS + 10**11, NOW_MS + 1, NOW_MS + 2]
     counts = [value["N"] for _, value in run.batch([record("a", time) for time in times])]
     assert (([4], [(0, 2)]) if bound else ([2, 1], [(0, 3), (0, 4)])) == (counts, run.rejected())
+
+
+def planned(properties="", window="WINDOW TUMBLING (SIZE 1 HOUR)"):
+    return query_of(f"{STREAM} CREATE TABLE q {properties} AS SELECT k, COUNT(*) AS n FROM s {window} GROUP BY k;")
+
+
+def test_new_windowed_queries_send_late_records_to_the_dead_letters_unless_they_opt_out():
+    plans = [planned(), planned("WITH (on_late='drop', max_future_time='2 MINUTES')"), planned(window="")]
+    stored = [query_from_json(query_to_json(plan)) for plan in plans]
+    assert [("dead-letter", None), ("drop", 120_000), ("", None)] == [(q.on_late, q.max_future_ms) for q in stored]
+
+
+def test_the_same_sql_leaves_a_plan_that_drops_late_records_as_it_is():
+    deployed = replace(planned(), on_late="")
+    assert "on_late" not in query_to_json(deployed)
+    assert same_plan(resolved_as(planned(), deployed), deployed)
+    assert not same_plan(resolved_as(planned("WITH (on_late='dead-letter')"), deployed), deployed)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("WITH (on_late='drop')", ""), "ON_LATE applies only to a query with a WINDOW"),
+        (("WITH (max_future_time='1 HOUR')", ""), "MAX_FUTURE_TIME applies only"),
+        (("WITH (on_late='keep')",), "ON_LATE must be 'dead-letter' or 'drop'"),
+        (("WITH (max_future_time='soon')",), "MAX_FUTURE_TIME 'soon' is not a duration"),
+    ],
+)
+def test_wrong_lateness_properties_are_rejected(arguments, message):
+    with pytest.raises(SqlError, match=message):
+        planned(*arguments)

@@ -17,12 +17,13 @@ FORMAT_PROPERTIES = ("FORMAT", "KEY_FORMAT", "VALUE_FORMAT", "KEY_DELIMITER", "V
 TIME_PROPERTIES = ("TIMESTAMP", "TIMESTAMP_FORMAT")
 RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", "REPLICAS", "RETENTION_MS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
 SOURCE_PROPERTIES = (*RESULT_PROPERTIES, "WINDOW_TYPE", "WINDOW_SIZE")
-QUERY_PROPERTIES = (*RESULT_PROPERTIES, "EMIT", "ON_ERROR", "AUTO_OFFSET_RESET")
+QUERY_PROPERTIES = (*RESULT_PROPERTIES, "EMIT", "ON_ERROR", "ON_LATE", "MAX_FUTURE_TIME", "AUTO_OFFSET_RESET")
 INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR", "AUTO_OFFSET_RESET")
 WINDOW_TYPES = ("SESSION", "HOPPING", "TUMBLING")
 EMISSIONS = ("commit", "every-record")
 OFFSET_RESETS = ("earliest", "latest")
 ON_ERRORS = ("dead-letter", "stop")
+ON_LATES = ("dead-letter", "drop")
 NOT_YET = frozenset(
     [
         "CLEANUP_POLICY",
@@ -177,20 +178,32 @@ def read_window(properties: Properties) -> tuple[str, int]:
             f"WINDOW_TYPE {kind} needs WINDOW_SIZE",
             "add the size the topic was written with, such as window_size='1 HOUR'",
         )
-    return kind.lower(), _duration_ms(*size)
+    if (size_ms := _duration_ms("WINDOW_SIZE", *size)) < 1:
+        raise reject(Code.INVALID_WINDOW, size[1], "WINDOW_SIZE must be at least 1 millisecond")
+    return kind.lower(), size_ms
 
 
-def _duration_ms(text: str, at: int) -> int:
+def _duration_ms(name: str, text: str, at: int) -> int:
     words = text.split()
     unit = words[-1].upper().removesuffix("S") if words else ""
     if len(words) != 2 or not (words[0].isascii() and words[0].isdigit()) or unit not in UNITS_MS:
         hint = f"write a number and a unit, such as '5 MINUTES'; the units are {', '.join(UNITS_MS)}"
-        raise reject(Code.INVALID_PROPERTY, at, f"WINDOW_SIZE '{text[:50]}' is not a duration", hint)
+        raise reject(Code.INVALID_PROPERTY, at, f"{name} '{text[:50]}' is not a duration", hint)
     # The metastore writes the size of a windowed table in milliseconds.
-    size = whole_number(words[0], at, digits=17 if unit == "MILLISECOND" else 9) * UNITS_MS[unit]
-    if size < 1:
-        raise reject(Code.INVALID_WINDOW, at, "WINDOW_SIZE must be at least 1 millisecond")
-    return size
+    return whole_number(words[0], at, digits=17 if unit == "MILLISECOND" else 9) * UNITS_MS[unit]
+
+
+def read_lateness(properties: Properties, *, windowed: bool) -> tuple[str, int | None]:
+    """ON_LATE, and MAX_FUTURE_TIME in ms or None. Only a query with a window has them."""
+    for name in ("ON_LATE", "MAX_FUTURE_TIME"):
+        if name in properties and not windowed:
+            message = f"{name} applies only to a query with a WINDOW"
+            raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, f"remove {name}")
+    if not windowed:
+        return "", None
+    bound = text_property(properties, "MAX_FUTURE_TIME")
+    bound_ms = None if bound is None else _duration_ms("MAX_FUTURE_TIME", *bound)
+    return _one_of(properties, "ON_LATE", ON_LATES) or ON_LATES[0], bound_ms
 
 
 def read_emission(properties: Properties) -> str:

@@ -32,6 +32,7 @@ from pipelines.sql.planner.properties import (
     check_properties,
     read_emission,
     read_from_latest,
+    read_lateness,
     read_on_error,
     read_partitions,
     read_replicas,
@@ -67,6 +68,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
     stateless = not computed.aggregates
     kept_type, kept_ms = _kept_window(statement.query, source)
     emission = read_emission(properties)
+    on_late, max_future_ms = read_lateness(properties, windowed=computed.window is not None)
     query = Query(
         name=name,
         sql=print_tree(statement),
@@ -91,6 +93,8 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         timestamp=_timestamp(properties, computed),
         keeps_window=bool(kept_type),
         on_error=read_on_error(properties),
+        on_late=on_late,
+        max_future_ms=max_future_ms,
         base64_keys=_in_base64(formats.key, computed),
         from_latest=read_from_latest(properties),
         output_replicas=read_replicas(properties),
