@@ -20,6 +20,7 @@ from pipelines import names
 from pipelines.admin.rewind import require_no_reader
 from pipelines.admin.stages import QueryRewrite, log_of, stages_of
 from pipelines.deploy import DeployedQuery, require_unchanged
+from pipelines.formats.registry import result_key_codec
 from pipelines.registry import Registry
 from pipelines.settings import Settings
 from pipelines.sources.archive import archived_spans
@@ -105,6 +106,7 @@ def reset(
                 names.group(deployed.pipeline, stage.name),
                 results=not stage.stateless and bool(stage.output.topic) and not stage.output.internal,
                 in_record_order=sql is not None and sql.in_record_order,
+                key_header=b"" if sql is None else result_key_codec(sql).header(),
             )
             deleted += sum(one.deletes for one in written)
     return _result(name, batch, before, ranges, deleted)

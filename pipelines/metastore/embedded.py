@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import structlog
 
+from pipelines.formats import schemas
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.lent import keep
 from pipelines.metastore.projection import Snapshot
-from pipelines.metastore.statement import Statement, deploy_script, start_pipeline, stop_pipeline
+from pipelines.metastore.statement import DEPLOY, Statement, deploy_script, start_pipeline, stop_pipeline
 from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.schedules import BackfillSchedule, schedule_of
 from pipelines.settings import Settings
+from pipelines.sql.planner.inference import with_inferred_columns
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -41,6 +44,9 @@ def metastore(settings: Settings) -> Iterator[Metastore]:
 
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
     """Run one statement."""
+    if statement.kind == DEPLOY:
+        schemas.connect(settings)
+        statement = replace(statement, text=with_inferred_columns(statement.text))
     # A wrong one is refused even where there is no Kafka.
     check(statement, settings.tasks)
     with metastore(settings) as opened:

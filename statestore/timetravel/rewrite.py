@@ -98,6 +98,7 @@ class Rewrite:
         self._tasks: list[Task] = []
         self._epoch = -1
         self._tombstones = False
+        self._key_header = b""
         self._partitions: int | None = None
 
     def take(self) -> None:
@@ -164,13 +165,16 @@ class Rewrite:
         reach("rewrite.committed")
         return done
 
-    def empty(self, planned: Planned, group: str, *, results: bool, in_record_order: bool) -> list[Rewritten]:
+    def empty(
+        self, planned: Planned, group: str, *, results: bool, in_record_order: bool, key_header: bytes = b""
+    ) -> list[Rewritten]:
         """3 and 4 for versions without any key. With `results` each key gets a tombstone in the result topic as well.
 
+        In that topic, keys start with `key_header`, such as a schema id, which stored keys lack.
         Of a query that takes its records one after the other no time has come yet.
         Raises `Unavailable` when nothing was changed, `Fenced`.
         """
-        self._tombstones = results
+        self._tombstones, self._key_header = results, key_header
         numbers = [spec.number for spec in self.specs]
         orders = {number: Order() for number in numbers} if in_record_order else None
         return self.commit({number: iter(()) for number in numbers}, planned, {}, group, orders=orders)
@@ -229,7 +233,7 @@ class Rewrite:
         topic = task.spec.output_topic
         for partition, records in (
             Placement(task.spec.store)
-            .results(records_of([(key, None, timestamp_ms)]), self._result_partitions(topic))
+            .results(records_of([(self._key_header + key, None, timestamp_ms)]), self._result_partitions(topic))
             .items()
         ):
             self._producer.produce_many(topic, records, partition=partition)

@@ -19,6 +19,8 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
 from pipelines import names
+from pipelines.admin.reset import EARLIEST, Target, reset
+from pipelines.deploy import deployed_queries
 from pipelines.formats import schemas
 from pipelines.formats.protobuf.schema import file_of
 from pipelines.formats.registry import key_codec, value_codec
@@ -177,9 +179,16 @@ def test_an_avro_pipeline_stays_exact_across_a_schema_change_an_outage_and_a_kil
             )
         assert 0 == producer.flush(60)
 
+    def totals():
+        results, read = f"{topic}-totals", AvroDeserializer(client)
+        return {
+            read(each.key(), of_key(results)): each.value() and read(each.value(), of_value(results))["TOTAL"]
+            for each in read_topic(settings.bootstrap_servers, results)
+        }
+
     produce([old], 3_000)
     sql = f"""CREATE STREAM orders WITH (kafka_topic='{topic}', value_format='avro');
-    CREATE TABLE totals WITH (kafka_topic='{topic}-totals', format='{OUTPUT}') AS
+    CREATE TABLE totals WITH (kafka_topic='{topic}-totals', format='avro') AS
     SELECT shop, SUM(CAST(amount AS BIGINT)) AS total FROM orders GROUP BY shop EMIT CHANGES;"""
     pipeline = PipelineUnderTest(settings, topic, sql)
     try:
@@ -194,14 +203,10 @@ def test_an_avro_pipeline_stays_exact_across_a_schema_change_an_outage_and_a_kil
         assert url == registry_stack.up(components=["schema-registry"]).schema_registry_url
         produce([new, old], 3_000)
         assert 0 == pipeline.run_until_end(), pipeline.tail()
+        assert expected == totals()
+        assert [] == read_topic(settings.bootstrap_servers, names.dead_letter_topic(topic))
+        (deployed,) = deployed_queries(pipeline.registry.pipeline(topic))
+        reset(deployed, settings, pipeline.registry, Target(edge=EARLIEST), dry_run=False)
+        assert dict.fromkeys(expected) == totals()
     finally:
         pipeline.close()
-    results, read = f"{topic}-totals", AvroDeserializer(client) if OUTPUT == "avro" else lambda raw, _: json.loads(raw)
-    records = read_topic(settings.bootstrap_servers, results)
-    assert expected == {
-        read(each.key(), of_key(results)): read(each.value(), of_value(results))["TOTAL"] for each in records
-    }
-    assert [] == read_topic(settings.bootstrap_servers, names.dead_letter_topic(topic))
-
-
-OUTPUT = "json"
