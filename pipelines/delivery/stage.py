@@ -54,6 +54,15 @@ def identity_of(*parts: str) -> str:
     return str(uuid.uuid5(_IDENTITIES, "\n".join(parts)))
 
 
+def stage_identity(attempts: ServedAttempts) -> str:
+    """The identity under which the running stage writes."""
+    name = names.batches_topic(attempts.exchange.pipeline, attempts.exchange.query)
+    topic = Admin(attempts.kafka).describe([name]).get(name)
+    if topic is None:
+        raise Unrecoverable("the batches topic of a sink is missing", topic=name)
+    return identity_of(name, topic.topic_id)
+
+
 class DeliveryRunner(SinkRunner):
     """Hands each batch to a sink."""
 
@@ -84,17 +93,9 @@ class DeliveryRunner(SinkRunner):
         with attempts.open(0, 0, 0, 1) as opened:
             opened.close(None, {})
         batch_id = self._first_batch + attempts.exchange.batch
-        delivery = Delivery(self._identity_from(attempts), batch_id, batch.parts, self._partitions)
+        self._identity = self._identity or stage_identity(attempts)
+        delivery = Delivery(self._identity, batch_id, batch.parts, self._partitions)
         reach("delivery.before-write")
         rows = self._sink.write(delivery)
         reach("delivery.written")
         return StagedBatch(rows, 0, (), rows, by_spark=by_spark)
-
-    def _identity_from(self, attempts: ServedAttempts) -> str:
-        if not self._identity:
-            name = names.batches_topic(attempts.exchange.pipeline, attempts.exchange.query)
-            topic = Admin(attempts.kafka).describe([name]).get(name)
-            if topic is None:
-                raise Unrecoverable("the batches topic of a delivery stage is missing", topic=name)
-            self._identity = identity_of(name, topic.topic_id)
-        return self._identity

@@ -1,0 +1,71 @@
+"""Turns a batch of a result topic into the changes for a sink."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import chain
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected, SinkColumn
+from pipelines.engine.batch_input import SourcePart
+from pipelines.formats.decode import PLACES, Count, decoder
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.plan.sink import SinkPlan
+
+_DAY_MS = 86_400_000
+# The years 1 to 9999, which all three kinds of sink and their readers support.
+_FIRST_DAY, _END_DAY = -719_162, 2_932_897
+_RANGES = {
+    "timestamp": (_FIRST_DAY * _DAY_MS, _END_DAY * _DAY_MS),
+    "date": (_FIRST_DAY, _END_DAY),
+    "time": (0, _DAY_MS),
+}
+
+
+def read_changes(
+    plan: SinkPlan, columns: Sequence[SinkColumn], parts: Iterable[SourcePart], count: Count
+) -> tuple[pa.Table | None, list[Rejected]]:
+    """`Changes.rows`, None if there are none, and the records that no sink could take."""
+    decode = decoder(replace(plan.source, places=True), (), count)
+    ordered = sorted(parts, key=lambda each: each.partition)
+    batches = list(decode(chain.from_iterable(each.part.records() for each in ordered)))
+    if not batches:
+        return None, []
+    decoded = pa.Table.from_batches(batches)
+    errors = decoded["__error"]
+    deleted = pc.equal(errors, NULL_VALUE).fill_null(False)
+    errors = pc.if_else(deleted, pa.scalar(None, pa.string()), errors)
+    for column in columns:
+        errors = pc.coalesce(errors, *_problems(column, decoded[column.source]))
+    places = dict(zip((PARTITION, OFFSET), (decoded[name] for name in PLACES), strict=True))
+    rows = pa.table({**{column.name: decoded[column.source] for column in columns}, **places, DELETED: deleted})
+    bad = rows.filter(errors.is_valid())
+    rejected = list(
+        zip(bad[PARTITION].to_pylist(), bad[OFFSET].to_pylist(), errors.drop_null().to_pylist(), strict=True)
+    )
+    rows = rows.filter(errors.is_null())
+    if plan.is_table:
+        rows = _last_of_each_key(rows, [column.name for column in columns if column.key])
+    else:
+        rows = rows.filter(pc.invert(rows[DELETED]))
+    return rows if rows.num_rows else None, rejected
+
+
+def _problems(column: SinkColumn, values: pa.ChunkedArray) -> Iterable[pa.ChunkedArray]:
+    nothing = pa.scalar(None, pa.string())
+    if column.key and values.null_count:
+        yield pc.if_else(values.is_null(), f"key column {column.name} is null", nothing)
+    if column.type.kind in _RANGES:
+        first, end = _RANGES[column.type.kind]
+        outside = pc.or_(pc.less(values, first), pc.greater_equal(values, end))
+        yield pc.if_else(outside, f"column {column.name} is outside the range of a {column.type.kind}", nothing)
+
+
+def _last_of_each_key(rows: pa.Table, keys: list[str]) -> pa.Table:
+    """A key's records are in one partition, in their order."""
+    numbered = rows.select(keys).append_column(OFFSET, pa.arange(0, rows.num_rows))
+    last = numbered.group_by(keys).aggregate([(OFFSET, "max")])[f"{OFFSET}_max"]
+    return rows.take(last.sort())

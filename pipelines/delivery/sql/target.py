@@ -1,0 +1,136 @@
+"""What a SQL pipeline's sink writes, and the interface of the three kinds of target."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.delivery.ledger import WriteKey
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.decode import bounds_of
+from pipelines.plan.sink import SinkPlan, sink_column
+from pipelines.sql.types import SqlType, parse_type
+from statestore.errors import InvalidConfig
+
+# Columns of `Changes.rows` besides the sink's own, whose names are never in upper case.
+PARTITION, OFFSET, DELETED = "__PARTITION", "__OFFSET", "__DELETED"
+_TIMES = {"timestamp": pa.timestamp("us", "UTC"), "date": pa.date32(), "time": pa.time32("ms")}
+# A source record's partition and offset, and why the sink cannot take it.
+Rejected = tuple[int, int, str]
+
+
+@dataclass(frozen=True)
+class SinkColumn:
+    """`source` is its name in the decoded rows. `key`: rows are upserted and deleted by it."""
+
+    name: str
+    source: str
+    type: SqlType
+    key: bool
+
+
+def columns_of(plan: SinkPlan) -> list[SinkColumn]:
+    """The relation's columns, and the bounds of its window."""
+    found = [(column.name, parse_type(column.type), column.key) for column in plan.source.columns]
+    found += [(name, SqlType("timestamp"), True) for name in bounds_of(plan.source)]
+    return [SinkColumn(sink_column(name), name, kind, key and plan.is_table) for name, kind, key in found]
+
+
+def stored_type(kind: SqlType, *, has_time: bool = True) -> pa.DataType:
+    """The Arrow type of a column in a file. Inside arrays, maps and structs, times stay numbers."""
+    if kind.kind in _TIMES and (has_time or kind.kind != "time"):
+        return _TIMES[kind.kind]
+    return arrow_type(kind.spark)
+
+
+def stored_values(values: pa.ChunkedArray, wanted: pa.DataType) -> pa.ChunkedArray:
+    """Decoded values, in which times are numbers, as a `stored_type`."""
+    if pa.types.is_timestamp(wanted):
+        values = values.cast(pa.timestamp("ms", "UTC"))
+    elif pa.types.is_temporal(wanted):
+        values = values.cast(pa.int32())
+    return values.cast(wanted)
+
+
+@dataclass(frozen=True)
+class Changes:
+    """One batch. `rows` has the sink's columns as they were decoded, `PARTITION`, `OFFSET` and `DELETED`.
+
+    A table's batch has one row for each key.
+    """
+
+    key: WriteKey
+    rows: pa.Table
+
+    def stored(self, schema: pa.Schema) -> pa.Table:
+        """The rows in this schema."""
+        return pa.table([stored_values(self.rows[each.name], each.type) for each in schema], schema=schema)
+
+    @property
+    def kept(self) -> Changes:
+        """Those that are not deletions."""
+        return Changes(self.key, self.rows.filter(pc.invert(self.rows[DELETED])))
+
+
+@dataclass
+class Target:
+    """A table or folder. `name` is how messages show it."""
+
+    name: str
+    columns: list[SinkColumn]
+    keys: list[str] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.keys = [column.name for column in self.columns if column.key]
+
+    def prepare(self) -> None:
+        """Create the target, or check that it fits the columns. Raises `InvalidConfig` if it does not."""
+        raise NotImplementedError
+
+    def write(self, changes: Changes, *, rejects_max: int) -> list[Rejected]:
+        """Write the batch once, leaving out at most so many rows that the target rejects. A replay gives them again."""
+        raise NotImplementedError
+
+    def cancel(self) -> None:
+        """Make a `write` in another thread fail soon, if that is possible."""
+
+    def close(self) -> None:
+        """Release connections. The target can be prepared again."""
+
+    def require_fit(self, problems: Sequence[str]) -> None:
+        """Raise `InvalidConfig` if there are problems."""
+        if problems:
+            raise InvalidConfig(
+                "the sink's table does not fit the query",
+                sink=self.name,
+                problems="; ".join(problems),
+                hint="alter the table, or name another with SINK_TABLE",
+            )
+
+
+def schema_problems(wanted: pa.Schema, found: pa.Schema) -> list[str]:
+    """How the columns of existing files differ from those to be written."""
+    problems = [f"column {name} is not in the query" for name in found.names if name not in wanted.names]
+    for each in wanted:
+        if each.name not in found.names:
+            problems.append(f"column {each.name} is missing")
+        elif not _same_type(each.type, found.field(each.name).type):
+            problems.append(f"column {each.name} is {found.field(each.name).type}, not {each.type}")
+        elif not found.field(each.name).nullable:
+            problems.append(f"column {each.name} does not allow nulls")
+    return problems
+
+
+def _same_type(one: pa.DataType, other: pa.DataType) -> bool:
+    """Writers name the elements of lists and maps differently."""
+    if not pa.types.is_nested(one) or one.id != other.id:
+        return bool(one == other)
+    if pa.types.is_map(one):
+        return _same_type(one.key_type, other.key_type) and _same_type(one.item_type, other.item_type)
+    if pa.types.is_list(one):
+        return _same_type(one.value_type, other.value_type)
+    names = [[each.name for each in kind] for kind in (one, other)]
+    return names[0] == names[1] and all(_same_type(a.type, b.type) for a, b in zip(one, other, strict=True))

@@ -1,0 +1,50 @@
+"""The external sink of a SQL stream or table: a query of one stage that reads the committed result topic."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipelines.plan.query import Source
+from pipelines.plan.stage import Stage, StageInput, StageOutput
+
+SQL_SINK = "sql-sink"
+
+
+@dataclass(frozen=True)
+class SinkPlan:
+    """`sink` is a name in the `sinks` setting, which holds the address and the credentials.
+
+    table: a table in the database, or a folder below the sink's address.
+    source: how to read the result topic.
+    is_table: rows are upserted and deleted by their key. Otherwise they are appended.
+    """
+
+    sink: str
+    table: str
+    source: Source
+    is_table: bool
+
+    @property
+    def target(self) -> str:
+        """How messages name it."""
+        return f"{self.sink}.{self.table}"
+
+
+def sink_stage(query: str, plan: SinkPlan, *, on_error: str = "", interval_s: float | None = None) -> Stage:
+    """The stage that delivers the results of `query`."""
+    name = f"{query}_sink"
+    definition = {"sink": plan.sink, "table": plan.table, "is_table": plan.is_table}
+    inputs = (StageInput(plan.source.topic, source=plan.source),)
+    return Stage(name, name, SQL_SINK, definition, inputs, StageOutput(), 1, on_error=on_error, interval_s=interval_s)
+
+
+def sink_plan(stage: Stage) -> SinkPlan | None:
+    """What the stage delivers; None for a stage of another kind."""
+    if stage.kind != SQL_SINK or not isinstance(stage.definition, dict) or stage.inputs[0].source is None:
+        return None
+    return SinkPlan(source=stage.inputs[0].source, **stage.definition)
+
+
+def sink_column(name: str) -> str:
+    """A column's name in a sink. Unquoted names are upper case in our SQL, and lower case in the sinks' own."""
+    return name.lower() if name == name.upper() else name
