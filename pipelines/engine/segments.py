@@ -22,8 +22,8 @@ from pipelines.operators.base import BatchTime
 from pipelines.operators.expressions.evaluator import Evaluator
 from pipelines.operators.expressions.values import Unsupported
 from pipelines.plan import Output
-from pipelines.plan.expressions import NOW, Node, tree_of
-from pipelines.plan.failures import failure_reason
+from pipelines.plan.expressions import NOW, Node, PythonCall, tree_of
+from pipelines.plan.failures import failure_of, failure_reason
 from pipelines.plan.quoting import quote, string_literal
 from pipelines.sql.types import parse_type
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame
 
 ERROR = "__error"
-_VERDICT, _FAILURE, _RESULT = "__verdict", "__failure", "__result_"
+_VERDICT, _FAILURE, _RESULT, _REASON = "__verdict", "__failure", "__result_", "__r_"
 # What the filter says of a row.
 _FAILED, _REJECTED, _PASSED, _SKIPPED = range(4)
 
@@ -168,15 +168,20 @@ def _in_spark(
 
     from pipelines.spark.try_eval import try_eval
 
+    expressions = (selection.where, *(each.expression for each in selection.columns))
+    if calls := [call for each in expressions if each is not None for call in PythonCall.within(tree_of(each))]:
+        from pipelines.spark.python_functions import register
+
+        register(frame.sparkSession, calls)
     if ERROR not in frame.columns:
         frame = frame.selectExpr("*", f"CAST(NULL AS STRING) AS {ERROR}")
     if uses_time:
         frame = frame.selectExpr("*", f"{time.processing_ms}L AS {NOW}")
-    frame = frame.withColumn(_VERDICT, _verdict(frame, selection.where, fallible))
+    reason = expr("''" if selection.where is None else _reason("the filter", selection.where))
+    frame = frame.withColumns({_VERDICT: _verdict(frame, selection.where, fallible), _REASON: reason})
     failures = []
     if selection.where is not None:
-        reason = failure_reason("the filter", tree_of(selection.where))
-        failures.append(f"WHEN {_VERDICT} = {_FAILED} THEN {string_literal(reason)}")
+        failures.append(f"WHEN {_VERDICT} = {_FAILED} THEN {_REASON}")
         frame = frame if selection.passed else frame.where(f"{_VERDICT} <> {_REJECTED}")
     attempts, results = [], []
     for number, each in enumerate(selection.columns):
@@ -187,19 +192,27 @@ def _in_spark(
         sql = f"CAST({each.expression} AS {parse_type(type_name).ddl})" if type_name else each.expression
         if fallible[number]:
             attempts.append(when(expr(active), try_eval(frame, sql)).alias(name))
-            reason = failure_reason(f"column {each.name}", tree_of(each.expression))
-            failures.append(f"WHEN {active} AND {name} IS NULL THEN {string_literal(reason)}")
+            attempts.append(expr(f"{_reason(f'column {each.name}', each.expression)} AS {_REASON}{number}"))
+            failures.append(f"WHEN {active} AND {name} IS NULL THEN {_REASON}{number}")
         else:
             attempts.append(expr(f"CASE WHEN {active} THEN {sql} END AS {name}"))
         value = f"{name}.v" if fallible[number] else name
         results.append(f"CASE WHEN {_FAILURE} IS NULL THEN {value} END AS {quote(each.name)}")
     keep = [quote(name) for name in selection.keep]
     failure = f"CASE {' '.join(failures)} END" if failures else "CAST(NULL AS STRING)"
-    frame = frame.select(*keep, ERROR, _VERDICT, *attempts).selectExpr("*", f"{failure} AS {_FAILURE}")
+    frame = frame.select(*keep, ERROR, _VERDICT, _REASON, *attempts).selectExpr("*", f"{failure} AS {_FAILURE}")
     verdict = (
         [f"{_VERDICT} = {_PASSED} AND {_FAILURE} IS NULL AS {quote(selection.passed)}"] if selection.passed else []
     )
     return frame.selectExpr(*keep, *results, *verdict, f"coalesce({_FAILURE}, {ERROR}) AS {ERROR}")
+
+
+def _reason(place: str, expression: str) -> str:
+    """Spark SQL for why the expression failed, if it did. Spark evaluates equal calls of a Python function once."""
+    tree = tree_of(expression)
+    opening = string_literal(f"{failure_of(place)}: ")
+    raised = [f"concat({opening}, {call.sql}.error)" for call in PythonCall.within(tree)]
+    return f"coalesce({', '.join([*raised, string_literal(failure_reason(place, tree))])})"
 
 
 def _verdict(frame: DataFrame, where: str | None, fallible: Sequence[bool]) -> Column:

@@ -8,6 +8,7 @@ Trees can be hundreds of levels deep and share subtrees, so code that visits one
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,6 +19,8 @@ from pipelines.plan.quoting import quote, string_literal
 NOW = "__now"
 # What TRIM removes: like Java's `trim`, control characters as well as spaces.
 BLANKS = "".join(map(chr, range(33)))
+
+_PYTHON = "__python_"
 
 INFIX = frozenset(("+", "-", "*", "/", "%", "div", "=", "<>", "<", "<=", ">", ">=", "<=>", "AND", "OR", "LIKE"))
 # Spark's functions of these names.
@@ -117,6 +120,41 @@ class Expression(str):
 
     def __deepcopy__(self, _memo: dict[int, Any]) -> Expression:
         return self
+
+
+@dataclass(frozen=True)
+class PythonCall:
+    """A call of a Python function whose result has `type`. `sql` gives a struct of its `value` or its `error`.
+
+    The opaque node that contains it lists `marker` among its calls.
+    """
+
+    function: str
+    type: str
+    sql: str
+
+    @classmethod
+    def of(cls, function: str, type_: str, arguments: Sequence[str]) -> PythonCall:
+        """Spark needs at least one argument, so the first is a constant."""
+        return cls(function, type_, f"{quote(_PYTHON + function)}({', '.join(['0', *arguments])})")
+
+    @classmethod
+    def within(cls, tree: Node) -> list[PythonCall]:
+        """The calls in a tree."""
+        return [cls(*json.loads(name.removeprefix(_PYTHON))) for name in tree.calls if name.startswith(_PYTHON)]
+
+    @property
+    def spark_name(self) -> str:
+        return _PYTHON + self.function
+
+    @property
+    def marker(self) -> str:
+        return _PYTHON + json.dumps([self.function, self.type, self.sql])
+
+    @property
+    def value(self) -> str:
+        """The result in Spark SQL, which fails if the function did."""
+        return f"CASE WHEN {self.sql}.error IS NULL THEN {self.sql}.value ELSE raise_error({self.sql}.error) END"
 
 
 def column(name: str, type_: str) -> Node:

@@ -28,8 +28,13 @@ _CAUSES = {
 }
 
 
+def failure_of(place: str) -> str:
+    """How every reason begins."""
+    return f"expression failed: cannot compute {place}"
+
+
 def failure_reason(place: str, tree: Node) -> str:
     """The reason for a failure of the tree, which computes `place`."""
     calls = set(tree.calls)
     causes = [cause for cause, functions in _CAUSES.items() if calls.intersection(functions.split())]
-    return f"expression failed: cannot compute {place}" + (f"; likely cause: {', or '.join(causes)}" if causes else "")
+    return failure_of(place) + (f"; likely cause: {', or '.join(causes)}" if causes else "")

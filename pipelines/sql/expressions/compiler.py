@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from pipelines import udf
 from pipelines.plan import Source
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
@@ -36,6 +37,7 @@ from pipelines.sql.functions.collections import COLLECTIONS
 from pipelines.sql.functions.datetime import TIMES, UNIT_FIRST, UNITS
 from pipelines.sql.functions.json import JSON
 from pipelines.sql.functions.math import MATH
+from pipelines.sql.functions.python import call_python
 from pipelines.sql.functions.registry import (
     AGGREGATES,
     CLOCK,
@@ -243,6 +245,9 @@ class Expressions:
             return self.table_function(node)
         if name in LAMBDAS:
             return build_lambda_call(node, self)
+        if name not in SCALARS and name in udf.registered():
+            call = Call(name, node.at, tuple(self.value(argument) for argument in node.arguments))
+            return call_python(call, may_vary=self.allows_random, in_lambda=bool(self.bound))
         if name not in SCALARS:
             raise self.unknown_function(name, node.at)
         for argument in node.arguments:
@@ -263,7 +268,7 @@ class Expressions:
         """Why there is no such function."""
         if name in OTHER_SPELLINGS:
             return reject(Code.UNKNOWN_FUNCTION, at, f"unknown function {name}", f"write {OTHER_SPELLINGS[name]}")
-        hint = nearest(name, [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, "CAST"])
+        hint = nearest(name, [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, *udf.registered(), "CAST"])
         return reject(
             Code.UNKNOWN_FUNCTION, at, f"unknown function {name[:50]}", hint or "SHOW FUNCTIONS lists all functions"
         )
