@@ -164,14 +164,17 @@ class KafkaWorld:
                 hint="create it, or correct kafka_topic in the CREATE STREAM statement",
             )
 
-    def require_topic(self, topic: str, partitions: int | None) -> None:
+    def require_topic(
+        self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
+    ) -> None:
         """Make sure of the topic of a stream or table: without `partitions` it must exist. Raises `InvalidConfig`."""
         if topic in self._admin.describe([topic]):
             return
         if partitions is None:
             hint = "create the topic, or set PARTITIONS in the WITH clause to have it created"
             raise InvalidConfig("topic does not exist", topic=topic, hint=hint)
-        self._admin.create(topic, partitions=partitions, settings=EVENT_TIMES, replication=self._replication)
+        settings = {**EVENT_TIMES, **({} if retention_ms is None else {"retention.ms": str(retention_ms)})}
+        self._admin.create(topic, partitions=partitions, settings=settings, replication=replicas or self._replication)
 
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
@@ -198,6 +201,9 @@ class KafkaWorld:
             # One partition a task, and one for the driver.
             batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
+        if isinstance(stage.definition, Query) and stage.definition.output_replicas is not None:
+            output = {stage.output.topic: wanted[stage.output.topic]}
+            self._admin.create_all(output, replication=stage.definition.output_replicas)
         made = self._admin.create_all(wanted, replication=self._replication)
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline made it, whose records are smaller.

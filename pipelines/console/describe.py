@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pipelines import udf
 from pipelines.console.result import Result
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.settings import Settings
@@ -12,6 +13,7 @@ from pipelines.sql.functions.table import TABLE_FUNCTIONS
 from pipelines.sql.names import Name
 from pipelines.sql.parser.tree import Show
 from pipelines.sql.planner.catalog import Relation
+from pipelines.sql.planner.create_source import header_name
 from statestore.kafka.admin import Admin
 
 
@@ -29,7 +31,7 @@ def show(statement: Show, catalogue: SnapshotCatalogue, desired: dict[str, str],
         case "TYPES":
             return Result(columns=("type", "is"), rows=sorted(catalogue.types().items()))
         case "FUNCTIONS":
-            names = sorted([*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS])
+            names = sorted({*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, *udf.registered()})
             return Result(columns=("function", "type"), rows=[(name, _type_of(name)) for name in names])
     raise reject(
         Code.STATEMENT_NOT_ALLOWED,
@@ -65,7 +67,11 @@ def _queries(catalogue: SnapshotCatalogue, desired: dict[str, str]) -> Result:
 
 def _columns(relation: Relation) -> list[str]:
     key = "KEY" if relation.kind == "STREAM" else "PRIMARY KEY"
-    return [f"{c.name} {c.type.upper()}{f' {key}' if c.key else ''}" for c in relation.source.columns]
+    found = [f"{c.name} {c.type.upper()}{f' {key}' if c.key else ''}" for c in relation.source.columns]
+    for column in relation.source.headers:
+        role = "HEADERS" if header_name(column) is None else f"HEADER('{column.field}')"
+        found.append(f"{column.name} {column.type.upper()} {role}")
+    return found
 
 
 def describe_relation(relation: Relation, readers: list[str], *, extended: bool) -> Result:
@@ -87,6 +93,10 @@ def describe_relation(relation: Relation, readers: list[str], *, extended: bool)
 def describe_function(name: Name) -> Result:
     """What is known about a function."""
     known = [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS]
+    if name.text not in known and name.text in udf.registered():
+        declared = udf.load(name.text)
+        rows = [("function", name.text), ("type", "scalar"), ("arguments", str(len(declared.arguments)))]
+        return Result(columns=("property", "value"), rows=rows)
     if name.text not in known:
         raise reject(
             Code.UNKNOWN_FUNCTION,

@@ -17,7 +17,7 @@ from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.names import ROWTIME
 from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Null, Number, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.parser.tree import TABLE, InsertValues
-from pipelines.sql.planner.catalog import Catalogue, Relation, require
+from pipelines.sql.planner.catalog import Catalogue, Relation, require, require_writable
 from pipelines.sql.types import PRECISION_MAX, SqlType, parse_type
 
 _BITS = {"int": 31, "bigint": 63}
@@ -63,6 +63,7 @@ def _number(node: Node) -> int | float | Decimal:
 def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
     """The stream or table that the record goes to. Refuses a table that a query fills."""
     relation = require(catalogue, statement.name)
+    require_writable(relation, statement.name.at)
     if relation.query and relation.kind == TABLE:
         raise reject(
             Code.READ_ONLY_SOURCE,

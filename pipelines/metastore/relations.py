@@ -85,5 +85,5 @@ def put_relation(relation: Relation) -> Change:
     """The change that adds or replaces it."""
     body = asdict(relation)
     # As it comes back from JSON: a command must read back as it was written.
-    body["source"]["columns"] = list(body["source"]["columns"])
+    body["source"] |= {part: list(body["source"][part]) for part in ("columns", "headers")}
     return put(RELATION, relation.name, body)

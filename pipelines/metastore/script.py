@@ -12,6 +12,7 @@ from pipelines.sql.parser.nodes import Text, TypeName
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import STREAM, ColumnDef, CreateAs, CreateSource, InsertSelect, Properties, Property
 from pipelines.sql.planner.catalog import Relation
+from pipelines.sql.planner.create_source import header_name
 from pipelines.sql.types import SqlType, parse_type
 
 _DELIMITERS = {" ": "SPACE", "\t": "TAB"}
@@ -32,6 +33,10 @@ def created(relation: Relation) -> CreateSource:
         for column in relation.source.columns
     )
     source = relation.source
+    columns += tuple(
+        ColumnDef(_name(each.name), each.name, _type(parse_type(each.type)), "HEADERS", header_name(each))
+        for each in source.headers
+    )
     given = {"KAFKA_TOPIC": source.topic, "VALUE_FORMAT": source.value_format}
     has_key = any(column.key for column in source.columns)
     if has_key and source.key_format != "kafka":

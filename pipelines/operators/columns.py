@@ -1,4 +1,4 @@
-"""The names of the hidden columns that the operators of SQL queries share. No user's column begins with `__`."""
+"""The names of the hidden columns that the operators of SQL queries share. `sql/names.py` reserves them."""
 
 KEY, VALUE, TIME, EMIT, TASK = "__key", "__value", "__time", "__emit", "__task"
 # Why a row is bad, and the text of its dead letter if that is known already.

@@ -45,6 +45,9 @@ class Source:
 
     Of a windowed topic `window_type` is `tumbling`, `hopping` or `session`, else empty, and `window_ms` the size, 0 for
     sessions: keys end with the window's bounds (`pipelines/formats/windowed_keys.py`), rows have WINDOWSTART and WINDOWEND.
+
+    `headers` are further columns, read from a record's headers. One of type `bytes` is the last header named `field`;
+    an array holds them all.
     """
 
     name: str
@@ -60,6 +63,7 @@ class Source:
     places: bool = False
     window_type: str = ""
     window_ms: int = 0
+    headers: tuple[Column, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -256,6 +260,7 @@ _LATER_SOURCE = (
     "places",
     "window_type",
     "window_ms",
+    "headers",
 )
 
 
@@ -326,7 +331,8 @@ def query_from_json(text: str) -> Query:
 
 def source_from_fields(fields: dict[str, Any]) -> Source:
     """A source from plain values, as `asdict` gives them."""
-    return Source(**{**fields, "columns": tuple(Column(**column) for column in fields["columns"])})
+    columns = {part: tuple(Column(**column) for column in fields.get(part, ())) for part in ("columns", "headers")}
+    return Source(**{**fields, **columns})
 
 
 def plan_hash(query: Query) -> str:

@@ -122,7 +122,7 @@ def stage_of(plan: Query | Stage) -> Stage:
         query=plan.name,
         kind=SQL_QUERY,
         definition=plan,
-        inputs=(StageInput(plan.source.topic, start, source=plan.source),),
+        inputs=(StageInput(plan.source.topic, start, bool(plan.source.headers), plan.source),),
         output=StageOutput(plan.output_topic, plan.output_partitions),
         tasks=plan.tasks,
         retention_ms=None if window is None else window.retention_ms,

@@ -21,7 +21,7 @@ NAME_LENGTH_MAX = 255
 # The engine's own columns, which share rows with the user's. Spark compares names without regard to case. The first
 # alternative covers generated names such as `__v1_0` and `__s_A0`, so prefer that form for a new one.
 _INTERNAL = re.compile(
-    r"__(?:[a-z][0-9]*(?:_.*)?|result_[0-9]+|at|dead|dropped|emit|error|failure|headers|items|key|last|now|offset"
+    r"__(?:[a-z][0-9]*(?:_.*)?|(?:key|result)_[0-9]+|at|dead|dead_task|source_partition|dropped|emit|error|failure|headers|items|key|last|now|offset"
     r"|old_time|partition|passed|raw|row|row_state|rows|stream_time|task|time|token|topic|turn|value|verdict|was"
     r"|existed|foreign_key|half|kind|left_id|match|moved|primary_key|refers|right_id|slot|undone)",
     re.IGNORECASE,

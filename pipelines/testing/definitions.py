@@ -21,6 +21,7 @@ from pipelines.sql.error import Refusal, locate, reject
 from pipelines.sql.parser import tree as t
 from pipelines.sql.planner.catalog import Relation
 from pipelines.sql.planner.defaults import with_defaults
+from pipelines.sql.planner.session_settings import PROPERTIES, apply_setting, known_name
 from pipelines.testing.topics import Stored
 
 TASKS = 1
@@ -69,7 +70,9 @@ class EveryTopic:
     def require_sources(self, topics: list[str]) -> None:
         """They exist."""
 
-    def require_topic(self, topic: str, partitions: int | None) -> None:
+    def require_topic(
+        self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
+    ) -> None:
         """It exists."""
 
     def topic_id(self, topic: str) -> str:
@@ -100,13 +103,13 @@ class Definitions:
     def execute(self, parsed: Parsed) -> None:
         """Take in one statement that defines, drops or ends something. Raises `SqlError` and `InvalidInput`."""
         match parsed.statement:
-            case t.CreateSource() | t.CreateAs():
+            case t.CreateSource() | t.CreateAs() | t.InsertSelect():
                 self._decide(with_defaults(parsed, self._properties))
-            case t.SetProperty(name=name, value=None):
-                self._properties.pop(name, None)
-            case t.SetProperty(name=name, value=str(value)):
-                self._properties[name] = value
-            case t.AlterSource() | t.CreateType() | t.DropType() | t.InsertSelect():
+            case t.SetProperty() as statement:
+                # A case may set properties that only ksqlDB knows.
+                if known_name(statement.name) in PROPERTIES:
+                    self._set(parsed, statement)
+            case t.AlterSource() | t.CreateType() | t.DropType():
                 self._decide(parsed.text)
             case t.Drop(name=name):
                 relation = self.catalogue.find(name.text)
@@ -125,6 +128,12 @@ class Definitions:
                 message = "this statement needs a running service and cannot be used in a test case"
                 hint = "to check a query, write it as CREATE STREAM or CREATE TABLE ... AS SELECT"
                 raise _refused(parsed, reject(Code.STATEMENT_NOT_ALLOWED, statement.at, message, hint))
+
+    def _set(self, parsed: Parsed, statement: t.SetProperty) -> None:
+        try:
+            apply_setting(statement, self._properties)
+        except Refusal as refusal:
+            raise _refused(parsed, refusal) from None
 
     def _decide(self, text: str) -> None:
         self._memory.apply(self._accepted(text))

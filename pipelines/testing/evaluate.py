@@ -44,7 +44,7 @@ def _message(topic: str, record: Stored, source: Source | None) -> Message:
     key = record.key
     if key is not None and record.window is not None and source is not None and source.window_type:
         key = join_key(key, record.window.start, record.window.end, source.window_type)
-    return Message(topic, key, record.value, record.time_ms)
+    return Message(topic, key, record.value, record.time_ms, headers=record.headers)
 
 
 def _stored(message: Message, result: Source) -> Stored:

@@ -101,7 +101,8 @@ def _check_records(case: Case, spark: Session, *, strict: bool, batch_records: i
     if strict and (unread := [name for name, topic in topics.items() if not topic.source.columns]):
         return f"input records go to {', '.join(unread)}, which no stream or table declares as its topic"
     found = {name: topics[name].read()[first:] for name, first in written.items()}
-    return difference(case.outputs, found, strict=strict)
+    expected = [topics[each.topic].as_declared(each) if each.topic in topics else each for each in case.outputs]
+    return difference(expected, found, strict=strict)
 
 
 def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:

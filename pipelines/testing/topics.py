@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -10,7 +11,8 @@ from typing import Any
 
 from pipelines.formats.base import Codec
 from pipelines.formats.registry import format_named, key_codec, value_codec
-from pipelines.plan import Source
+from pipelines.plan import Column, Source
+from pipelines.sql.types import SqlType, parse_type
 from pipelines.testing.records import Delimited, Number, Record, Window
 from statestore.errors import InvalidInput
 
@@ -23,6 +25,7 @@ class Stored:
     value: bytes | None
     time_ms: int
     window: Window | None = None
+    headers: tuple[tuple[str, bytes | None], ...] = ()
 
 
 @dataclass
@@ -42,7 +45,15 @@ class Topic:
     def put(self, record: Record) -> None:
         """Append a record of the test's input. Raises `InvalidInput` for one that cannot be written so."""
         key, value = map(_bytes, (record.key, record.value), self._codecs)
-        self.records.append(Stored(key, value, record.timestamp or 0, record.window))
+        self.records.append(Stored(key, value, record.timestamp or 0, record.window, _headers(record)))
+
+    def as_declared(self, record: Record) -> Record:
+        """An expected record with its field names spelled as the columns are. Unquoted names match in any case."""
+        keys = [column for column in self.source.columns if column.key]
+        values = [column for column in self.source.columns if not column.key]
+        key = _respelled(record.key, _row_type(keys, is_bare=len(keys) == 1))
+        value = _respelled(record.value, _row_type(values, is_bare=len(values) == 1 and not self.source.wrapped))
+        return replace(record, key=key, value=value)
 
     def read(self) -> list[Record]:
         """The records as JSON has them."""
@@ -72,6 +83,34 @@ def _bytes(value: Any, codec: Codec) -> bytes | None:
         )
         message = "an input record does not match its columns' types"
         raise InvalidInput(message, columns=columns, value=value, reason=error) from error
+
+
+def _headers(record: Record) -> tuple[tuple[str, bytes | None], ...]:
+    try:
+        pairs = record.headers or ()
+        return tuple((name, None if text is None else base64.b64decode(text, validate=True)) for name, text in pairs)
+    except (ValueError, TypeError) as error:
+        raise InvalidInput("a header's value must be base64", topic=record.topic) from error
+
+
+def _row_type(columns: list[Column], *, is_bare: bool) -> SqlType:
+    types = tuple(parse_type(column.type) for column in columns)
+    return types[0] if is_bare else SqlType("struct", inner=types, names=tuple(column.name for column in columns))
+
+
+def _respelled(value: Any, type_: SqlType) -> Any:
+    if type_.kind == "array" and isinstance(value, list):
+        return [_respelled(item, type_.inner[0]) for item in value]
+    if type_.kind == "map" and isinstance(value, dict):
+        return {key: _respelled(item, type_.inner[1]) for key, item in value.items()}
+    if type_.kind != "struct" or not isinstance(value, dict):
+        return value
+    fields, found = dict(zip(type_.names, type_.inner, strict=True)), {}
+    for written, item in value.items():
+        upper = written.upper()
+        name = upper if upper in fields and upper not in value and upper not in found else written
+        found[name] = _respelled(item, fields[name]) if name in fields else item
+    return found
 
 
 def _dump(value: Any) -> str:

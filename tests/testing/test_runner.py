@@ -52,7 +52,7 @@ def test_every_case_is_reported_even_after_one_fails(tmp_path):
     assert all(part in errors["wrong"] for part in ("topic ROUTED: record 1 differs", '"Lund"', '"Malmö"'))
     assert "NONSENSE" in errors["bad-sql"]
     assert 'has no "outputs" list' in errors["bad-json"]
-    assert "column=`CODE` value=`seventy`" in errors["bad-key"]
+    assert "columns=`CODE INTEGER` value=`seventy`" in errors["bad-key"]
     assert "add output.json or error.txt" in errors["no-expectation"]
 
 

@@ -14,6 +14,7 @@ from pipelines.engine.sql.text_routing import TextRouting
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import PLACES, bounds_of, decoder
 from pipelines.formats.encode import KeyEncoder, key_encoder, source_keys
+from pipelines.formats.headers import header_column
 from pipelines.formats.records import Records
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
@@ -65,7 +66,7 @@ class SourceRows:
 
     @property
     def schema(self) -> pa.Schema:
-        types = {column.name: arrow_type(column.type) for column in self.source.columns}
+        types = {column.name: arrow_type(column.type) for column in (*self.source.columns, *self.source.headers)}
         fields = [(name, kind) for name, kind in types.items() if name in self.used]
         fields += [(name, pa.int64()) for name in (ROWTIME, *bounds_of(self.source))]
         fields += zip(PLACES, (pa.int32(), pa.int64()), strict=True) if self.source.places else []
@@ -96,6 +97,7 @@ class SourceRows:
                 added = {name: rows[of] for name, of in self.copies.items()}
                 added[SOURCE_PARTITION] = pa.array(np.full(count, records.partition, np.int32))
                 added |= {OFFSET: records.offsets, DEAD: self._letters(rows)}
+                added |= {c.name: header_column(c, records) for c in self.source.headers if c.name in self.used}
                 if self.row_keys:
                     added[ROW] = row_keys(records.keys)
                 if self.routing:

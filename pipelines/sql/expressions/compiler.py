@@ -509,7 +509,7 @@ class RowExpressions(Expressions):
         self.alias = alias
         self.places = False
         self.tables: TableCalls | None = None
-        self.types = {column.name: parse_type(column.type) for column in source.columns}
+        self.types = {column.name: parse_type(column.type) for column in (*source.columns, *source.headers)}
 
     def named(self, node: Column) -> str:
         """The column's name, which is the source's or ROWTIME."""

@@ -12,6 +12,7 @@ from pipelines.sql.expressions.trees import (
     applied,
     constant,
     converted,
+    sealed,
 )
 from pipelines.sql.functions.registry import Call, Scalar, Value
 from pipelines.sql.quoting import string_literal
@@ -61,7 +62,8 @@ def _format_timestamp(kind: str) -> Callable[[Call], Value]:
 def _format_date(kind: str) -> Callable[[Call], Value]:
     def build(call: Call) -> Value:
         days = call.want(0, kind).text
-        return call.result(f"date_format(date_from_unix_date(CAST({days} AS INT)), {_pattern(call).text})", STRING)
+        date = sealed(f"date_from_unix_date(CAST({days} AS INT))", _INSTANT, [days], call.name)
+        return call.result(applied("date_format", STRING, date, _pattern(call).text), STRING)
 
     return build
 

@@ -25,9 +25,10 @@ from pipelines.sql.planner.properties import (
     text_property,
 )
 from pipelines.sql.time_pattern import for_spark
-from pipelines.sql.types import CASE_HINT, named_type, parse_type
+from pipelines.sql.types import BYTES, CASE_HINT, STRING, SqlType, array_of, named_type, parse_type
 
 DEFAULT_KEY = "kafka"
+_ALL_HEADERS = array_of(SqlType("struct", inner=(STRING, BYTES), names=("KEY", "VALUE")))
 
 
 def define(statement: CreateSource) -> Relation:
@@ -40,7 +41,9 @@ def define(statement: CreateSource) -> Relation:
             f"{what} over a topic needs a column list",
             "write (column TYPE, ...) after the name; only AVRO, PROTOBUF and JSON_SR columns are inferred",
         )
-    columns = read_columns(statement.columns, statement)
+    declared = list(zip(statement.columns, read_columns(statement.columns, statement), strict=True))
+    columns = tuple(column for definition, column in declared if definition.role != "HEADERS")
+    headers = tuple(column for definition, column in declared if definition.role == "HEADERS")
     if statement.properties is None:
         raise reject(
             Code.MISSING_PROPERTY,
@@ -87,6 +90,7 @@ def define(statement: CreateSource) -> Relation:
         pattern,
         window_type=window_type,
         window_ms=window_ms,
+        headers=headers,
     )
     return Relation(
         source.name, statement.kind, source, formats.key, print_tree(statement), read_only=statement.read_only
@@ -165,9 +169,11 @@ def _column(definition: ColumnDef, kind: str) -> Column:
     name = column_name(definition.name)
     type_ = named_type(definition.type)
     if definition.role == "HEADERS":
-        raise reject(
-            Code.UNSUPPORTED_FEATURE, definition.role_at, "HEADERS columns are not supported", "remove the column"
-        )
+        wanted = _ALL_HEADERS if definition.header is None else BYTES
+        if type_ != wanted:
+            message = f"header column {name} must have the type {wanted.sql.replace('`', '')}"
+            raise reject(Code.INVALID_TYPE, definition.type.at, message, "convert it in a query, as with FROM_BYTES")
+        return Column(name, definition.header or "", type_.spark)
     wrong = "PRIMARY KEY" if kind == STREAM else "KEY"
     if definition.role == wrong:
         right = "KEY" if kind == STREAM else "PRIMARY KEY"
@@ -178,3 +184,8 @@ def _column(definition: ColumnDef, kind: str) -> Column:
             f"write {right} instead",
         )
     return Column(name, definition.field, type_.spark, bool(definition.role))
+
+
+def header_name(column: Column) -> str | None:
+    """The header that one of `Source.headers` reads; None if it reads all."""
+    return column.field if column.type == BYTES.spark else None

@@ -126,7 +126,9 @@ def _items(select: Select, rows: RowExpressions) -> tuple[Item, ...]:
     """The items, `*` replaced by the source's columns, which GROUP BY has to name then."""
     items: list[Item] = []
     for item in select.items:
-        items += [item] if isinstance(item, Item) else expanded(item, rows, rows.source.columns)
+        items += (
+            [item] if isinstance(item, Item) else expanded(item, rows, (*rows.source.columns, *rows.source.headers))
+        )
         check_columns(len(items), item.at)
     return tuple(items)
 

@@ -94,7 +94,8 @@ def _expanded(select: Select, rows: RowExpressions, wanted: list[tuple[Value, in
     items: list[Item] = []
     moved = select.partition_by is not None
     ordered = sorted(rows.source.columns, key=lambda column: column.key if moved else not column.key)
-    texts = {quote(column.name) for column in rows.source.columns}
+    ordered += rows.source.headers
+    texts = {quote(column.name) for column in ordered}
     for item in select.items:
         if isinstance(item, Item):
             items.append(item)

@@ -1,0 +1,3 @@
+CREATE SOURCE STREAM s (n INT) WITH (kafka_topic='in', value_format='json');
+CREATE STREAM t (n INT) WITH (kafka_topic='t', value_format='json');
+INSERT INTO s SELECT n FROM t;

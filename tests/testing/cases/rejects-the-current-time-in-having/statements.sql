@@ -1,0 +1,2 @@
+CREATE STREAM s (n INT) WITH (kafka_topic='in', value_format='json');
+CREATE TABLE o AS SELECT n, COUNT(*) FROM s GROUP BY n HAVING MAX(ROWTIME) > UNIX_TIMESTAMP();
