@@ -8,6 +8,7 @@ from pipelines.plan import same_plan
 from pipelines.plan.stage import stage_from_json
 from pipelines.resolve import resolved_as
 from pipelines.sql import parse_pipeline
+from pipelines.sql.planner.pipeline import notices_of
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 
@@ -15,19 +16,17 @@ STREAM = "CREATE STREAM s (k STRING KEY, n INT) WITH (kafka_topic='{topic}', val
 
 
 def test_a_file_sets_properties_for_the_statements_after_them():
-    pipeline = parse_pipeline(
-        f"""SET 'cache.max.bytes.buffering' = '0'; {STREAM.format(topic="in")}
+    text = f"""SET 'cache.max.bytes.buffering' = '0'; {STREAM.format(topic="in")}
         CREATE STREAM a AS SELECT * FROM s;
         SET 'ksql.streams.auto.offset.reset' = 'LATEST';
         CREATE STREAM b AS SELECT * FROM s;
         INSERT INTO a SELECT * FROM s;
         CREATE STREAM c WITH (auto_offset_reset='earliest') AS SELECT * FROM s;
         UNSET 'auto.offset.reset';
-        CREATE STREAM d AS SELECT * FROM s;""",
-        pipeline="p",
-    )
+        CREATE STREAM d AS SELECT * FROM s;"""
+    pipeline = parse_pipeline(text, pipeline="p")
     assert [query.from_latest for query in pipeline.queries] == [False, True, True, False, False]
-    (notice,) = pipeline.notices
+    (notice,) = notices_of(text)
     assert notice.startswith("cache.max.bytes.buffering has no effect")
 
 

@@ -35,12 +35,11 @@ OTHER_STATEMENTS = {
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Streams and queries that are deployed together, in the order of the text. `notices` are for the user."""
+    """Streams and queries that are deployed together, in the order of the text."""
 
     name: str
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
-    notices: tuple[str, ...] = ()
     relations: tuple[Relation, ...] = ()
 
 
@@ -64,6 +63,13 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
     raise error
 
 
+def notices_of(text: str) -> list[str]:
+    """What to tell the user about the SET statements of a valid pipeline that have no effect."""
+    statements = (read_statement(each) for each in read_statements(text.removeprefix(BOM)) if each.word() == "SET")
+    found = (apply_setting(each, {}) for each in statements if isinstance(each, SetProperty))
+    return list(dict.fromkeys(filter(None, found)))
+
+
 class _Reader:
     """Reads statement after statement and remembers what they define."""
 
@@ -76,7 +82,6 @@ class _Reader:
         self.places: list[int] = []
         self.types: dict[str, str] = {}
         self.settings: dict[str, str] = {}
-        self.notices: list[str] = []
 
     def read(self, text: str) -> Pipeline:
         for cursor in read_statements(text):
@@ -102,8 +107,7 @@ class _Reader:
         _check_words(cursor)
         statement = defaulted(with_types(read_statement(cursor), self.types), self.settings)
         if isinstance(statement, SetProperty):
-            if notice := apply_setting(statement, self.settings):
-                self.notices.append(notice)
+            apply_setting(statement, self.settings)
             return
         if isinstance(statement, InsertSelect):
             number = sum(query.name.startswith("insert_") for query in self.queries)
