@@ -48,6 +48,7 @@ class PipelineDefinition:
     """A deployed pipeline. `queries` is a list of {plan, topic ids}; `desired` is running or stopped.
 
     `origin` is the pipeline that a clone is a copy of. `script` describes a PySpark script, whose `sql` is empty.
+    `revision` counts the versions of its code.
     """
 
     name: str
@@ -58,6 +59,7 @@ class PipelineDefinition:
     desired: str = STOPPED
     origin: str = ""
     script: dict[str, Any] | None = None
+    revision: int = 1
 
 
 class DriverRow(Base):
@@ -395,4 +397,5 @@ def _row_of(session: Session, pipeline: str, *, pid: int, process_started: float
 def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> PipelineDefinition:
     fields = {field: body[field] for field in ("sql", "sources", "queries", "deployed_at")}
     state, origin = (desired or {}).get("state", STOPPED), body.get("origin", "")
-    return PipelineDefinition(name=name, **fields, desired=state, origin=origin, script=body.get("script"))
+    script, revision = body.get("script"), body.get("revision", 1)
+    return PipelineDefinition(name=name, **fields, desired=state, origin=origin, script=script, revision=revision)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from ops.cli import deploy_script, schedule
+from ops.cli import deploy_changes, deploy_script, schedule
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
 from ops.cli.output import answer, say, table
@@ -21,7 +22,7 @@ def register(app: typer.Typer) -> None:
         "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
         "Deploying a script runs its code, up to its first wait for a query.\n\n"
         "Deploying the same code again is safe, and changes only the backfill schedule if you give one. "
-        "Different code needs a new pipeline name."
+        "Different code needs --replace, or a new pipeline name."
     )(deploy)
 
 
@@ -57,11 +58,16 @@ def deploy(
     require: deploy_script.Require = None,
     start_from: deploy_script.StartFrom = None,
     deterministic: deploy_script.Deterministic = False,
+    replace: deploy_changes.Replace = False,
+    dry_run: deploy_changes.DryRun = False,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.earliest import check_start
+    from ops.replace import current_body
     from pipelines.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
+    from pipelines.metastore.replacement import sql_changes
+    from pipelines.plan.replacement import QueryChange
     from pipelines.textfiles import read_text
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
@@ -69,7 +75,8 @@ def deploy(
     if file.suffix.lower() == ".py":
         if backfill is not None:
             raise typer.BadParameter("backfill schedules are for SQL pipelines")
-        deploy_script.deploy(deploy_script.request_of(pipeline, file, *for_script), json=json)
+        request = dataclasses.replace(deploy_script.request_of(pipeline, file, *for_script), replaces=replace)
+        deploy_script.deploy(request, json=json, dry_run=dry_run)
         return
     # Every SQL pipeline is exactly-once.
     if any((arguments, py_files, files, env, start_from, deterministic)):
@@ -79,10 +86,18 @@ def deploy(
     sql = read_text(file)
     settings = settings_of_here()
     with registry_of(settings) as registry:
+        changes: list[QueryChange] = []
+        if replace or dry_run:
+            _, changes = sql_changes(pipeline, current_body(settings, registry, pipeline), sql, settings.tasks)
+        if dry_run:
+            deploy_changes.show_dry_run(pipeline, changes, json=json)
+            return
         before = registry.find(pipeline)
-        row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill)
+        row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill, replaces=replace)
         if before is None:
             check_start(row, settings, registry)
+        elif replace:
+            deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
     queries = [
         {
@@ -96,10 +111,24 @@ def deploy(
     ]
     dagster = schedule.reload_dagster(settings) if changed else ""
     if json:
+        version = {"revision": row.revision, "changes": [each.to_json() for each in changes]}
         shown = {"backfill_schedule": None if scheduled is None else scheduled.to_json(), "warnings": warnings}
-        answer({"pipeline": pipeline, "changed": changed, "queries": queries, "dagster": dagster or None, **shown})
+        answer(
+            {
+                "pipeline": pipeline,
+                "changed": changed,
+                "queries": queries,
+                "dagster": dagster or None,
+                **shown,
+                **version,
+            }
+        )
         return
-    _show(pipeline, queries, changed=changed, new=before is None)
+    if before is not None and row.revision != before.revision:
+        say(f"Pipeline {pipeline} is replaced by revision {row.revision}.")
+        deploy_changes.show_changes(changes)
+    else:
+        _show(pipeline, queries, changed=changed, new=before is None)
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")

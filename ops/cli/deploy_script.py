@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli import schedule
+from ops.cli import deploy_changes, schedule
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.output import answer, say
 
@@ -103,21 +103,32 @@ def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
     return paths
 
 
-def deploy(request: Request, *, json: bool) -> None:
+def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
     """Deploy the script and report how each of its queries will run."""
-    from ops.scripts.deploy import deploy_script
+    from ops.scripts.deploy import deploy_script, script_changes
 
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
+        if dry_run:
+            deploy_changes.show_dry_run(pipeline, script_changes(request, settings, registry), json=json)
+            return
+        before = registry.find(pipeline)
         done = deploy_script(request, settings, registry)
+        if before is not None and request.replaces:
+            deploy_changes.switch(settings, registry, before)
     script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
     if json:
         shown = script.to_json()
         queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
         about = {"queries": queries, "script": shown, "warnings": list(done.notices), "dagster": dagster or None}
-        answer({"pipeline": pipeline, "changed": done.changed, **about})
+        version = {"revision": done.row.revision, "changes": [each.to_json() for each in done.changes]}
+        answer({"pipeline": pipeline, "changed": done.changed, **about, **version})
         return
-    say(f"Pipeline {pipeline} {'is deployed' if done.changed else 'was deployed before, nothing changed'}.")
+    if before is not None and done.row.revision != before.revision:
+        say(f"Pipeline {pipeline} is replaced by revision {done.row.revision}.")
+        deploy_changes.show_changes(done.changes)
+    else:
+        say(f"Pipeline {pipeline} {'is deployed' if done.changed else 'was deployed before, nothing changed'}.")
     say(f"Stored: {', '.join(script.files[:8])}{', ...' if script.files[8:] else ''} (code {script.code[:12]})")
     if script.variables:
         say(f"Variables, saved on this machine only: {', '.join(script.variables)}")

@@ -7,15 +7,18 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ops.environment import Progress, driver_environment, with_spark
+from ops.replace import current_body, require_finishable
 from pipelines.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import require_same_code
+from pipelines.metastore.replacement import stage_changes
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.names import require_name
+from pipelines.plan.replacement import REMOVED, QueryChange
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.scripts import variables
 from pipelines.scripts.definition import Inspection, Request, Script
@@ -32,6 +35,7 @@ class Deployment:
     script: Script
     changed: bool
     notices: tuple[str, ...]
+    changes: tuple[QueryChange, ...] = ()
 
 
 def deploy_script(
@@ -44,13 +48,31 @@ def deploy_script(
     if before is not None and before.script is None:
         require_same_code(pipeline, None, {})
     found = _inspect(request, with_spark(settings, on_progress), before)
+    changes: tuple[QueryChange, ...] = ()
+    if before is not None and request.replaces:
+        changes = tuple(stage_changes(current_body(settings, registry, pipeline), found.stages))
+        require_finishable(
+            settings,
+            registry,
+            before,
+            [stage for change in changes for stage in change.stages if change.change != REMOVED],
+        )
     # First: a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
     job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode())
-    outcome = execute(deploy_job(pipeline, job), settings)
+    outcome = execute(deploy_job(pipeline, job, replaces=request.replaces), settings)
     row = registry.pipeline(pipeline)
     assert row.script is not None
-    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(dict.fromkeys(found.notices)))
+    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(dict.fromkeys(found.notices)), changes)
+
+
+def script_changes(request: Request, settings: Settings, registry: Registry) -> list[QueryChange]:
+    """What `deploy_script` would do to the queries on our engine if it replaced the script. Stores nothing."""
+    body = current_body(settings, registry, require_name(request.pipeline, "pipeline"))
+    if body["sql"]:
+        require_same_code(request.pipeline, None, {})
+    found = _inspect(replace(request, replaces=True), with_spark(settings), registry.find(request.pipeline))
+    return stage_changes(body, found.stages)
 
 
 def _inspect(request: Request, settings: Settings, before: PipelineDefinition | None) -> Inspection:

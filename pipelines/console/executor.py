@@ -132,12 +132,18 @@ class MetastoreExecutor:
 
     def _changed(self, text: str, pipeline: str, what: str) -> Result:
         """One command of the metastore."""
+        before = self._registry.find(pipeline) if pipeline else None
         outcome = execute(sql_statement(text, pipeline), self._settings)
         if not outcome.changed:
             return Result(f"{what} exists already, nothing changed")
         queries = outcome.names[1:]
         if not queries:
             return Result(f"{what} is defined")
+        if before is not None:
+            if self._registry.pipeline(pipeline).revision == before.revision:
+                return Result(f"{what} exists already, nothing changed")
+            again = f"; its driver stops after the open batch, and Dagster or `rollforward start {pipeline}` starts it again"
+            return Result(f"{what}: query {queries[0]} is replaced{again if before.desired == RUNNING else ''}")
         start = f"Dagster will start it, or run: rollforward start {queries[0].lower()}"
         return Result(f"{what}: query {queries[0]} is deployed; {start}")
 

@@ -372,6 +372,9 @@ class PipelineDriver:
             # Nobody could stop it later: it is looked for among the pipelines that there are.
             log.warning("pipeline was dropped", pipeline=self.name)
             self._stop.set()
+        if row is not None and row.revision > self._row.revision:
+            log.info("pipeline was replaced; stopping for its new version", pipeline=self.name, revision=row.revision)
+            self._stop.set()
         if row is not None and row.desired == STOPPED:
             self._stop.set()
 

@@ -138,7 +138,7 @@ class _Decision:
                 f"{what} exists already",
                 "use CREATE OR REPLACE or IF NOT EXISTS",
             )
-        if isinstance(statement, t.CreateAs) and existing.query and self.world.replaces_queries:
+        if isinstance(statement, t.CreateAs) and existing.query:
             return False
         if isinstance(statement, t.CreateSource) and not existing.query:
             # Queries that read it go on with the columns that they were planned with.
@@ -240,11 +240,14 @@ class _Decision:
     def _deployed(
         self, statement: script.Filling, relations: list[Relation], pipeline: str, *, replaced: bool = False
     ) -> tuple[Change, ...]:
-        """The changes of deploying the query's script, wanted to run at once."""
+        """The changes of deploying the query's script, wanted to run at once. One that is replaced runs or rests as before."""
         text = script.script_of(statement, relations)
-        known: Definitions = _Without(self.snapshot, pipeline) if replaced else self.snapshot
+        keeps_state = replaced and not self.world.replaces_queries
+        known: Definitions = _Without(self.snapshot, pipeline) if replaced and not keeps_state else self.snapshot
         shares = replaced or isinstance(statement, t.InsertSelect)
-        changes = validate(deploy_script(text, pipeline), known, self.world, shares_results=shares).changes
+        changes = validate(
+            deploy_script(text, pipeline, replaces=keeps_state), known, self.world, shares_results=shares
+        ).changes
         wanted = put(DESIRED, pipeline, {"state": RUNNING})
         return tuple(wanted if change.kind == DESIRED else change for change in changes)
 

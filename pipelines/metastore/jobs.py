@@ -8,9 +8,11 @@ no route or page shows. Only `rollforward deploy` and the pipeline's driver make
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Any
 
 from pipelines.metastore.command import CODE, Change, drop, put
+from pipelines.metastore.replacement import next_revision, stage_changes, with_changes
 from pipelines.metastore.statement import DEPLOY_JOB, Job, Statement
 from pipelines.metastore.validate import (
     DESIRED,
@@ -24,6 +26,7 @@ from pipelines.metastore.validate import (
     require_writable,
     unknown_pipeline,
 )
+from pipelines.plan.replacement import REMOVED
 from statestore.errors import InvalidInput
 
 
@@ -32,6 +35,8 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
     pipeline = statement.pipeline
     body = snapshot.get(PIPELINE, pipeline)
     changes: list[Change] = []
+    if body is not None and "script" in body and statement.replaces:
+        return _replaced(pipeline, body, job, snapshot, world)
     if body is not None:
         require_same_code(pipeline, body.get("script"), job.script)
     elif statement.kind != DEPLOY_JOB:
@@ -56,14 +61,41 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
     for topic in written:
         require_writable(topic, snapshot)
     read = sorted({*(source["topic"] for source in body["sources"]), *(t for q in added for t in q["topics"])})
-    stages = [world.create_topics(pipeline, stage) for stage in job.stages if stage.query in names]
+    # A query that a replacement retired continues when the script starts it.
+    found = stage_changes(body, [stage for stage in job.stages if stage.query in names])
+    started = [change for change in found if change.change != REMOVED]
     body = {
-        **body,
+        **with_changes(pipeline, body, started, partial(world.create_topics, pipeline)),
         "sources": [{"name": topic, "topic": topic} for topic in read],
-        "queries": [*body["queries"], *stages],
         "script": {**body["script"], "queries": [*kept, *added]},
     }
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _replaced(pipeline: str, old: dict[str, Any], job: Job, snapshot: Definitions, world: World) -> Accepted:
+    """Queries that the new code has not started by its first wait are retired, unless they run on Spark."""
+    records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
+    names = tuple(query["name"] for query in records)
+    for query in records:
+        if before.get(query["name"], {}).get("stages") and not query["stages"]:
+            raise InvalidInput(
+                "the new version of the query would run on Spark, without its offsets and state",
+                query=query["name"],
+                reason=query["reason"],
+                hint="give the query a new name to start it from scratch",
+            )
+    written = [query["topic"] for query in records if query["topic"]]
+    for topic in written:
+        require_writable(topic, snapshot)
+    body = with_changes(pipeline, old, stage_changes(old, job.stages), partial(world.create_topics, pipeline))
+    if body == old and all(old["script"][field] == value for field, value in job.script.items() if field != "queries"):
+        return Accepted(())
+    records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]
+    read = sorted({topic for query in records for topic in query["topics"]})
+    sources = [{"name": topic, "topic": topic} for topic in read]
+    body = next_revision({**body, "sources": sources, "script": {**job.script, "queries": records}})
+    changes = (put(PIPELINE, pipeline, body), put(CODE, pipeline, {"archive": job.archive}))
+    return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
 
 
 def require_same_code(pipeline: str, deployed: dict[str, Any] | None, script: dict[str, Any]) -> None:
@@ -72,5 +104,7 @@ def require_same_code(pipeline: str, deployed: dict[str, Any] | None, script: di
         raise InvalidInput(
             "pipeline is already deployed with different code, arguments or packages",
             pipeline=pipeline,
-            hint="deploy it under another name, or drop the pipeline and its state first",
+            hint="deploy it under another name"
+            if deployed is None
+            else "use --replace to keep its state, or deploy it under another name",
         )

@@ -7,7 +7,7 @@ is complete, so nothing is decided again when the command is replayed.
 Definitions by kind:
 
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
-                          "deployed_at"}; `queries` has an entry per stage, with `internal_topic_id` if another follows; of a clone also "origin": whose copy it is
+                          "deployed_at"}; `queries` has an entry per stage, with `internal_topic_id` if another follows; of a clone also "origin": whose copy it is; once replaced, "revision" and "retired": see `replacement.py`
     code       <name>    {"archive"}: the files of a pipeline that is a PySpark script; see `jobs.py`
     desired    <name>    {"state": "running" or "stopped"}, with a backfill schedule also "backfill": see `schedules.py`
     result     <topic>   {"pipeline"}: who alone writes this topic, INSERT INTO apart
@@ -21,15 +21,18 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
+from pipelines.metastore.replacement import all_entries, next_revision, sql_changes, with_changes
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query, same_plan
+from pipelines.plan.replacement import ADDED
 from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.resolve import resolved_as
-from pipelines.schedules import with_schedule
+from pipelines.schedules import schedule_of, with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
 from statestore.errors import InvalidInput
 
@@ -53,7 +56,7 @@ class Definitions(Protocol):
 class World(Protocol):
     """What a definition needs outside of the metastore. Everything is safe to do twice.
 
-    `replaces_queries` is whether CREATE OR REPLACE … AS may replace a running query.
+    `replaces_queries` is whether CREATE OR REPLACE … AS may discard a query's state, because no query has run.
     """
 
     default_tasks: int
@@ -126,16 +129,21 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
     for query in parsed.queries:
         names.require_name(query.name, "query")
     existing = snapshot.get(PIPELINE, pipeline)
+    if existing is not None and existing["sql"] and statement.replaces:
+        return _replaced(statement, existing, snapshot, world)
     if existing is not None:
         if _same(parsed.queries, planned_queries(existing)):
             return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
+        hint = "use --replace to keep its state, or " if existing["sql"] else "it is a PySpark script; "
         raise InvalidInput(
-            "pipeline is already deployed with different SQL", pipeline=pipeline, hint="deploy it under another name"
+            "pipeline is already deployed with different SQL",
+            pipeline=pipeline,
+            hint=f"{hint}deploy under another name",
         )
     for query in parsed.queries:
         require_writable(query.output_topic, snapshot)
     if not shares_results:
-        _require_free_results(parsed, snapshot)
+        _require_free_topics(pipeline, [query.output_topic for query in parsed.queries], snapshot)
     world.require_sources([source.topic for source in parsed.sources])
     return _deployed(statement, parsed, snapshot, world)
 
@@ -163,6 +171,34 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
     return Accepted(tuple(changes), tuple(query.name for query in parsed.queries))
 
 
+def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, world: World) -> Accepted:
+    pipeline = statement.pipeline
+    parsed, changes = sql_changes(pipeline, old, statement.text, world.default_tasks)
+    added = [stage.output for change in changes if change.change == ADDED for stage in change.stages]
+    results = [output.topic for output in added if output.topic and not output.internal]
+    for topic in results:
+        require_writable(topic, snapshot)
+    _require_free_topics(pipeline, results, snapshot)
+    read = [source.topic for source in parsed.sources]
+    world.require_sources(read)
+    desired = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
+    schedule = statement.backfill or schedule_of(desired)
+    if schedule is not None:
+        schedule.select(parsed.queries)
+    body = with_changes(pipeline, old, changes, partial(world.create_topics, pipeline))
+    found = (
+        []
+        if statement.backfill in (None, schedule_of(desired))
+        else [put(DESIRED, pipeline, with_schedule(desired, schedule))]
+    )
+    if body != old:
+        sources = [{"name": source.name, "topic": source.topic} for source in parsed.sources]
+        found.append(put(PIPELINE, pipeline, next_revision({**body, "sql": statement.text, "sources": sources})))
+        found += [put(RESULT, topic, {"pipeline": pipeline}) for topic in dict.fromkeys(results)]
+        found += kept_topics([*read, *results], snapshot)
+    return Accepted(tuple(found), tuple(change.query for change in changes))
+
+
 def _same(parsed: Sequence[Query], deployed: Sequence[Query]) -> bool:
     """Whether the statements are the deployed ones."""
     if len(parsed) != len(deployed):
@@ -171,17 +207,17 @@ def _same(parsed: Sequence[Query], deployed: Sequence[Query]) -> bool:
     return all(same_plan(resolved_as(new, old), old) for new, old in pairs)
 
 
-def _require_free_results(parsed: Pipeline, snapshot: Definitions) -> None:
+def _require_free_topics(pipeline: str, results: Iterable[str], snapshot: Definitions) -> None:
     """Two writers of one topic would mix their results, and a clone's would be there twice."""
     # Those of INSERT INTO own no topic.
     written = [
         (stage.output.topic, name) for name, body in snapshot.all(PIPELINE).items() for stage in planned_stages(body)
     ]
-    for topic in (query.output_topic for query in parsed.queries):
+    for topic in results:
         owner = snapshot.get(RESULT, topic)
         writers = [] if owner is None else [owner["pipeline"]]
         writers += (name for target, name in written if target == topic)
-        other = next((name for name in writers if name != parsed.name), None)
+        other = next((name for name in writers if name != pipeline), None)
         if other is not None:
             raise InvalidInput(
                 "result topic belongs to another pipeline",
@@ -210,7 +246,7 @@ def topic_owner(topic: str, snapshot: Definitions) -> str:
     body = snapshot.get(PIPELINE, pipeline)
     if body is None:
         return ""
-    stages = planned_stages(body)
+    stages = [stage_from_json(stored["plan"]) for stored in all_entries(body)]
     internal = {stage.output.topic for stage in stages if stage.output.internal}
     return pipeline if topic in internal | names.own_topics(pipeline, (stage.name for stage in stages)) else ""
 
@@ -265,7 +301,7 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     # Several queries of a pipeline may write one topic.
     results: set[str] = set()
     changes += [drop(kind, pipeline) for kind in (DESIRED, CODE) if snapshot.get(kind, pipeline) is not None]
-    for stored in body["queries"]:
+    for stored in all_entries(body):
         stage = stage_from_json(stored["plan"])
         left["topics"][names.batches_topic(pipeline, stage.name)] = stored["batches_topic_id"]
         left["topics"][names.changelog_topic(pipeline, stage.name)] = stored["changelog_topic_id"]

@@ -119,6 +119,7 @@ class Request:
     require: str = ""
     start_from: str = ""
     deterministic: bool = False
+    replaces: bool = False
 
 
 @dataclass(frozen=True)

@@ -182,10 +182,22 @@ class Inspector:
             start_from=request.start_from,
             deterministic=request.deterministic,
         )
-        if (deployed := self._deployed) is not None:
+        if (deployed := self._deployed) is not None and request.replaces:
+            script = replace(
+                script,
+                tasks=deployed.tasks,
+                queries=deployed.queries,
+                require=request.require or deployed.require,
+                start_from=request.start_from or deployed.start_from,
+                deterministic=request.deterministic or deployed.deterministic,
+            )
+        elif deployed is not None:
             require_same_code(request.pipeline, deployed.to_json(), script.to_json())
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
-        return bundle, script, Planner(request.pipeline, script, self._stored, self._settings, self._secrets)
+        planner = Planner(
+            request.pipeline, script, self._stored, self._settings, self._secrets, replaces=request.replaces
+        )
+        return bundle, script, planner
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and isinstance(arguments[0], str | os.PathLike) and arguments[1] in ("r", "rb"):

@@ -47,11 +47,22 @@ class PlannedQuery:
 
 
 class Planner:
-    """Plans the queries of one run of a script. `stored` are the stages of the queries that are already registered."""
+    """Plans the queries of one run of a script. `stored` are the stages of the queries that are already registered.
+
+    With `replaces`, those are planned anew as well, and the metastore decides whether they fit their state.
+    """
 
     def __init__(
-        self, pipeline: str, script: Script, stored: Mapping[str, Sequence[Stage]], settings: Settings, secrets: Secrets
+        self,
+        pipeline: str,
+        script: Script,
+        stored: Mapping[str, Sequence[Stage]],
+        settings: Settings,
+        secrets: Secrets,
+        *,
+        replaces: bool = False,
     ) -> None:
+        self._replaces = replaces
         self._pipeline, self._script, self._settings, self._secrets = pipeline, script, settings, secrets
         self._records = {record.name: record for record in script.queries}
         self._stages = {name: tuple(stages) for name, stages in stored.items()}
@@ -73,9 +84,6 @@ class Planner:
         _require_sink(session, writer)
         writer = _with_table_path(session, writer)
         known, stored = self._records.get(name), self._stages.get(name, ())
-        # A query stays on Spark, where its checkpoint is, even if a later release could run it.
-        if known is not None and known.engine == SPARK:
-            return PlannedQuery(known, writer, None, (), is_new=False)
         request = QueryRequest(
             self._pipeline,
             name,
@@ -87,13 +95,17 @@ class Planner:
             self._is_service_kafka,
             self._script.deterministic,
         )
+        # A query stays on Spark, where its checkpoint is, even if a later release could run it.
+        if known is not None and known.engine == SPARK:
+            record = self._record(request, known.reason, ()) if self._replaces else known
+            return PlannedQuery(record, writer, None, (), is_new=False)
         compiled = compile_query(request)
-        if known is not None:
+        if known is not None and not self._replaces:
             return PlannedQuery(known, writer, _require_same(name, compiled, stored), stored, is_new=False)
         if isinstance(compiled, RunsOnSpark):
             return PlannedQuery(self._record(request, compiled.reason, ()), writer, None, (), is_new=True)
         stages, notices = self._new_stages(request, compiled)
-        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, notices)
+        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, () if known else notices)
 
     def _name(self, writer: Writer) -> str:
         """Its `queryName`. An unnamed query is recognised by its checkpoint, or else by its position."""

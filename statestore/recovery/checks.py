@@ -159,7 +159,7 @@ def why_not(version: Version, found: Found, committed: ChangelogPosition) -> str
 
 
 def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> str:
-    """Why the local store must not be used."""
+    """Why the local store must not be used. Other code may have written it: one changelog never changes its state schema."""
     checkpoint = found.checkpoint
     if checkpoint is None or spec.store.name not in checkpoint.stores:
         return found.problem or "no local store"
@@ -167,8 +167,6 @@ def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) ->
         return f"local store was written with {checkpoint.tasks} state partitions, but the query has {spec.tasks}"
     assert found.position is not None
     known = (*found.positions, found.position)
-    if checkpoint.plan not in ("", found.position.plan):
-        return "local store was written under another plan, so its state schema may differ"
     local = checkpoint.stores[spec.store.name]
     version = Version("local store", checkpoint.batch, local, checkpoint.written_at_ms, checkpoint.digest)
     return why_not(version, found, committed) or _why_lost(version, spec, known)
@@ -187,8 +185,6 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed
         return f"snapshot was taken with {manifest.tasks} state partitions, but the query has {spec.tasks}"
     if manifest.batches_topic_id != found.batches_topic_id:
         return "snapshot belongs to another batches topic"
-    if manifest.plan != found.position.plan:
-        return "snapshot was taken under another plan, so its state schema may differ"
     if spec.store.name not in manifest.stores:
         return f"snapshot has no store {spec.store.name}"
     version = _version_of(spec, manifest)

@@ -64,7 +64,6 @@ def written(world: TaskWorld, *, snapshot: bool = False) -> None:
 
 ANOTHER: dict[str, dict[str, Any]] = {
     "local store has format version 2, but this Rollforward version reads 1": {"format": 2},
-    "local store was written under another plan, so its state schema may differ": {"plan": "another"},
     "local store was written with 8 state partitions, but the query has 1": {"tasks": 8},
     "local store is unusable: checkpoint is unreadable": {"stores": 1},
     "local store has diverged from the committed history: a different batch 1 was committed": {"digest": "0" * 16},

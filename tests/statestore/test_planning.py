@@ -91,9 +91,6 @@ def test_a_store_behind_rolls_forward_over_the_tail() -> None:
             "local store was written with 8 state partitions, but the query has 4",
             {"checkpoint": replace(at(4, 40), tasks=8)},
         ),
-        ("local store was written under another plan", {"checkpoint": replace(at(4, 40), plan="old")}),
-        # Nothing is to be replayed, and its content is of no use all the same.
-        ("local store was written under another plan", {"checkpoint": replace(at(5, 50), plan="old")}),
         (
             "local store has diverged from the committed history: a different batch 5 was committed",
             {"checkpoint": at(5, 40)},
@@ -201,7 +198,6 @@ def of(manifest_change: dict[str, Any]) -> SnapshotFound:
         ("snapshot belongs to task q-1 of other", of({"pipeline": "other"}), {}),
         ("taken with 8 state partitions, but the query has 4", of({"tasks": 8}), {}),
         ("belongs to another batches topic", of({"batches_topic_id": "old"}), {}),
-        ("state schema may differ", of({"plan": "old"}), {}),
         ("snapshot has no store s", of({"stores": {}}), {}),
         ("snapshot belongs to another changelog topic", of({"stores": {"s": ChangelogPosition("old", 40)}}), {}),
         ("snapshot is ahead: it is at batch 6, but the last committed batch is 5", snapshot(6, 60), {}),
@@ -259,7 +255,7 @@ def test_a_snapshot_of_a_batch_gone_back_to_is_not_compared_with_the_newest_one_
 
 def test_after_a_refused_snapshot_the_next_older_one_is_taken() -> None:
     broken = SnapshotFound("key 5", "file", None, "manifest is unreadable")
-    found = made(**EMPTY_DISK, snapshots=(broken, snapshot(4, 40, plan="old"), snapshot(3, 30)))
+    found = made(**EMPTY_DISK, snapshots=(broken, snapshot(4, 40, tasks=8), snapshot(3, 30, plan="earlier code")))
     assert (Way.SNAPSHOT, "key 3", 30) == (found.way, found.snapshot, found.start)
     assert 3 == len([o for o in found.ways if o.way is Way.SNAPSHOT])
 

@@ -1,0 +1,54 @@
+"""The options and the report of `deploy --replace` and `deploy --dry-run`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ops.cli.output import answer, progress, say, table
+
+if TYPE_CHECKING:
+    from pipelines.plan.replacement import QueryChange
+    from pipelines.registry import PipelineDefinition, Registry
+    from pipelines.settings import Settings
+
+Replace = Annotated[
+    bool,
+    typer.Option("--replace", help="Give a deployed pipeline this code. It keeps its offsets, topics and state."),
+]
+DryRun = Annotated[
+    bool,
+    typer.Option("--dry-run", help="Show what --replace would do to each query and store, and change nothing."),
+]
+
+
+def show_changes(changes: Sequence[QueryChange]) -> None:
+    """One row per query."""
+    rows = [
+        (each.query, each.change, ", ".join(f"{name}: {fate}" for name, fate in each.stores.items()), each.reason)
+        for each in changes
+    ]
+    if rows:
+        table(("query", "change", "stores", "reason"), rows)
+
+
+def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool) -> None:
+    """Print the changes. Raises `InvalidInput` afterwards if the replacement would be rejected."""
+    from pipelines.metastore.replacement import require_compatible
+
+    if json:
+        answer({"pipeline": pipeline, "dry_run": True, "changes": [each.to_json() for each in changes]})
+    else:
+        show_changes(changes)
+        say("Nothing was changed.")
+    require_compatible(pipeline, changes)
+
+
+def switch(settings: Settings, registry: Registry, before: PipelineDefinition) -> None:
+    """Move a pipeline that is to run to its new version."""
+    from ops.replace import switch_driver
+
+    with progress(f"Switching {before.name} to the new version") as tell:
+        switch_driver(settings, registry, before, tell)

@@ -1,0 +1,72 @@
+"""`deploy --replace`, as far as it concerns running processes. The decision is in `pipelines.metastore.replacement`.
+
+    1 store    one command gives the pipeline its new code
+    2 stop     the old driver finishes its open batch, takes a snapshot and exits
+    3 start    a new driver continues with the same stores, if the pipeline is to run
+
+Killed after 1, the old driver still stops by itself, and Dagster or a repeated command starts the new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ops import control
+from ops.environment import Progress
+from pipelines.admin.stages import log_of
+from pipelines.deploy import deployed_queries
+from pipelines.metastore.embedded import require_current
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.validate import PIPELINE
+from pipelines.plan.stage import Stage
+from pipelines.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.settings import Settings
+from statestore.errors import InvalidInput
+from statestore.failpoints import reach
+
+
+def current_body(settings: Settings, registry: Registry, pipeline: str) -> dict[str, Any]:
+    """The pipeline's definition as the log has it now; that of an empty pipeline if it is not deployed."""
+    require_current(settings)
+    with registry.engine.connect() as connection:
+        return Snapshot(connection).get(PIPELINE, pipeline) or {"sql": "", "queries": []}
+
+
+def require_finishable(settings: Settings, registry: Registry, row: PipelineDefinition, new: Sequence[Stage]) -> None:
+    """Reject new code for a script that crashed in a commit: only the code that began that batch can finish it."""
+    if control.is_running(settings, registry, row.name):
+        return
+    wanted = {stage.name: stage.fingerprint for stage in new}
+    for deployed in deployed_queries(row):
+        log = log_of(deployed, settings)
+        past = log.driver_log(uncommitted=True)
+        if past.planned is None or past.planned.batch <= past.done:
+            continue
+        positions = (log.position(task) for task in range(deployed.stage.tasks))
+        is_begun = any(position is not None and position.batch >= past.planned.batch for position in positions)
+        if is_begun and wanted.get(deployed.stage.name) != past.planned.plan:
+            raise InvalidInput(
+                "the deployed script has to finish a partly committed batch first",
+                query=deployed.stage.query,
+                batch=past.planned.batch,
+                hint=f"run `rollforward start {row.name}`, then repeat this command",
+            )
+
+
+def switch_driver(
+    settings: Settings, registry: Registry, before: PipelineDefinition, tell: Progress = lambda _step, _detail: None
+) -> int | None:
+    """2 and 3, for a pipeline that was `before`. Gives the pid of its driver, if one now runs on this machine."""
+    name, driver = before.name, registry.driver(before.name)
+    if driver is not None and control.is_alive(driver) and control.is_elsewhere(driver):
+        # It stops by itself, and is restarted on its own machine.
+        return None
+    if registry.pipeline(name).revision != before.revision:
+        reach("replace.stored")
+        tell(name, "waiting for the old driver to finish its batch")
+        control.end_driver(registry, name)
+        reach("replace.stopped")
+    if registry.pipeline(name).desired != RUNNING:
+        return None
+    return control.launch(settings, registry, name, on_progress=tell)

@@ -1,0 +1,104 @@
+"""Gives a deployed pipeline new code, and keeps its offsets, topics and state. SQL and scripts share this.
+
+A replacement is one command: it changes the pipeline's `queries` and raises its `revision`. The driver that sees the new
+revision stops after its open batch. The entries of a query that the new code lacks move to `retired`. They keep their
+topics, so that the query continues where it was if a later version has it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from pipelines.plan import Query, same_plan
+from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
+from pipelines.plan.stage import Stage, stage_from_json, stage_of
+from pipelines.resolve import resolved_as
+from pipelines.sql import Pipeline, SqlError, parse_pipeline
+from statestore.errors import InvalidInput
+
+Body = dict[str, Any]
+# Creates a stage's topics, and gives its entry.
+Create = Callable[[Stage], dict[str, str]]
+
+
+def all_entries(body: Body) -> list[dict[str, str]]:
+    """The entries of all stages that have topics, retired ones included."""
+    return [*body["queries"], *body.get("retired", ())]
+
+
+def _stages(entries: Iterable[dict[str, str]]) -> list[Stage]:
+    return [stage_from_json(entry["plan"]) for entry in entries]
+
+
+def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage] | None = None) -> list[QueryChange]:
+    """What running `wanted` instead does to each query. `stored` stands in for the body's own stages."""
+    running = {stage.query for stage in _stages(body["queries"])}
+    changes = compare(by_query(_stages(all_entries(body)) if stored is None else stored), by_query(wanted))
+    return [change for change in changes if change.change != REMOVED or change.query in running]
+
+
+def sql_changes(pipeline: str, body: Body, sql: str, default_tasks: int) -> tuple[Pipeline, list[QueryChange]]:
+    """The new statements, and what they do to each query. Raises `SqlError`."""
+    stored = {stage.name: stage for stage in _stages(all_entries(body))}
+    # State cannot move between tasks, so the `tasks` setting of today does not apply.
+    tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)
+    parsed = parse_pipeline(sql, pipeline=pipeline, default_tasks=tasks)
+    # An earlier release may have written the same expressions differently. Compare with today's plan of its statements.
+    with suppress(SqlError):
+        for again in parse_pipeline(body["sql"], pipeline=pipeline, default_tasks=tasks).queries if body["sql"] else ():
+            old, new = stored.get(again.name), _as_deployed(again, stored)
+            if old is not None and _is_same_query(new, old):
+                stored[old.name] = new
+    wanted = [_as_deployed(plan, stored) for plan in parsed.queries]
+    return parsed, stage_changes(body, wanted, stored=list(stored.values()))
+
+
+def _as_deployed(plan: Query | Stage, stored: dict[str, Stage]) -> Stage:
+    old = stored[plan.name].definition if plan.name in stored else None
+    return stage_of(resolved_as(plan, old) if isinstance(plan, Query) and isinstance(old, Query) else plan)
+
+
+def _is_same_query(new: Stage, old: Stage) -> bool:
+    planned, deployed = new.definition, old.definition
+    return isinstance(planned, Query) and isinstance(deployed, Query) and same_plan(planned, deployed)
+
+
+def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:
+    """Raises `InvalidInput` if a query would need a rebuild."""
+    rejected = [change for change in changes if change.change == INCOMPATIBLE]
+    if rejected:
+        raise InvalidInput(
+            "the new version cannot continue with the deployed state",
+            pipeline=pipeline,
+            reason="; ".join(f"{change.query}: {change.reason}" for change in rejected),
+            hint=f"to rebuild, run `rollforward stop {pipeline} && rollforward drop {pipeline}` and deploy again; "
+            "or give the changed query a new name",
+        )
+
+
+def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], create: Create) -> Body:
+    """The body with these queries changed, added or retired, and the others as they are. Raises as `require_compatible`."""
+    require_compatible(pipeline, changes)
+    entries = all_entries(body)
+    known = {stage.name: (stage, entry) for stage, entry in zip(_stages(entries), entries, strict=True)}
+    touched = {change.query for change in changes}
+    queries = [entry for stage, entry in known.values() if entry in body["queries"] and stage.query not in touched]
+    for change in changes:
+        for stage in () if change.change == REMOVED else change.stages:
+            if change.change == ADDED:
+                # In a clone, this query is no copy.
+                queries.append({**create(stage), **({"origin": ""} if body.get("origin") else {})})
+            else:
+                entry = known[stage.name][1]
+                queries.append(entry if change.change == UNCHANGED else {**entry, "plan": stage.text})
+    running = {stage.name for stage in _stages(queries)}
+    retired = [entry for name, (_, entry) in known.items() if name not in running]
+    rest = {name: value for name, value in body.items() if name != "retired"}
+    return {**rest, "queries": queries, **({"retired": retired} if retired else {})}
+
+
+def next_revision(body: Body) -> Body:
+    """The body as the pipeline's next version."""
+    return {**body, "revision": body.get("revision", 1) + 1}
