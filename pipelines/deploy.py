@@ -12,6 +12,7 @@ from pathlib import Path
 
 from pipelines import names
 from pipelines.plan import Query
+from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
@@ -33,6 +34,7 @@ CHANGELOG_SETTINGS = compacted()
 DEAD_LETTER_SETTINGS = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 # The driver trims an internal topic, which frees whole segments. A row is never split over records.
 INTERNAL_SETTINGS = {**DEAD_LETTER_SETTINGS, "segment.bytes": str(128 * 1024 * 1024)}
+_SINK_TOMBSTONES_MS = 30 * 24 * 3600 * 1000
 _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 
 
@@ -149,6 +151,7 @@ class KafkaWorld:
 
     def __init__(self, settings: Settings) -> None:
         self.default_tasks = settings.tasks
+        self._settings = settings
         self._config = settings.kafka_config()
         self._replication = settings.replication_factor
         self._admin = Admin(self._config)
@@ -176,6 +179,15 @@ class KafkaWorld:
         settings = {**EVENT_TIMES, **({} if retention_ms is None else {"retention.ms": str(retention_ms)})}
         self._admin.create(topic, partitions=partitions, settings=settings, replication=replicas or self._replication)
 
+    def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
+        """Create or check the tables of external sinks. Raises `InvalidConfig`."""
+        # It imports the engine, which most commands do not need.
+        from pipelines.delivery.sql.runner import prepare_sink
+
+        for plan in filter(None, map(sink_plan, sinks)):
+            prepare_sink(plan, self._settings)
+        return sinks
+
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
         found = self._admin.describe([topic]).get(topic)
@@ -192,6 +204,8 @@ class KafkaWorld:
         self._require_unused([changelog, batches], pipeline)
         if isinstance(stage.definition, Query):
             stage = stage_of(resolved(stage.definition, self._admin))
+        if (sink := sink_plan(stage)) is not None and sink.is_table:
+            self._keep_tombstones(sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
         size = record_size([each.topic for each in stage.inputs], self._admin)
         wanted = {
@@ -212,6 +226,11 @@ class KafkaWorld:
         if stage.output.internal:
             ids["internal_topic_id"] = made[stage.output.topic].topic_id
         return {"plan": stage.text, **ids}
+
+    def _keep_tombstones(self, topic: str) -> None:
+        """A sink that is behind would miss the deletions that compaction has removed."""
+        if int(self._admin.configs(topic).get("delete.retention.ms", "0")) < _SINK_TOMBSTONES_MS:
+            self._admin.configure(topic, {"delete.retention.ms": str(_SINK_TOMBSTONES_MS)})
 
     def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
         """The partitions and settings of the stage's output topic, if it is to be created."""

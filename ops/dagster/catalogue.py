@@ -123,7 +123,7 @@ def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], d
         deps=[*drawn[key], outline.keys.job],
         description="\n\n".join(paragraphs),
         group_name=pipeline.name,
-        kinds={"kafka" if result.topic else "spark", language},
+        kinds={"kafka" if result.topic else "spark" if language == "python" else "table", language},
         code_version=result.version,
         metadata={
             "SQL" if language == "sql" else "code": program_metadata(result.program),

@@ -41,7 +41,7 @@ class Deployed:
         """What its assets are made from."""
         if self.script is not None:
             return script_outline(self.name, self.script, self.stages)
-        return sql_outline(self.name, self.sql, self.queries)
+        return sql_outline(self.name, self.sql, self.queries, self.stages)
 
 
 @dataclass(frozen=True)

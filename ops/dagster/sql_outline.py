@@ -7,16 +7,40 @@ from collections.abc import Mapping, Sequence
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
 from pipelines import names
+from pipelines.delivery.sql.target import columns_of
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
+from pipelines.plan.sink import SinkPlan, sink_plan
+from pipelines.plan.stage import Stage
 
 _QUOTED = re.compile(r"`([^`]*)`")
 # The type of an expression that only Spark knows.
 _COMPUTED = "computed"
 
 
-def sql_outline(pipeline: str, sql: str, queries: Sequence[Query]) -> Outline:
-    """One result for each query."""
-    return Outline(pipeline, Program("sql", sql), tuple(_result(pipeline, query) for query in queries))
+def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Sequence[Stage] = ()) -> Outline:
+    """One result for each query, and one for each external sink among the stages."""
+    results = [_result(pipeline, query) for query in queries]
+    writers = {result.topic: result for result in reversed(results)}
+    results += [_sink(stage, plan, writers[plan.source.topic]) for stage in stages if (plan := sink_plan(stage))]
+    return Outline(pipeline, Program("sql", sql), tuple(results))
+
+
+def _sink(stage: Stage, plan: SinkPlan, upstream: Result) -> Result:
+    how = "rows are upserted by key, and tombstones delete" if plan.is_table else "each row is appended once"
+    return Result(
+        name=stage.name,
+        is_table=plan.is_table,
+        topic="",
+        sources=(Source(plan.source.topic),),
+        stores=(),
+        columns=tuple(Column(each.name, each.type.sql, "key" if each.key else "") for each in columns_of(plan)),
+        program=upstream.program,
+        version=stage.fingerprint[:12],
+        tasks=stage.tasks,
+        rows=Rows.UNKNOWN,
+        details={"runs on": "the driver", "state": "none", "sink": plan.target, "guarantee": f"exactly-once: {how}"},
+        sink=plan.target,
+    )
 
 
 def _result(pipeline: str, query: Query) -> Result:

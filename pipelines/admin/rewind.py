@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
 from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
 from pipelines.plan import ON_COMMIT, Query
+from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
@@ -59,7 +60,9 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
     chains = deployed_chains(row)
     if not chains:
         raise InvalidInput("pipeline has no query that keeps its state in Rollforward's stores", pipeline=row.name)
-    found = [stages[0] for name, stages in chains.items() if query in (None, name)]
+    # A SQL sink follows its query's results, those of a reset or a rewind too. It is meant only by its name.
+    firsts = {name: stages[0] for name, stages in chains.items()}
+    found = [first for name, first in firsts.items() if query == name or (not query and first.stage.kind != SQL_SINK)]
     known = ", ".join(chains)
     if not found:
         raise InvalidInput("pipeline has no such query", query=query, queries=known)
@@ -196,7 +199,8 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
         f"{row.name}.{other.stage.query}"
         for row in registry.pipelines()
         for other in deployed_queries(row)
-        if any(source.topic == deployed.stage.output.topic for source in other.stage.inputs)
+        if other.stage.kind != SQL_SINK
+        and any(source.topic == deployed.stage.output.topic for source in other.stage.inputs)
     ]
     if readers:
         raise InvalidInput(

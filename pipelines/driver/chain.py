@@ -158,6 +158,15 @@ class Chain:
         """Run batches in the query's thread: for ever, or with `until_end` over the records that exist now."""
         self._spawn(partial(self._follow, self._goal(until_end)))
 
+    def resume_and_start(self, *, until_end: bool) -> None:
+        """`resume` and `start`, both in the query's thread: a sink may be unavailable for a long time."""
+
+        def work() -> None:
+            self._resume()
+            self._follow(self._goal(until_end))
+
+        self._spawn(work)
+
     def _goal(self, until_end: bool) -> dict[int, int] | None:
         self._first.take_in()
         ends = self._stable_ends()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from pipelines.delivery.sql.runner import SqlSinkRunner
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine.runners import Runner, runner_of
+from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
 from pipelines.spark.session import SparkStart
@@ -23,4 +25,6 @@ class Services:
 
     def runner_of(self, stage: Stage) -> Runner:
         """The stage's runner, with the `on_error` setting where the plan leaves it open."""
+        if stage.kind == SQL_SINK:
+            return SqlSinkRunner(stage, self.settings)
         return runner_of(replace(stage, on_error=stage.on_error or self.settings.on_error))

@@ -24,7 +24,7 @@ from pipelines.deploy import (
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
 from pipelines.plan import Query, same_plan
-from pipelines.plan.stage import stage_of
+from pipelines.plan.stage import Stage, stage_of
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import resolved_as, result_settings
 from pipelines.settings import Settings
@@ -155,7 +155,8 @@ class _Look:
                 hint="it keeps running with its deployed plan; to change it, deploy corrected SQL under another name",
             )
             return
-        now = {query.name: query for query in parsed.queries}
+        now: dict[str, Query | Stage] = {query.name: query for query in parsed.queries}
+        now |= {sink.name: sink for sink in parsed.sinks}
         for deployed in queries:
             found, old = now.get(deployed.stage.name), deployed.sql
             if isinstance(found, Query) and old is not None:

@@ -55,8 +55,9 @@ class SnapshotCatalogue:
         The id is the pipeline's name, and for a pipeline of several queries `PIPELINE.QUERY`; upper case.
         """
         for pipeline, body in self.snapshot.all(PIPELINE).items():
-            for query in planned_queries(body):
-                name = pipeline if len(body["queries"]) == 1 else f"{pipeline}.{query.name}"
+            queries = planned_queries(body)
+            for query in queries:
+                name = pipeline if len(queries) == 1 else f"{pipeline}.{query.name}"
                 yield name.upper(), pipeline, query
 
     def users(self, relation: Relation) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -74,6 +74,10 @@ class EveryTopic:
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
     ) -> None:
         """It exists."""
+
+    def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
+        """A test writes no external sink."""
+        return ()
 
     def topic_id(self, topic: str) -> str:
         """Its name will do."""

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from pipelines import names
 from pipelines.plan import Query, Source
+from pipelines.plan.sink import sink_plan
+from pipelines.plan.stage import Stage
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, locate, nearest, reject
 from pipelines.sql.limits import QUERIES_MAX, planning_budget
@@ -20,6 +22,7 @@ from pipelines.sql.planner.defaults import defaulted
 from pipelines.sql.planner.named_types import OWN, with_types
 from pipelines.sql.planner.query import Planned, plan_create, plan_insert, plan_name
 from pipelines.sql.planner.session_settings import apply_setting
+from pipelines.sql.planner.sinks import plan_sink
 from pipelines.sql.types import CASE_HINT, named_type
 
 TOPIC_LENGTH_MAX = 249
@@ -41,6 +44,7 @@ class Pipeline:
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
     relations: tuple[Relation, ...] = ()
+    sinks: tuple[Stage, ...] = ()
 
 
 def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
@@ -80,6 +84,7 @@ class _Reader:
         self.sources: list[Source] = []
         self.queries: list[Query] = []
         self.places: list[int] = []
+        self.sinks: list[tuple[Stage, int]] = []
         self.types: dict[str, str] = {}
         self.settings: dict[str, str] = {}
 
@@ -94,13 +99,14 @@ class _Reader:
                 "add a CREATE STREAM or CREATE TABLE ... AS SELECT statement",
             )
         self._check_own_topics()
+        self._check_sinks()
         relations = tuple(filter(None, map(self.relations.find, self.relations.names())))
         return Pipeline(
             self.pipeline,
             tuple(self.sources),
             tuple(self.queries),
-            tuple(dict.fromkeys(self.notices)),
             relations=relations,
+            sinks=tuple(stage for stage, _ in self.sinks),
         )
 
     def _statement(self, cursor: Cursor) -> None:
@@ -157,6 +163,8 @@ class _Reader:
         self._check_topic(planned.query, name.at)
         self._query(planned, name.at)
         self.relations.add(planned.relation)
+        if sink := plan_sink(statement, query_name, planned.relation):
+            self.sinks.append((sink, name.at))
 
     def _query(self, planned: Planned, at: int) -> None:
         if len(self.queries) == QUERIES_MAX:
@@ -192,9 +200,24 @@ class _Reader:
         if topic in (source.topic for source in self.sources):
             raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is an input of this pipeline", TOPIC_HINT)
 
+    def _check_sinks(self) -> None:
+        """A sink is a query of its own, and the only writer of its table."""
+        queries, targets = {query.name for query in self.queries}, set()
+        for stage, at in self.sinks:
+            plan = sink_plan(stage)
+            assert plan is not None
+            if stage.name in queries:
+                message = f"the sink's query is named {stage.name}, and so is another query"
+                raise reject(Code.ALREADY_EXISTS, at, message, "rename one of the two")
+            if plan.target in targets:
+                message = f"two queries write to {plan.target}"
+                raise reject(Code.CONFLICTING_PROPERTIES, at, message, "choose another table with SINK_TABLE")
+            targets.add(plan.target)
+
     def _check_own_topics(self) -> None:
         """When all queries are known: a result among the state of any of them would be read as state."""
-        own = names.own_topics(self.pipeline, (query.name for query in self.queries))
+        stages = [query.name for query in self.queries] + [stage.name for stage, _ in self.sinks]
+        own = names.own_topics(self.pipeline, stages)
         for query, at in zip(self.queries, self.places, strict=True):
             if query.output_topic in own:
                 raise reject(

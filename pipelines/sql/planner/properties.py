@@ -17,6 +17,7 @@ FORMAT_PROPERTIES = ("FORMAT", "KEY_FORMAT", "VALUE_FORMAT", "KEY_DELIMITER", "V
 TIME_PROPERTIES = ("TIMESTAMP", "TIMESTAMP_FORMAT")
 RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", "REPLICAS", "RETENTION_MS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
 SOURCE_PROPERTIES = (*RESULT_PROPERTIES, "WINDOW_TYPE", "WINDOW_SIZE")
+SINK_PROPERTIES = ("SINK", "SINK_TABLE", "SINK_INTERVAL")
 QUERY_PROPERTIES = (*RESULT_PROPERTIES, "EMIT", "ON_ERROR", "ON_LATE", "MAX_FUTURE_TIME", "AUTO_OFFSET_RESET")
 INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR", "AUTO_OFFSET_RESET")
 WINDOW_TYPES = ("SESSION", "HOPPING", "TUMBLING")
@@ -178,12 +179,13 @@ def read_window(properties: Properties) -> tuple[str, int]:
             f"WINDOW_TYPE {kind} needs WINDOW_SIZE",
             "add the size the topic was written with, such as window_size='1 HOUR'",
         )
-    if (size_ms := _duration_ms("WINDOW_SIZE", *size)) < 1:
+    if (size_ms := duration_ms("WINDOW_SIZE", *size)) < 1:
         raise reject(Code.INVALID_WINDOW, size[1], "WINDOW_SIZE must be at least 1 millisecond")
     return kind.lower(), size_ms
 
 
-def _duration_ms(name: str, text: str, at: int) -> int:
+def duration_ms(name: str, text: str, at: int) -> int:
+    """The value of the property `name`, such as '5 MINUTES'."""
     words = text.split()
     unit = words[-1].upper().removesuffix("S") if words else ""
     if len(words) != 2 or not (words[0].isascii() and words[0].isdigit()) or unit not in UNITS_MS:
@@ -202,7 +204,7 @@ def read_lateness(properties: Properties, *, windowed: bool) -> tuple[str, int |
     if not windowed:
         return "", None
     bound = text_property(properties, "MAX_FUTURE_TIME")
-    bound_ms = None if bound is None else _duration_ms("MAX_FUTURE_TIME", *bound)
+    bound_ms = None if bound is None else duration_ms("MAX_FUTURE_TIME", *bound)
     return _one_of(properties, "ON_LATE", ON_LATES) or ON_LATES[0], bound_ms
 
 

@@ -1,0 +1,49 @@
+"""WITH (SINK = ...): the external sink of a stream or table."""
+
+from __future__ import annotations
+
+import re
+
+from pipelines.plan.sink import SinkPlan, sink_stage
+from pipelines.plan.stage import Stage
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.parser.tree import TABLE, CreateAs
+from pipelines.sql.planner.catalog import Relation
+from pipelines.sql.planner.properties import (
+    QUERY_PROPERTIES,
+    SINK_PROPERTIES,
+    check_properties,
+    duration_ms,
+    read_on_error,
+    text_property,
+)
+from pipelines.sql.types import parse_type
+
+_SINK_NAME = re.compile(r"[A-Za-z0-9_]{1,100}")
+_TABLE_LENGTH_MAX = 200
+
+
+def plan_sink(statement: CreateAs, query: str, relation: Relation) -> Stage | None:
+    """The stage that delivers the relation, which the query of that name fills. None if it names no sink."""
+    properties = check_properties(statement.properties, QUERY_PROPERTIES)
+    sink, table, interval = (text_property(properties, name) for name in SINK_PROPERTIES)
+    if sink is None:
+        if given := next((name for name in SINK_PROPERTIES if name in properties), None):
+            raise reject(Code.MISSING_PROPERTY, properties[given].at, f"{given} needs SINK", "add sink='...' to WITH")
+        return None
+    if not _SINK_NAME.fullmatch(sink[0]):
+        # Not repeated: it may be a URL with a password.
+        hint = "put the address in the sinks setting, and give its name here"
+        raise reject(Code.INVALID_PROPERTY, sink[1], "SINK must be a name of letters, digits and _", hint)
+    if table is not None and not (0 < len(table[0]) <= _TABLE_LENGTH_MAX and table[0].isprintable()):
+        message = f"SINK_TABLE must have 1 to {_TABLE_LENGTH_MAX} printable characters"
+        raise reject(Code.INVALID_PROPERTY, table[1], message)
+    is_table = relation.kind == TABLE
+    for column in relation.source.columns:
+        if is_table and column.key and parse_type(column.type).is_nested:
+            message = f"a table with a sink cannot have the nested key column {column.name}"
+            raise reject(Code.INVALID_KEY, sink[1], message, "group by its fields instead")
+    plan = SinkPlan(sink[0].lower(), query if table is None else table[0], relation.source, is_table)
+    interval_s = None if interval is None else duration_ms("SINK_INTERVAL", *interval) / 1000
+    return sink_stage(query, plan, on_error=read_on_error(properties), interval_s=interval_s)
