@@ -31,7 +31,8 @@ from statestore.kafka.admin import Admin
 _SERVERS = "kafka.bootstrap.servers"
 _SECURITY = ("kafka.security.", "kafka.sasl.", "kafka.ssl.")
 _NAME_LENGTH_MAX = 60
-_CALLBACKS = ("foreach", "foreachBatch")
+# Spark has no data source for these.
+_BUILT_IN_SINKS = ("foreach", "foreachbatch", "memory")
 
 
 @dataclass(frozen=True)
@@ -279,7 +280,7 @@ def _max_records(options: Sequence[Mapping[str, str]]) -> int:
 
 def _require_sink(session: SparkSession, writer: Writer) -> None:
     """Spark would say only at the first start that it lacks the sink's jar."""
-    if writer.format in _CALLBACKS or writer.table is not None:
+    if writer.format.lower() in _BUILT_IN_SINKS or writer.table is not None:
         return
     java: Any = session._jvm
     state = session._jsparkSession.sessionState()

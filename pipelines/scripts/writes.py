@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-import structlog
-
 from pipelines.driver.reporter import Reports
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query
 from pipelines.scripts.definition import Script
 from pipelines.settings import Settings
 
-log = structlog.get_logger()
 # A function may write to a new folder in every batch, and each report is a command in the log.
 _REPORTS_MAX = 20
 
@@ -34,7 +31,6 @@ class WriteReports:
         if writes.get(write[:2]) == write or self._counts.get(query, 0) >= _REPORTS_MAX:
             return
         writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
-        log.info("foreachBatch writes", query=query, **seen)
         script = {**self._script.to_json(), "queries": [{"name": query, "writes": list(map(list, writes.values()))}]}
         self._reports.put(partial(execute, add_query(self._pipeline, Job(script, ())), self._settings))
 
