@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from pipelines.engine.sql.aggregation import AggregationParts
 from pipelines.formats.encode import key_encoder
 from pipelines.operators.windows import store_keys
 from pipelines.plan import EVERY_RECORD, GroupKey
@@ -73,6 +74,20 @@ def test_every_result_is_the_models(seed, tasks):
     assert every.entries == on_commit.entries
     assert {PREFIX + id_.encode() for id_ in counted} | set(expected) == set(every.entries)
     assert [] == every.letters
+
+
+@pytest.mark.parametrize("having", ["", "HAVING COUNT(*) > 1"])
+@pytest.mark.parametrize("seed", range(3))
+def test_net_changes_give_the_results_and_times_of_all_changes(seed, having, monkeypatch):
+    sql = (SQL % having).replace("COLLECT_LIST(x)", "AVG(x)")
+    netting = SqlRun(sql, 3)
+    monkeypatch.setattr(AggregationParts, "why_not_combined", "a test")
+    plain, r = SqlRun(sql, 3), random.Random(seed)
+    for number, size in enumerate((40, 3, 40, 12)):
+        batch = records(changes(seed + 10 * number)[:size], 0)
+        batch = [replace(each, time_ms=r.randint(1, 99) * 3**number, partition=int(each.key) % 2) for each in batch]
+        assert set(plain.messages(batch)) == set(netting.messages(batch))
+    assert plain.entries.keys() == netting.entries.keys()
 
 
 def test_having_sees_whole_changes_only():

@@ -72,8 +72,6 @@ class AggregationParts:
     @property
     def why_not_combined(self) -> str:
         """Why every record has to cross the shuffle; empty if none has."""
-        if self.query.changelog:
-            return "a table's row may change a group in any task"
         if self.query.emission == EVERY_RECORD:
             return "every record has a result"
         ordered = [each.call.function.upper() for each in self.aggregation.aggregators if not each.commutative]
@@ -81,7 +79,8 @@ class AggregationParts:
 
     def branch(self, merging: Aggregation | None = None) -> Branch:
         """From the source to the rows of `operators/aggregate/keying.py`."""
-        keying = Keying(self.query, self.aggregation, self._stored_keys, self.carried, self._arguments, merging)
+        nets = self.query.changelog and not self.why_not_combined
+        keying = Keying(self.query, self.aggregation, self._stored_keys, self.carried, self._arguments, merging, nets)
         return self._source.branch(self.before, ArrowSegment(keying, pa.schema([(KEY, pa.binary())])))
 
     def after(self, updates: pa.Schema, *, always_deletes: bool = False) -> tuple[Segment, ArrowSegment]:
@@ -130,12 +129,15 @@ class AggregationParts:
             return Program((self.branch(merging),), Routing.KEY, steps)
 
         found, why_not = program(None), self.why_not_combined
-        if not why_not:
+        combining = "Arrow, before the shuffle"
+        if self.query.changelog:
+            combining = "Arrow: each row's net change goes to every task"
+        elif not why_not:
             found = replace(program(self.aggregation.for_merging()), fallback=found)
         steps = (
             ("decode", "Arrow"),
             ("filter, keys and arguments", how(self.before)),
-            ("partial aggregation", f"none: {why_not}" if why_not else "Arrow, before the shuffle"),
+            ("partial aggregation", f"none: {why_not}" if why_not else combining),
             ("aggregate", "Arrow, in each key's task"),
             ("having and select", how(select)),
             ("encode", "Arrow"),

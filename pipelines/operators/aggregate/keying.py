@@ -4,6 +4,7 @@ It yields batches of one source partition each, of one of these kinds:
 
     records    key, task, time, order, source position, key columns, and each aggregate's value
     combined   the same with partial states in place of values, for rows of one key that fall into the same windows
+    steps      for a table, those of `retractions.netted`
     bad rows   task, source position, reason and, if known, the dead letter
 
 A bad row goes to its source partition modulo the number of tasks, whatever its reason.
@@ -24,6 +25,7 @@ from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.aggregate.base import RECORD_ERRORS, Rows
 from pipelines.operators.aggregate.groups import Groups, Ints, flags
 from pipelines.operators.aggregate.order import ORDER, PartitionTime, sequence_of
+from pipelines.operators.aggregate.retractions import netted
 from pipelines.operators.base import BatchTime, NeedsFallback
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TASK, TIME
 from pipelines.operators.dead_letters import NO_KEY
@@ -66,6 +68,7 @@ class Keying:
     carried: the key columns that are needed after the shuffle.
     arguments: the input column of each aggregate; empty if it has no argument.
     merging: the aggregation for partial states; None to send records.
+    nets: whether a table's changes are reduced to their net effect.
     """
 
     query: Query
@@ -74,6 +77,7 @@ class Keying:
     carried: tuple[str, ...]
     arguments: tuple[str, ...]
     merging: Aggregation | None = None
+    nets: bool = False
 
     def __call__(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
         reader = _Reader()
@@ -133,12 +137,17 @@ class Keying:
         self, rows: pa.RecordBatch, keys: pa.BinaryArray, partition: int, reader: _Reader
     ) -> Iterator[pa.RecordBatch]:
         """A table's row goes to every task, since any may hold its old group. Only its new group's task gets the key."""
-        count = len(rows)
-        columns = self._record_columns(rows, self._order(rows, np.zeros(count, np.int32), partition, reader))
+        order = self._order(rows, np.zeros(len(rows), np.int32), partition, reader)
+        changes = pa.record_batch({KEY: keys, ROW: rows[ROW], **self._record_columns(rows, order)})
+        if self.nets:
+            changes, steps = netted(changes)
+            keys = changes[KEY]
+            if len(steps):
+                yield steps
         owners = np.where(flags(keys.is_valid()), tasks_of(keys.fill_null(b""), self.query.tasks), -1)
         for task in range(self.query.tasks):
-            mine = pc.if_else(pa.array(owners == task), keys, None)
-            yield pa.record_batch({KEY: mine, TASK: np.full(count, task, np.int32), ROW: rows[ROW], **columns})
+            mine = changes.set_column(0, KEY, pc.if_else(pa.array(owners == task), keys, None))
+            yield mine.append_column(TASK, pa.array(np.full(len(mine), task, np.int32)))
 
     def _combined(
         self, merging: Aggregation, rows: pa.RecordBatch, keys: pa.BinaryArray, partition: int, reader: _Reader

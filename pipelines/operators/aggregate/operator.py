@@ -19,7 +19,7 @@ from pipelines.operators.aggregate.base import RECORD_ERRORS
 from pipelines.operators.aggregate.failures import KeysFailed, failing_records
 from pipelines.operators.aggregate.keying import RECORDS
 from pipelines.operators.aggregate.order import ORDER, in_record_order
-from pipelines.operators.aggregate.retractions import RowChanges
+from pipelines.operators.aggregate.retractions import UNDONE, RowChanges
 from pipelines.operators.aggregate.update import FIRST_WINDOW, WINDOWS, Updater
 from pipelines.operators.aggregate.updates import RECORDS as RESULT_RECORDS
 from pipelines.operators.base import BatchTime, Inputs, NeedsFallback, TaskContext
@@ -75,12 +75,14 @@ class AggregateOperator:
 
     def compute(self, inputs: Inputs, context: TaskContext) -> Computed:
         """Aggregate the rows. Dead letters, stream time and the count of late rows go to the context at once."""
-        bad, batches = BadRows(self.query.source.topic, context), []
+        bad = BadRows(self.query.source.topic, context)
+        batches: list[pa.RecordBatch] = []
+        steps: list[pa.RecordBatch] = []
         for _, rows in inputs:
             if ERROR in rows.schema.names:
                 bad.add(rows)
             else:
-                batches.append(rows)
+                (steps if UNDONE in rows.schema.names else batches).append(rows)
         computed = Computed(Overlay(context.primary))
         if batches:
             rows = pa.concat_batches(batches) if self.is_combined else in_record_order(batches)
@@ -90,7 +92,11 @@ class AggregateOperator:
                 rows = self._in_open_windows(self.query.window, rows, bad, context)
             if self.query.in_record_order:
                 context.stream_time_ms = max(context.stream_time_ms, newest_ms)
-            computed = self._without_failures(rows, bad, context)
+            if self.changes is None:
+                computed = self._without_failures(rows, bad, context)
+            else:
+                # A table's record also changes its old group in another task, so only the driver can leave it out.
+                computed = self._attempt(self.changes.steps(rows, computed.state, steps), computed.state, context)
         bad.stage()
         return computed
 
@@ -119,8 +125,7 @@ class AggregateOperator:
         except RECORD_ERRORS as error:
             if self.is_combined:
                 raise NeedsFallback(f"aggregation of combined records failed: {error}") from error
-            # A table's record also changes its old group in another task, so only the driver can leave it out.
-            if self.stops or self.changes is not None:
+            if self.stops:
                 raise
             failing = failing_records(rows, context.primary, lambda some, state: self._attempt(some, state, context))
             if not failing:
@@ -131,8 +136,6 @@ class AggregateOperator:
         return self._attempt(rows.filter(kept), Overlay(context.primary), context)
 
     def _attempt(self, rows: pa.RecordBatch, state: Overlay, context: TaskContext) -> Computed:
-        if self.changes is not None:
-            rows = self.changes.steps(rows, state)
         if not len(rows):
             return Computed(state)
         found = self.updater.update(rows, state, context.time.processing_ms)

@@ -6,15 +6,20 @@ the row's own key as a local key. As in Kafka Streams (KIP-904), a row that stay
     row k: a=1 → a=2 in group g     g: -1, then +2, one result
     row k: group g → group h        g: -1, a result      h: +2, a result
     row k: deleted                  g: -1, a result
+
+Any task may hold a row's old group, so every change goes to every task. Where order cannot matter, the reading worker
+first reduces the changes of a row to their net effect.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.operators.aggregate.groups import Groups, flags, valid
+from pipelines.operators.aggregate.groups import Bools, Groups, Ints, flags, valid
 from pipelines.operators.aggregate.state_codec import StateCodec, record_times
 from pipelines.operators.columns import KEY, ROW, TIME
 from pipelines.operators.stores import RawState
@@ -22,6 +27,36 @@ from statestore.layouts.local import local_keys
 
 # Whether a step retracts, and whether it is the first half of a change within one group.
 UNDONE, HALF = "__undone", "__half"
+# Of a net change: the time of the first change, which is when the row's stored version was replaced.
+_FIRST_TIME = "__first_time"
+
+
+def netted(rows: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+    """The last change of each row among one partition's changes, and steps in place of the others.
+
+    A version that is replaced here is added and then retracted. That leaves only its group's existence and time, so one
+    such pair of steps per group stands for all.
+    """
+    by_row, times = Groups.of(rows[ROW]), rows[TIME].to_numpy()
+    if by_row.count == len(rows):
+        return rows.append_column(_FIRST_TIME, rows[TIME]), rows.slice(0, 0)
+    runs = by_row.runs
+    is_last = np.zeros(len(rows), np.bool_)
+    is_last[by_row.lasts] = True
+    first_times = times[runs.sources[runs.heads + 1] - runs.count][by_row.ids[is_last]]
+    replaced = np.flatnonzero(~is_last & valid(rows[KEY]))
+    replaced_at = times[runs.sources[runs.slots[replaced] + 1] - runs.count]
+    groups = Groups.of(rows[KEY].take(replaced))
+    newest = groups.reduce(np.maximum, np.maximum(times[replaced], replaced_at), -1)
+    pairs = rows.drop_columns([ROW, TIME]).take(np.repeat(replaced[groups.lasts], 2))
+    steps = _as_steps(pairs, np.repeat(newest, 2), np.tile([False, True], groups.count), np.zeros(len(pairs), np.bool_))
+    return rows.filter(is_last).append_column(_FIRST_TIME, pa.array(first_times)), steps
+
+
+def _as_steps(rows: pa.RecordBatch, times: Ints, undone: Bools, half: Bools) -> pa.RecordBatch:
+    for name, column in ((TIME, times), (UNDONE, undone), (HALF, half)):
+        rows = rows.append_column(name, pa.array(column))
+    return rows
 
 
 class RowChanges:
@@ -31,10 +66,11 @@ class RowChanges:
         self._schema = schema
         self._codec = StateCodec(schema.types)
 
-    def steps(self, rows: pa.RecordBatch, state: RawState) -> pa.RecordBatch:
+    def steps(self, rows: pa.RecordBatch, state: RawState, more: Sequence[pa.RecordBatch] = ()) -> pa.RecordBatch:
         """The steps for a task's rows in record order, whose `KEY` is null where they count for nothing here.
 
         They have the columns of `schema`, `TIME`, `UNDONE` and `HALF`. The rows' new entries go to `state`.
+        `more` are steps from `netted`, to be appended.
         """
         groups = Groups.of(rows[ROW])
         names = local_keys(rows[ROW].take(groups.lasts))
@@ -49,9 +85,11 @@ class RowChanges:
         steps = both.take(np.where(undone, before[at], groups.count + at))
         half = np.zeros(len(steps), np.bool_)
         half[:-1] = (at[1:] == at[:-1]) & flags(pc.equal(steps[KEY][1:], steps[KEY][:-1]))
-        for name, column in ((TIME, rows[TIME].take(at)), (UNDONE, pa.array(undone)), (HALF, pa.array(half))):
-            steps = steps.append_column(name, column)
-        return steps
+        times = rows[TIME].to_numpy()[at]
+        if _FIRST_TIME in rows.schema.names:
+            times = np.where(undone, rows[_FIRST_TIME].to_numpy()[at], times)
+        steps = _as_steps(steps, times, undone, half)
+        return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
     def _store(
         self, new: pa.RecordBatch, times: pa.Array, groups: Groups, names: pa.Array, stored: pa.Array, state: RawState
