@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 
 import structlog
 
+from pipelines.driver.user_errors import user_error, user_frames
 from pipelines.engine.record_size import ResultTooLarge
 from statestore.errors import InvalidInput, RollforwardError, text_of
 from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slot_label
@@ -42,6 +43,8 @@ _JAVA = (
     "java.time.",
 )
 _PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
+# How Spark wraps what a function in the JVM raises, such as an ML model's.
+_JVM_FUNCTION = "[FAILED_EXECUTE_UDF]"
 _TOO_LARGE = f"{ResultTooLarge.__module__}.{ResultTooLarge.__qualname__}: "
 _PYTHON = ("pyarrow.lib.Arrow", "ValueError", "TypeError", "KeyError", "OverflowError", "ArithmeticError", "decimal.")
 # What a worker fails of that has no memory left, or is to end.
@@ -50,12 +53,15 @@ _PYTHON_MORE = ("RecursionError", "UnicodeDecodeError", "UnicodeEncodeError", "I
 
 
 def data_error(error: BaseException) -> str | None:
-    """What an expression, the decoder or a result that is too large has raised; None for every other failure of a job."""
+    """What an expression, user code, the decoder or a result that is too large has raised; None for any other failure."""
     cause = getattr(error, "_origin", None) or getattr(error, "java_exception", None)
     while cause is not None:
         kind, text = str(cause.getClass().getName()), str(cause.getMessage())
         if kind == _PYTHON_WORKER:
-            return _python_error(text)
+            return user_error(text) if user_frames(text) else _python_error(text)
+        if text.startswith(_JVM_FUNCTION) and (inner := cause.getCause()) is not None:
+            is_error = str(inner.getClass().getName()).endswith("Error")
+            return None if is_error else f"user code failed: {_first_line(str(inner.toString()))}"
         if (kind.startswith(_SPARK_PREFIX) and kind not in _NOT_DATA) or kind.startswith(_JAVA):
             return f"{_FAILED}{_first_line(text)}"
         cause = cause.getCause()
