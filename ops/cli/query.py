@@ -17,7 +17,11 @@ from statestore.store import Isolation
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    import pyarrow as pa
+
     from pipelines.deploy import DeployedQuery
+    from pipelines.reads.as_of import PastVersion
+    from pipelines.reads.script_store import AggregateReader
     from pipelines.reads.store_reader import Row, StoreReader
     from pipelines.registry import Registry
     from pipelines.settings import Settings
@@ -39,7 +43,9 @@ def register(app: typer.Typer) -> None:
 def query(
     store: Annotated[
         str,
-        typer.Argument(metavar="STORE", help="The table's name, or PIPELINE.STORE if several pipelines use that name."),
+        typer.Argument(
+            metavar="STORE", help="A table's or a script query's name, or PIPELINE.STORE if several pipelines use it."
+        ),
     ],
     key: Annotated[
         str | None, typer.Option("--key", help="Read one key. For a key of several columns, use a JSON list or object.")
@@ -67,17 +73,22 @@ def query(
         raise typer.BadParameter("use --from and --to together")
     require_one(at_batch, at)
     from pipelines.reads.keys import range_bound, typed_key
-    from pipelines.reads.store_reader import find_store
+    from pipelines.reads.store_names import find_any_store
 
     settings = settings_of_here()
     with registry_of(settings) as registry, ExitStack() as stack:
-        _, deployed = find_store(registry, store)
-        reader = stack.enter_context(_reader(deployed, settings, registry, at_batch, time_ms(at)))
-        if key is not None:
-            rows = reader.find(typed_key(deployed.query, key), isolation)
+        deployed = find_any_store(registry, store)
+        past = stack.enter_context(_past(deployed, settings, at_batch, time_ms(at)))
+        if deployed.sql is None:
+            if lower is not None:
+                raise typer.BadParameter("a script's keys have no order; use --key or --all")
+            aggregate = _aggregate_reader(deployed, settings, registry, past, isolation)
+            rows = aggregate.scan() if key is None else aggregate.find(key)
+        elif key is not None:
+            rows = _reader(deployed, settings, registry, past).find(typed_key(deployed.query, key), isolation)
         else:
             low, high = (text if text is None else range_bound(deployed.query, text) for text in (lower, upper))
-            rows = reader.scan(low, high, isolation)
+            rows = _reader(deployed, settings, registry, past).scan(low, high, isolation)
         if json:
             for row in islice(rows, limit):
                 answer(row.to_json())
@@ -86,22 +97,46 @@ def query(
 
 
 @contextmanager
-def _reader(
-    deployed: DeployedQuery, settings: Settings, registry: Registry, batch: int | None, at_ms: int | None
-) -> Iterator[StoreReader]:
-    """Of the present, or of the past where a batch or a time is given."""
-    from pipelines.reads.as_of import PastReader, past_version
-    from pipelines.reads.store_reader import StoreReader
+def _past(
+    deployed: DeployedQuery, settings: Settings, batch: int | None, at_ms: int | None
+) -> Iterator[PastVersion | None]:
+    """None for the present, where neither a batch nor a time is given."""
+    from pipelines.reads.as_of import past_version
 
     if batch is None and at_ms is None:
-        yield StoreReader(deployed, settings, registry)
+        yield None
         return
     with (
         progress("Rebuilding past state") as tell,
         past_version(deployed, settings, batch=batch, at_ms=at_ms, tell=tell) as version,
     ):
         tell("batch", str(version.cut.batch))
-        yield PastReader(version, settings)
+        yield version
+
+
+def _reader(deployed: DeployedQuery, settings: Settings, registry: Registry, past: PastVersion | None) -> StoreReader:
+    from pipelines.reads.as_of import PastReader
+    from pipelines.reads.store_reader import StoreReader
+
+    return StoreReader(deployed, settings, registry) if past is None else PastReader(past, settings)
+
+
+def _aggregate_reader(
+    deployed: DeployedQuery, settings: Settings, registry: Registry, past: PastVersion | None, isolation: Isolation
+) -> AggregateReader:
+    from ops.testing import session
+    from pipelines.reads.script_store import AggregateReader
+    from pipelines.reads.store_names import aggregate_of
+    from pipelines.reads.store_reader import StoredEntries, entries_of
+
+    specs = deployed.task_specs(settings.states)
+
+    def entries(task: int, **bounds: str | None) -> Iterator[pa.RecordBatch]:
+        if past is None:
+            return StoredEntries(settings, registry).entries(specs[task], isolation, **bounds)
+        return entries_of(past.task(specs[task]), specs[task].store, **bounds)
+
+    return AggregateReader(aggregate_of(deployed) or {}, len(specs), entries, session)
 
 
 def _show(rows: Iterator[Row], limit: int | None) -> None:

@@ -6,7 +6,7 @@ the committed position; otherwise the reader is told to recover first.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -54,8 +54,8 @@ class Row:
         return {"key": self.key, "value": self.value, "time_ms": self.time_ms}
 
 
-def find_store(registry: Registry, store: str) -> tuple[PipelineDefinition, DeployedQuery]:
-    """The pipeline and query of a store named `store` or `pipeline.store`. Raises `InvalidInput`."""
+def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tuple[PipelineDefinition, DeployedQuery]:
+    """The pipeline and query of a store named `store` or `pipeline.store`. Raises `InvalidInput`, which lists `also`."""
     pipeline, _, name = store.rpartition(".")
     found = [
         (row, deployed)
@@ -65,7 +65,9 @@ def find_store(registry: Registry, store: str) -> tuple[PipelineDefinition, Depl
     ]
     if len(found) == 1:
         return found[0]
-    known = ", ".join(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in sql_queries(row))
+    known = ", ".join(
+        [*(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in sql_queries(row)), *also]
+    )
     problem = "store name is ambiguous" if found else "store does not exist"
     raise InvalidInput(problem, store=store, stores=known or "none", hint="use one of the listed names")
 
@@ -87,14 +89,60 @@ def decode_key(query: Query, raw: bytes) -> dict[str, Any]:
     }
 
 
+class StoredEntries:
+    """Reads the present entries of tasks, from their servers or else from their folders."""
+
+    def __init__(self, settings: Settings, registry: Registry | None) -> None:
+        self._settings = settings
+        self._registry = registry
+
+    def entries(self, spec: TaskSpec, isolation: Isolation, **bounds: str | None) -> Iterator[pa.RecordBatch]:
+        """Keys and stored values; `bounds` are as for `entries_of`."""
+        socket = self._socket(spec)
+        if socket is not None:
+            if is_remote(socket):
+                require_answer(socket, self._settings.answer_timeout_s)
+            with StoreClient(socket, pipeline=spec.pipeline) as client:
+                yield from client.entries(spec.name, isolation=isolation.value, **bounds)
+            return
+        yield from self._offline(spec, **bounds)
+
+    def _socket(self, spec: TaskSpec) -> str | None:
+        driver = None if self._registry is None else self._registry.driver(spec.pipeline)
+        if driver is None:
+            return None
+        for server in driver.servers:
+            if spec.name in server["tasks"] and may_listen(server["socket"]):
+                return str(server["socket"])
+        return None
+
+    def _offline(self, spec: TaskSpec, **bounds: str | None) -> Iterator[pa.RecordBatch]:
+        position = BatchesLog(Reader(self._settings.kafka_config()), spec.batches_topic, tasks=spec.tasks).position(
+            spec.number
+        )
+        if position is None:
+            return
+        hint = "start the pipeline to restore its stores"
+        if not spec.folder.exists():
+            raise Unavailable("store is not on this machine", task=spec.name, folder=spec.folder, hint=hint)
+        database = TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())
+        try:
+            checkpoint = database.checkpoint()
+            if checkpoint is None or checkpoint.batch != position.batch:
+                raise Unavailable("the local store does not match the last commit", task=spec.name, hint=hint)
+            now = -1 if position.order is None else position.order.stream_time_ms
+            yield from entries_of(database, spec.store, now, **bounds)
+        finally:
+            database.close()
+
+
 class StoreReader:
     """Reads one query's store, wherever its tasks are."""
 
     def __init__(self, deployed: DeployedQuery, settings: Settings, registry: Registry | None) -> None:
         self._query = deployed.query
         self._specs = deployed.task_specs(settings.states)
-        self._settings = settings
-        self._registry = registry
+        self._stored = StoredEntries(settings, registry)
         self._names = [column_of(aggregate, self._query) for aggregate in self._query.aggregates]
         self._aggregation = Aggregation.of(self._query.aggregates)
 
@@ -147,42 +195,7 @@ class StoreReader:
         return chunk.filter(pa.array([within(key, lower, upper) for key in keys], pa.bool_()))
 
     def _entries(self, spec: TaskSpec, isolation: Isolation, **bounds: str | None) -> Iterator[pa.RecordBatch]:
-        socket = self._socket(spec.name)
-        if socket is not None:
-            if is_remote(socket):
-                require_answer(socket, self._settings.answer_timeout_s)
-            with StoreClient(socket, pipeline=spec.pipeline) as client:
-                yield from client.entries(spec.name, isolation=isolation.value, **bounds)
-            return
-        yield from self._offline(spec, **bounds)
-
-    def _socket(self, task: str) -> str | None:
-        driver = None if self._registry is None else self._registry.driver(self._specs[0].pipeline)
-        if driver is None:
-            return None
-        for server in driver.servers:
-            if task in server["tasks"] and may_listen(server["socket"]):
-                return str(server["socket"])
-        return None
-
-    def _offline(self, spec: TaskSpec, **bounds: str | None) -> Iterator[pa.RecordBatch]:
-        position = BatchesLog(Reader(self._settings.kafka_config()), spec.batches_topic, tasks=spec.tasks).position(
-            spec.number
-        )
-        if position is None:
-            return
-        hint = "start the pipeline to restore its stores"
-        if not spec.folder.exists():
-            raise Unavailable("store is not on this machine", task=spec.name, folder=spec.folder, hint=hint)
-        database = TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())
-        try:
-            checkpoint = database.checkpoint()
-            if checkpoint is None or checkpoint.batch != position.batch:
-                raise Unavailable("the local store does not match the last commit", task=spec.name, hint=hint)
-            now = -1 if position.order is None else position.order.stream_time_ms
-            yield from entries_of(database, spec.store, now, **bounds)
-        finally:
-            database.close()
+        return self._stored.entries(spec, isolation, **bounds)
 
     def _rows(self, chunk: pa.RecordBatch) -> Iterator[Row]:
         # A table's rows and the elements of sets are no results.

@@ -16,9 +16,10 @@ from pipelines.scripts.catalyst import aggregate, deduplicate, jvm, kafka, prepa
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.kafka import kafka_sources
 from pipelines.scripts.catalyst.stages import SCRIPT, Layout
+from pipelines.scripts.catalyst.stored_aggregate import evaluate_buffers
 from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
 
-__all__ = ["SCRIPT", "compile_query", "kafka_sources"]
+__all__ = ["SCRIPT", "compile_query", "evaluate_buffers", "kafka_sources"]
 
 
 def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> CompiledQuery | RunsOnSpark:
@@ -38,7 +39,7 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
         source_of = partial(kafka.kafka_source, is_service_kafka=request.is_service_kafka)
         cutter = Cutter(session, writer.output_mode.lower(), source_of)
         try:
-            plan = prepare.prepared(plan)
+            plan = prepare.prepared(session, plan)
             sink = (
                 kafka.kafka_sink(plan, names, writer, cutter) if to_kafka else kafka.delivered_sink(plan, names, cutter)
             )

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
 
 from pipelines.operators import canonical
 from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
 from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.aggregation import Aggregation, arguments_of, over_columns
 from pipelines.scripts.catalyst.cutter import Cutter
-from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan, Unsupported
+from pipelines.scripts.catalyst.jvm import Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key
-from pipelines.scripts.catalyst.nodes import Feed, Node, Strand, cuts_at
-from pipelines.scripts.catalyst.segments import physical_segment, placeholder, planned
-
-_AGGREGATE = "catalyst.expressions.aggregate."
+from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
+from pipelines.scripts.catalyst.segments import physical_segment
+from pipelines.scripts.catalyst.stored_aggregate import described
 
 
 @cuts_at("Aggregate")
@@ -28,7 +26,10 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         raise Unsupported("our engine has no operator for its session window")
     keys = [grouping_key(each.child() if jvm.kind(each) == "Alias" else each) for each in named]
     feed = cutter.feed(plan.child(), [*keys, *(argument for call in calls for argument in arguments_of(call))])
-    aggregation = Aggregation.of(cutter, feed, len(keys), calls)
+    arguments = feed.columns[len(keys) :]
+    unused = list(arguments)
+    calls = [over_columns(call, unused) for call in calls]
+    aggregation = Aggregation.of(cutter.session, feed.columns[: len(keys)], calls, arguments, [*feed.maxima.values()])
 
     watermarks = cutter.next_operator()
     store, mode = f"aggregate-{watermarks.position}", cutter.output_mode
@@ -48,6 +49,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         single=not keys,
         stores=(store,),
         state=[canonical.VERSION, functions, buffers.keys, time, [wire.type_json(each) for each in columns]],
+        details={"aggregate": described(buffers, aggregation, groups, results, arguments)},
         every_task=time is not None or mode == "complete",
         watermarks=watermarks,
         evicts=time is not None,
@@ -55,98 +57,3 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     output = [*groups, *(call.resultAttribute() for call in calls)]
     strand = cutter.after(node, output, lambda below: aggregation.evaluated(wire.received(below, columns), groups))
     return replace(strand, plan=jvm.project(results, strand.plan))
-
-
-def arguments_of(call: Expression) -> list[Expression]:
-    """What an aggregate call reads of each row: its filter, then its arguments that are not constant."""
-    function = call.aggregateFunction()
-    if jvm.kind(function) == "PythonUDAF" or call.isDistinct():
-        raise Unsupported(f"the aggregate {function.prettyName()} has no buffer that can be stored")
-    found = [_value(each) for each in jvm.items(function.children()) if not each.foldable()]
-    if not call.filter().isDefined():
-        return found
-    # An argument must not fail on a row that the filter leaves out.
-    condition = call.filter().get()
-    return [condition, *(jvm.expression("If", condition, each, jvm.literal(None, each.dataType())) for each in found)]
-
-
-def _value(argument: Expression) -> Expression:
-    return argument.child() if jvm.kind(argument) == "SortOrder" else argument
-
-
-def _over_columns(call: Expression, columns: list[Attribute]) -> Expression:
-    """The call with its `arguments_of` replaced by the first of `columns`, which are removed."""
-    condition = columns.pop(0) if call.filter().isDefined() else None
-    function, children = call.aggregateFunction(), []
-    for child in jvm.items(function.children()):
-        if child.foldable():
-            children.append(child)
-            continue
-        column = columns.pop(0)
-        children.append(child.withNewChildren(jvm.seq([column])) if jvm.kind(child) == "SortOrder" else column)
-    return _call(function.withNewChildren(jvm.seq(children)), "Complete", condition, call.resultId())
-
-
-def _call(function: Expression, mode: str, condition: Expression | None, result_id: Any) -> Expression:
-    arguments = (function, jvm.sql_object(_AGGREGATE + mode), False, jvm.option(condition), result_id)
-    return jvm.sql_class(f"{_AGGREGATE}AggregateExpression")(*arguments)
-
-
-@dataclass(frozen=True)
-class Aggregation:
-    """The physical aggregates of one node, none of which asks for a shuffle.
-
-    keys: the grouping columns. A global aggregate gets the `constant` one, so that tasks without rows yield none.
-    partial_node: Spark's partial aggregate, which also finds each group's largest event times.
-    final_node: Spark's final aggregate, without those.
-    """
-
-    keys: Sequence[Attribute]
-    constant: Expression | None
-    partial_node: Plan
-    final_node: Plan
-
-    @classmethod
-    def of(cls, cutter: Cutter, feed: Feed, keys: int, calls: Sequence[Expression]) -> Aggregation:
-        """The feed's columns are `keys` grouping columns, then the `arguments_of` each call."""
-        groups, arguments = list(feed.columns[:keys]), list(feed.columns[keys:])
-        calls = [_over_columns(call, arguments) for call in calls]
-        maxima = [jvm.expression("aggregate.Max", each).toAggregateExpression() for each in feed.maxima.values()]
-        rows = planned(cutter.session, placeholder(cutter.session, [*feed.columns, *feed.maxima.values()]))
-        plan = jvm.sql_object("execution.aggregate.AggUtils").planAggregateWithoutDistinct
-        partial, final = (
-            plan(jvm.seq(groups), jvm.seq(some), jvm.seq(), rows).head() for some in ([*calls, *maxima], calls)
-        )
-        constant = None if keys else jvm.alias(jvm.literal(True, jvm.sql_object("types.BooleanType")), "all")
-        return cls(groups if constant is None else [constant.toAttribute()], constant, partial.child(), final)
-
-    @property
-    def columns(self) -> list[Attribute]:
-        """The grouping columns and the buffers."""
-        output = jvm.items(self.final_node.child().output())
-        return [*self.keys, *output] if self.constant is not None else output
-
-    def partial(self, rows: Plan) -> Plan:
-        """From a feed's rows to `columns` and the largest event times."""
-        plan = self.partial_node.withNewChildren(jvm.seq([rows]))
-        return plan if self.constant is None else wire.projected([self.constant, *jvm.items(plan.output())], plan)
-
-    def merged(self, buffers: Plan) -> Plan:
-        """From `columns` to `columns`, with one row per group."""
-        calls = [
-            _call(call.aggregateFunction(), "PartialMerge", None, call.resultId())
-            for call in jvm.items(self.final_node.aggregateExpressions())
-        ]
-        return self._node(jvm.seq(calls), self.final_node.child().aggregateAttributes(), self.columns, buffers)
-
-    def evaluated(self, buffers: Plan, groups: Sequence[Attribute]) -> Plan:
-        """From `columns` to the grouping columns as `groups`, and each call's result."""
-        final = self.final_node
-        named = [jvm.alias(key, group.name(), group) for key, group in zip(self.keys, groups, strict=False)]
-        results = [*named, *jvm.items(final.aggregateAttributes())]
-        return self._node(final.aggregateExpressions(), final.aggregateAttributes(), results, buffers)
-
-    def _node(self, calls: Any, attributes: Any, results: Sequence[Expression], child: Plan) -> Plan:
-        build = jvm.sql_class(f"execution.aggregate.{jvm.kind(self.final_node)}Exec")
-        keys, none = self.keys, jvm.option()
-        return build(none, False, none, jvm.seq(keys), calls, attributes, len(keys), jvm.seq(results), child)

@@ -12,6 +12,7 @@ from pipelines.operators.limit import PassThrough
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.nodes import CUTS, Feed, Node, Source, Strand
+from pipelines.scripts.catalyst.prepare import behind_barrier
 from pipelines.scripts.catalyst.segments import Physical, placeholder
 from pipelines.scripts.watermark_clock import USED, maximum_name, output_name
 
@@ -104,7 +105,8 @@ class Cutter:
             raise Unsupported("it defines a watermark on a stream that has one")
         name = maximum_name(len(self.delays_ms) + 1)
         self.delays_ms[name] = jvm.sql_object("catalyst.plans.logical.EventTimeWatermark").getDelayMs(plan.delay())
-        time = jvm.alias(plan.eventTime(), name)
+        # Like the watermark, this stops a window's filter, which would otherwise parse each record a second time.
+        time = jvm.alias(behind_barrier(plan.eventTime()), name)
         columns = [*jvm.items(plan.output()), time]
         marked = [_extended(each, "Watermark", jvm.project(columns, each.plan)) for each in strands]
         return [replace(each, watermarks=frozenset({USED})) for each in marked], {name: time.toAttribute()}

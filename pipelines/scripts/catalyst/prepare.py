@@ -7,7 +7,7 @@ import secrets
 from pyspark.sql import SparkSession
 
 from pipelines.scripts.catalyst import jvm
-from pipelines.scripts.catalyst.jvm import Plan
+from pipelines.scripts.catalyst.jvm import Expression, Plan
 from pipelines.scripts.session import job_session
 
 _OPTIMIZER = "catalyst.optimizer."
@@ -47,7 +47,8 @@ def query_session(session: SparkSession, plan: Plan) -> SparkSession:
     copy = job_session(session)
     excluded = [copy.conf.get(_EXCLUDED_RULES, ""), *(f"org.apache.spark.sql.{_OPTIMIZER}{rule}" for rule in _EXCLUDED)]
     copy.conf.set(_EXCLUDED_RULES, ",".join(filter(None, excluded)))
-    copy.conf.set("spark.sql.adaptive.enabled", "false")
+    # `check` does that. Otherwise Spark would check the streaming plan as a batch query in `prepared`.
+    copy.conf.set("spark.sql.streaming.unsupportedOperationCheck", "false")
     copy.conf.set("spark.sql.execution.arrow.useLargeVarTypes", "false")
     if jvm.contains(plan, "PLAN_EXPRESSION"):
         # The optimizer turns a subquery into a join, which we cannot give a broadcast hint.
@@ -62,8 +63,10 @@ def check(plan: Plan, output_mode: str) -> None:
     jvm.sql_object("catalyst.analysis.UnsupportedOperationChecker").checkForStreaming(plan, mode)
 
 
-def prepared(plan: Plan) -> Plan:
+def prepared(session: SparkSession, plan: Plan) -> Plan:
     """The analysed plan, with filters pushed down and columns pruned by Spark's own rules."""
+    # First, because a cached static side is recognised by its plan.
+    plan = jvm.sql_object("classic.Dataset").ofRows(session._jsparkSession, plan).queryExecution().withCachedData()
     plan = jvm.sql_class(f"{_OPTIMIZER}InlineCTE")(True, False).apply(plan)
     times = {
         each: jvm.expression(
@@ -105,3 +108,20 @@ def at_time(plan: Plan, processing_ms: int) -> Plan:
     for each in jvm.expressions_of(plan, "EXPRESSION_WITH_RANDOM_SEED"):
         changes[each] = each.withNewSeed(secrets.randbits(63))
     return plan.transformAllExpressions(jvm.substitution(changes)) if changes else plan
+
+
+def behind_barrier(column: Expression) -> Expression:
+    """The column's value, as an expression that keeps the optimizer from moving filters below its projection."""
+    return jvm.expression("If", _barrier(), column, jvm.literal(None, column.dataType()))
+
+
+def is_deterministic(plan: Plan) -> bool:
+    """Whether Spark takes the plan of one batch for deterministic, apart from our barriers."""
+    always = jvm.literal(True, jvm.sql_object("types.BooleanType"))
+    return bool(at_time(plan, 0).transformAllExpressions(jvm.substitution({_barrier(): always})).deterministic())
+
+
+def _barrier() -> Expression:
+    """Always true, but not deterministic in Spark's eyes."""
+    lowest = jvm.literal(-(2**31), jvm.sql_object("types.IntegerType"))
+    return jvm.expression("GreaterThan", jvm.expression("SparkPartitionID"), lowest)

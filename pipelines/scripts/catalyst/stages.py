@@ -23,7 +23,7 @@ from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fin
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.nodes import Feed, Node, Source, Strand
-from pipelines.scripts.catalyst.prepare import at_time
+from pipelines.scripts.catalyst.prepare import is_deterministic
 from pipelines.scripts.catalyst.segments import Physical, Replay
 from pipelines.scripts.kafka_columns import SourceColumns
 from pipelines.scripts.query import QueryRequest
@@ -69,7 +69,7 @@ class Layout:
     def _is_stable(self, strand: Strand) -> bool:
         is_opaque = not self._request.deterministic and jvm.contains(strand.plan, *_OPAQUE)
         # Which rows a sample keeps depends on how they are spread over partitions.
-        return not is_opaque and "Sample" not in strand.steps and at_time(strand.plan, 0).deterministic()
+        return not is_opaque and "Sample" not in strand.steps and is_deterministic(strand.plan)
 
     def _place(self, node: Node) -> None:
         strands = [(side, feed, strand) for side, feed in enumerate(node.feeds) for strand in feed.strands]

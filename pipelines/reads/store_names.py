@@ -1,0 +1,47 @@
+"""Finds a store by its name, among the tables of SQL pipelines and the aggregates of scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pipelines.deploy import DeployedQuery, deployed_queries, sql_queries
+from pipelines.reads.store_reader import find_store
+from pipelines.registry import Registry
+from statestore.errors import InvalidInput
+
+
+def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
+    """What the stage's definition says about its aggregate; None unless it is a script's stage with one."""
+    definition = deployed.stage.definition
+    return definition.get("aggregate") if isinstance(definition, dict) else None
+
+
+def script_stores(registry: Registry) -> dict[tuple[str, str], DeployedQuery]:
+    """By pipeline and name. A query's last aggregate has the query's name; an earlier one has its stage's, with `-s1` for the first."""
+    found: dict[tuple[str, str], DeployedQuery] = {}
+    for deployed in (each for row in registry.pipelines() for each in deployed_queries(row) if aggregate_of(each)):
+        place = (deployed.pipeline, deployed.stage.query)
+        if earlier := found.get(place):
+            found[place[0], earlier.stage.name if earlier.stage.upstream else f"{place[1]}-s1"] = earlier
+        found[place] = deployed
+    return found
+
+
+def find_any_store(registry: Registry, store: str) -> DeployedQuery:
+    """As `find_store`, but among the aggregates of scripts too."""
+    pipeline, _, name = store.rpartition(".")
+    scripts = script_stores(registry)
+    found = [(place[0], each) for place, each in scripts.items() if place[1] == name and pipeline in ("", place[0])]
+    if not found:
+        return find_store(registry, store, [".".join(place) for place in scripts])[1]
+    found += [
+        (row.name, each)
+        for row in registry.pipelines()
+        for each in sql_queries(row)
+        if each.query.store == name and pipeline in ("", row.name)
+    ]
+    if len(found) > 1:
+        known = ", ".join(f"{owner}.{name}" for owner, _ in found)
+        raise InvalidInput("store name is ambiguous", store=store, stores=known, hint="use one of the listed names")
+    return found[0][1]

@@ -1,0 +1,84 @@
+"""An aggregate as its stage's definition describes it, so that its state can be read without the script."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import SparkSession
+from pyspark.sql.types import StructType
+
+from pipelines.operators.base import BatchTime
+from pipelines.operators.buffers import Buffers
+from pipelines.scripts.catalyst import jvm, prepare, wire
+from pipelines.scripts.catalyst.aggregation import Aggregation
+from pipelines.scripts.catalyst.jvm import Attribute, Expression
+from pipelines.scripts.catalyst.segments import physical_segment
+
+# Spark names a column after its expression, whose literals may be secrets.
+_HARMLESS_NAME = re.compile(r"[\w .-]+|\w+\(\w+\)")
+
+
+def described(
+    buffers: Buffers,
+    aggregation: Aggregation,
+    groups: Sequence[Attribute],
+    results: Sequence[Expression],
+    arguments: Sequence[Attribute],
+) -> dict[str, Any]:
+    """JSON. `results` are the node's output expressions, which give the names; `arguments` are what the calls read."""
+    shown: dict[int, str] = {}
+    for result in results:
+        column = result.child() if jvm.kind(result) == "Alias" else result
+        if jvm.kind(column) == "AttributeReference" and _HARMLESS_NAME.fullmatch(result.name()):
+            shown.setdefault(jvm.identity(column), result.name())
+    names: list[str] = []
+
+    def name_of(column: Attribute, otherwise: str) -> str:
+        name = shown.get(jvm.identity(column), otherwise)
+        names.append(f"{name}_{len(names) + 1}" if name in names else name)
+        return names[-1]
+
+    keys = [name_of(each, each.name() if re.fullmatch(r"[^\W_]\w*", each.name()) else "key") for each in groups]
+    calls = []
+    for call in jvm.items(aggregation.final_node.aggregateExpressions()):
+        function = call.aggregateFunction()
+        fields = {"function": function.prettyName(), "fields": function.aggBufferAttributes().size()}
+        name = name_of(call.resultAttribute(), fields["function"])
+        calls.append({"name": name, **fields, "type": wire.type_json(call), "sql": function.sql(False)})
+    return {
+        "store": buffers.store,
+        "time": buffers.time,
+        "keys": keys,
+        "calls": calls,
+        "columns": [wire.type_json(each) for each in aggregation.columns],
+        "arguments": {each.name(): wire.type_json(each) for each in arguments},
+    }
+
+
+def evaluate_buffers(
+    session: SparkSession, calls: Sequence[str], arguments: Mapping[str, Any], buffers: Sequence[pa.Array]
+) -> list[pa.Array]:
+    """The results of aggregate calls, given as SQL over columns of these types, from the wire columns of their buffers."""
+    fields = [{"name": name, "type": kind, "nullable": True, "metadata": {}} for name, kind in arguments.items()]
+    empty = session.createDataFrame([], StructType.fromJson({"fields": fields}))
+    plan = empty.selectExpr(*calls)._jdf.queryExecution().analyzed()
+    session = prepare.query_session(session, plan)
+    with jvm.active(session):
+        plan = jvm.sql_object("catalyst.optimizer.ReplaceExpressions").apply(plan)
+        parsed = [each.child() for each in jvm.items(plan.aggregateExpressions())]
+        number = jvm.alias(jvm.literal(0, jvm.sql_object("types.IntegerType")), "number").toAttribute()
+        aggregation = Aggregation.of(session, [number], parsed, jvm.items(plan.child().output()), [])
+        output = [number, *(call.resultAttribute() for call in parsed)]
+        typed = wire.Typed.of([wire.column_name(at) for at in range(len(output))], output)
+        columns = aggregation.columns
+    segment = physical_segment(
+        session,
+        lambda below: wire.sent(aggregation.evaluated(wire.received(below, columns), [number]), typed.schema.names),
+        "",
+    )
+    rows = pa.table([pa.array(range(len(buffers[0])), pa.int32()), *buffers], schema=wire.schema_of(columns))
+    found = segment.function(session.createDataFrame(rows), BatchTime()).toArrow().sort_by(wire.column_name(0))
+    return list(pa.Table.from_batches(typed(found.to_batches(), BatchTime())).columns[1:])
