@@ -1,16 +1,18 @@
 """A pytest plugin: every folder with statements.sql and what is expected of it is a test.
 
+A folder with job.py, input.json and output.json is one too. The fixture `streaming_script` tests a script from Python.
 Collected below the paths that pytest is given, as `folder/statements.sql`. `--no-rollforward` turns it off.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-STATEMENTS = "statements.sql"
+STATEMENTS, SCRIPT = "statements.sql", "job.py"
 EXPECTED = ("output.json", "error.txt")
 
 
@@ -25,9 +27,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.fixture
+def streaming_script() -> Callable[..., Any]:
+    """Starts a PySpark script without Kafka: `streaming_script("job.py", *arguments)` gives a `ScriptUnderTest`."""
+    from ops.testing import start_script
+
+    return start_script
+
+
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
     """A case's folder, known by its statements."""
-    if file_path.name != STATEMENTS or parent.config.getoption("--no-rollforward"):
+    folder = file_path.parent
+    is_script = file_path.name == SCRIPT and (folder / "input.json").exists() and not (folder / STATEMENTS).exists()
+    if not (is_script or file_path.name == STATEMENTS) or parent.config.getoption("--no-rollforward"):
         return None
     if not any((file_path.parent / name).exists() for name in EXPECTED):
         return None
@@ -52,12 +64,16 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Run it; all cases of the process share a Spark session."""
-        from ops.testing import session
-        from pipelines.testing.case import read_folder
+        from ops.testing import session, start_script
+        from pipelines.testing.case import read_folder, script_files
         from pipelines.testing.run import run_case
+        from pipelines.testing.script_case import run_script_case
 
         strict = self.config.getoption("--rollforward-strict")
-        outcome = run_case(lambda: read_folder(self.path.parent), self.name, session, strict=strict)
+        if files := script_files(self.path.parent):
+            outcome = run_script_case(self.name, files, start_script, strict=strict)
+        else:
+            outcome = run_case(lambda: read_folder(self.path.parent), self.name, session, strict=strict)
         if outcome.error is not None:
             raise CaseFailed(outcome.error)
 

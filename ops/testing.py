@@ -7,16 +7,30 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from infra.java import find_java
-from ops.environment import cache_folder, settings_now
-from pipelines.testing.session import small_session
+from ops.environment import cache_folder, script_jars, settings_now
+from pipelines.testing.session import script_session, small_session
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+
+    from pipelines.testing.scripts import ScriptUnderTest
 
 
 def session() -> SparkSession:
     """The one Spark session, started at the first call. Needs a Java and nothing else."""
     return small_session(_java_home())
+
+
+def start_script(script: Path | str, *arguments: str) -> ScriptUnderTest:
+    """Run a PySpark script up to its first wait, in a session of its own. Downloads Spark's Kafka connector once."""
+    from pipelines.testing.scripts import ScriptUnderTest
+
+    return ScriptUnderTest(script_session(_java_home(), _connector()), script, arguments)
+
+
+@cache
+def _connector() -> list[Path]:
+    return script_jars()
 
 
 @cache

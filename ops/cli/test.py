@@ -33,7 +33,8 @@ def test(
         Path | None, typer.Argument(metavar="[DIR]", help="A folder of cases, or one case's folder.")
     ] = None,
     statements: Annotated[
-        Path | None, typer.Option("-s", "--sql-file", metavar="FILE", help="SQL statements of a single case.")
+        Path | None,
+        typer.Option("-s", "--sql-file", metavar="FILE", help="SQL statements of a single case, or a PySpark script."),
     ] = None,
     inputs: Annotated[
         Path | None, typer.Option("-i", "--input-file", metavar="FILE", help='Input records: {"inputs": […]}.')
@@ -53,9 +54,9 @@ def test(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Run SQL statements over sample records and compare the output, without Kafka.
+    """Run SQL statements or a PySpark script over sample records and compare the output, without Kafka.
 
-    A case is a folder with statements.sql, input.json and output.json. To expect an error from the last statement,
+    A case is a folder with statements.sql or job.py, input.json and output.json. To expect an error from the last statement,
     replace output.json with error.txt, which holds an error code or part of the message. Aggregations emit one result
     per input record. The exit status is 0 if every case passed and 1 otherwise.
     """
@@ -78,19 +79,25 @@ def _outcomes(
     strict: bool,
     batch_records: int | None,
 ) -> Iterator[Outcome]:
-    from ops.testing import session
-    from pipelines.testing.case import case_folders, read_files, read_folder
+    from ops.testing import session, start_script
+    from pipelines.testing.case import case_folders, read_files, read_folder, script_files
     from pipelines.testing.run import run_case
+    from pipelines.testing.script_case import run_script_case
 
     run = partial(run_case, spark=session, strict=strict, batch_records=batch_records)
+    run_script = partial(run_script_case, start=start_script, strict=strict, batch_records=batch_records)
     if folder is not None:
         if statements or inputs or outputs:
             raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
         for case in case_folders(folder):
-            yield run(partial(read_folder, case), case.name)
+            files = script_files(case)
+            yield run_script(case.name, files) if files else run(partial(read_folder, case), case.name)
         return
     if statements is None or inputs is None or outputs is None:
         raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")
+    if statements.suffix == ".py":
+        yield run_script(statements.stem, (statements, inputs, outputs))
+        return
     yield run(lambda: read_files(statements, inputs, outputs), statements.stem)
 
 

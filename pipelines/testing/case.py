@@ -11,6 +11,7 @@ from pipelines.testing.records import Record, read_records
 from statestore.errors import InvalidInput
 
 STATEMENTS, INPUT, OUTPUT, ERROR = "statements.sql", "input.json", "output.json", "error.txt"
+SCRIPT = "job.py"
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,12 @@ def _batch_records(inputs: Path) -> int | None:
     return size
 
 
+def script_files(folder: Path) -> tuple[Path, Path, Path] | None:
+    """The script, input and output of a case that has a script instead of statements."""
+    is_script = (folder / SCRIPT).exists() and not (folder / STATEMENTS).exists()
+    return (folder / SCRIPT, folder / INPUT, folder / OUTPUT) if is_script else None
+
+
 def case_folders(root: Path) -> list[Path]:
     """The subfolders of `root`, sorted, or `root` itself if it has none and is a case. Raises `InvalidInput`.
 
@@ -61,6 +68,8 @@ def case_folders(root: Path) -> list[Path]:
     """
     if not root.is_dir():
         raise InvalidInput("the folder does not exist", folder=root)
+    if script_files(root) and (root / OUTPUT).exists():
+        return [root.resolve()]
     found = sorted(path for path in root.iterdir() if path.is_dir() and not path.name.startswith((".", "__pycache__")))
     if not found and (root / STATEMENTS).exists():
         return [root.resolve()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import shutil
 import tempfile
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,11 +33,34 @@ def small_session(java_home: Path | None) -> SparkSession:
     return session
 
 
+def script_session(java_home: Path | None, jars: Iterable[Path]) -> SparkSession:
+    """A new session with Spark's defaults and these jars. It shares the Spark that this process runs, if there is one."""
+    from pyspark import SparkContext
+    from pyspark.sql import SparkSession
+
+    from pipelines.scripts.session import script_conf
+    from pipelines.spark.jvm import SQL_OPTIONS
+
+    settings = Settings(java_home=java_home, spark_master="local[1]", spark_conf=SMALL, spark_driver_memory="512m")
+    conf = script_conf(settings, _work_folder(), jars, {}).setAppName("rollforward test")
+    session = SparkSession(SparkContext.getOrCreate(conf)).newSession()
+    # A context that was started for SQL cases has that dialect's settings.
+    for name in SQL_OPTIONS:
+        session.conf.unset(name)
+    session.conf.set("spark.sql.shuffle.partitions", "1")
+    return session
+
+
+@cache
+def _work_folder() -> Path:
+    work = Path(tempfile.mkdtemp(prefix="rollforward-test-"))
+    atexit.register(shutil.rmtree, work, ignore_errors=True)
+    return work
+
+
 @cache
 def _started(java_home: Path | None) -> SparkSession:
     from pipelines.spark.session import start_session
 
     settings = Settings(java_home=java_home, spark_master="local[1]", spark_conf=SMALL, spark_driver_memory="512m")
-    work = Path(tempfile.mkdtemp(prefix="rollforward-test-"))
-    atexit.register(shutil.rmtree, work, ignore_errors=True)
-    return start_session(settings, "rollforward test", work)
+    return start_session(settings, "rollforward test", _work_folder())
