@@ -1,0 +1,83 @@
+"""The stream-stream join under Structured Streaming's watermarks: adapters from and to a script's rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import PENDING, Inputs, TaskContext
+from pipelines.operators.event_time import Watermarks, event_times
+from pipelines.operators.joins.rows import with_head
+from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin
+
+# The time of a row that never expires, and its negative that of a row that expires at once.
+_NEVER_MS = 1 << 59
+
+
+@dataclass(frozen=True)
+class SideColumns:
+    """Positions in one side's rows, which begin with its payload and end with the encoded key.
+
+    late: the event time by which a row is late. expires: the time by which it expires.
+    can_match: a flag that is not true if the row fails a condition on its side alone. Such a row is not buffered.
+    """
+
+    keys: tuple[int, ...]
+    late: int | None
+    expires: int | None
+    can_match: int | None
+
+
+@dataclass(frozen=True)
+class FindTimelyPairs:
+    """`FindPairs` of the rows that are not late. Times are rounded up to milliseconds."""
+
+    join: StreamJoin
+    columns: tuple[SideColumns, SideColumns]
+    watermarks: Watermarks
+
+    @property
+    def schema(self) -> pa.Schema:
+        return FindPairs(self.join).schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        prepared = ((side, each) for side, rows in inputs for each in self._prepared(side, rows, context).to_batches())
+        return FindPairs(self.join).process(prepared, context)
+
+    def _prepared(self, side: int, batch: pa.RecordBatch, context: TaskContext) -> pa.Table:
+        at, payload, rows = self.columns[side], self.join.sides[side].payload, pa.Table.from_batches([batch])
+        if at.late is not None:
+            rows = self.watermarks.on_time(rows, at.late, context)
+        count = len(rows)
+        times = np.full(count, _NEVER_MS)
+        if at.expires is not None:
+            times = np.minimum(-(-event_times(rows.column(at.expires)).to_numpy() // 1000), _NEVER_MS)
+            times[rows.column(at.expires).is_null().to_numpy()] = _NEVER_MS
+        has_key = np.logical_and.reduce([rows.column(key).is_valid().to_numpy() for key in at.keys])
+        if at.can_match is not None:
+            can_match = rows.column(at.can_match).fill_null(False).to_numpy()
+            has_key, times = has_key & can_match, np.where(can_match, times, -_NEVER_MS)
+        zeros = np.zeros(count, np.int64)
+        keys = pc.if_else(pa.array(has_key), rows.column(rows.num_columns - 1), None)
+        head = [keys, times, zeros.astype(np.bool_), zeros, zeros.astype(np.int32), zeros]
+        return pa.table([*head, *rows.columns[: len(payload)]], schema=with_head(payload))
+
+
+@dataclass(frozen=True)
+class SettleTimelyPairs:
+    """`SettlePairs`, yielding only the first payload columns, as `schema`. It holds later operators back while it drains."""
+
+    join: StreamJoin
+    schema: pa.Schema
+    watermarks: Watermarks
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        names = [name for side in self.join.sides for name in side.payload.names][: len(self.schema)]
+        for rows in SettlePairs(self.join).process(inputs, context):
+            yield pa.record_batch(rows.select(names).columns, schema=self.schema)
+        if PENDING in context.notes:
+            context.notes[self.watermarks.held] = 0 if context.notes[PENDING] else -1
