@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 
 from pipelines import names
+from pipelines.formats.registry import register_result_schemas
 from pipelines.plan import Query
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
@@ -203,6 +204,7 @@ class KafkaWorld:
         batches = names.batches_topic(pipeline, stage.name)
         self._require_unused([changelog, batches], pipeline)
         if isinstance(stage.definition, Query):
+            register_result_schemas(stage.definition)
             stage = stage_of(resolved(stage.definition, self._admin))
         if (sink := sink_plan(stage)) is not None and sink.is_table:
             self._keep_tombstones(sink.source.topic)

@@ -196,7 +196,6 @@ def test_an_avro_pipeline_stays_exact_across_a_schema_change_an_outage_and_a_kil
         pipeline.await_("the first records", pipeline.caught_up(3_000))
         new({"shop": "", "amount": 0, "note": None}, of_value(topic))
         kill_registry(registry_stack)
-        # More records than the driver computes itself, so Spark's workers need the registry too.
         produce([old, new], 40_000)
         pipeline.await_("the outage to show", lambda: "waiting for the Schema Registry" in pipeline.log.read_text())
         pipeline.kill_driver()
