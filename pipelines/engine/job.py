@@ -21,13 +21,13 @@ class TaskResult:
 
 @dataclass(frozen=True)
 class StagedBatch:
-    """What a successful job has read and staged. `dead_letters` did not decode; `read_bytes` are those of the `values`.
+    """What a successful job has read and staged. `undecodable` records could not be read; `read_bytes` are those of the `values`.
 
     `values` leaves out records whose value is null. `by_spark` is false where no job was needed.
     """
 
     records: int
-    dead_letters: int
+    undecodable: int
     results: tuple[TaskResult, ...]
     values: int = 0
     read_bytes: int = 0
@@ -39,4 +39,4 @@ class StagedBatch:
         On a retry, tasks that have committed stage nothing, so the records that did not decode are the better estimate.
         """
         staged = sum(result.dead for result in self.results)
-        return max(staged, self.dead_letters) if is_retry else staged
+        return max(staged, self.undecodable) if is_retry else staged

@@ -7,7 +7,8 @@ would grow: there a batch's records take half of the target, and it lasts that m
 
 A batch lasts its target behind a backlog, too. Who would rather catch up sooner lets it last longer there: a record waits
 for what is before it, hardly for its own batch, and a larger one combines more records of a key. Then a batch may last a
-tenth of what the backlog will take, up to the time that is allowed.
+tenth of what the backlog will take, up to the time that is allowed. There its records also take at least as long as its fixed
+part, however long that is: otherwise a slow sink or a busy machine would keep batches small and the query behind for good.
 
 Bytes are bounded by the mean size of values in the batch before, for every offset: of a compacted topic, or among nulls,
 few offsets have a value, and the next ones may all have one. The first batch has none before it, and one behind nulls alone
@@ -126,13 +127,13 @@ class Pace:
             self._seen.append((float(offsets), seconds))
             slowest, fastest = self._records / _FACTOR, self._records * _FACTOR
             goal_s = max(self._bounds.seconds, self._patience_s(left * seconds / offsets))
-            wanted = min(max(self._wanted(offsets, seconds, goal_s), slowest), fastest)
+            wanted = min(max(self._wanted(offsets, seconds, goal_s, left), slowest), fastest)
             self._records = min(max(wanted, self._least), float(self._bounds.records))
 
     def _patience_s(self, backlog_s: float) -> float:
         return min(backlog_s / _BACKLOG_PARTS, self._bounds.catch_up_s)
 
-    def _wanted(self, offsets: int, seconds: float, goal_s: float) -> float:
+    def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
         """The size that the fit says; without one, another size to learn from."""
         sizes, times = zip(*self._seen, strict=True)
         if max(sizes) >= _SPREAD * min(sizes):
@@ -146,6 +147,8 @@ class Pace:
         self._fixed_s = min(self._fixed_s, *times)
         record_s: float = (mean(times) - self._fixed_s) / mean(sizes)
         records_s = max(goal_s - self._fixed_s, _LEAST_PART * self._bounds.seconds)
+        if left and self._bounds.catch_up_s > self._bounds.seconds:
+            records_s = max(records_s, self._fixed_s)
         return records_s / max(record_s, 1e-9)
 
 

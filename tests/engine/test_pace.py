@@ -71,6 +71,24 @@ def test_behind_a_long_backlog_a_batch_may_last_longer_where_that_is_allowed(lef
     assert behind_a_backlog(4.0, left_s) == pytest.approx(expected_s, rel=0.1)
 
 
+@pytest.mark.parametrize("fixed_s", [1.5, 4.0, 20.0])
+@pytest.mark.parametrize("noise", [0.0, 0.3])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, noise, seed):
+    """Input arrives at a quarter of the rate at which records are computed, behind ten minutes of backlog."""
+    pace, chance = Pace(Bounds(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
+    left = 600 * 25_000
+    for _ in range(150):
+        taken = min(left, pace.offsets)
+        seconds = (fixed_s + taken / 100_000) * chance.uniform(1 - noise, 1 + noise)
+        left -= taken
+        if not left:
+            return
+        pace.took(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=left)
+        left += int(25_000 * seconds)
+    pytest.fail(f"{left} records are left, and a batch takes {taken}")
+
+
 def test_a_slow_start_behind_a_backlog_does_not_make_batches_small() -> None:
     """Costs that grow less than their size, as of keys that come again: measured with 500,000 of them."""
     pace = Pace(Bounds(1_000_000, 10**12, 1.0, 4.0))
