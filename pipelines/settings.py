@@ -210,6 +210,11 @@ class Settings(BaseSettings):
         description="Behind a backlog, a batch may take a tenth of the time that the backlog needs, up to this many "
         "seconds. Longer batches have higher throughput. 0 always uses `target_batch_s`.",
     )
+    max_input_idle_s: Annotated[float, Field(ge=0)] = Field(
+        0.0,
+        description="A join waits for an input whose event time is behind the others' until that input has had no new "
+        "record for this long. With 0 it aligns the records that exist and never waits.",
+    )
     batch_attempts: _Positive = Field(5, description="Attempts at one batch before the driver exits with an error.")
     on_error: Literal["dead-letter", "stop"] = Field(
         "dead-letter",

@@ -28,6 +28,7 @@ from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.sources.idle_inputs import IdleInputs
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -93,6 +94,9 @@ class Chain:
         self.last_lags: dict[int, int] = {}
         # Whether `launch` has opened the tasks.
         self.is_open = False
+        idle_s = self._settings.max_input_idle_s
+        waits = idle_s and first.stage.aligns_time and len(first.stage.inputs) > 1
+        self._idle = IdleInputs(first.sources, idle_s) if waits else None
         self._thread: threading.Thread | None = None
         # When the newest round began that left nothing to do, by the monotonic clock.
         self._caught_up_at = -1.0
@@ -210,10 +214,13 @@ class Chain:
                 answered = time.monotonic()
                 live_until, started = answered + (answered - started), answered
             ends, due_ms = goal if goal is not None else self._stable_ends(), reached_ms or now_ms()
-            runs = self._lockstep.run_next(ends, due_ms=due_ms, prefetch=not trigger_s)
+            allowed = ends
+            if self._idle is not None and goal is None:
+                allowed = self._idle.held_back(first.intake.ends, ends, 2 * first.pace.offsets)
+            runs = self._lockstep.run_next(allowed, due_ms=due_ms, prefetch=not trigger_s)
             self._report(runs, started)
             has_input = first.intake.left(ends) > 0
-            behind = (has_input and bool(runs)) or self._lockstep.has_pending
+            behind = first.intake.left(allowed) > 0 or self._lockstep.has_pending
             if not has_input and not self._lockstep.is_due(due_ms):
                 with self._changed:
                     self._caught_up_at = started

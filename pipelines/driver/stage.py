@@ -94,7 +94,8 @@ class StageDriver:
         self.journal = Journal(deployed, self._kafka, attempts=self._settings.batch_attempts)
         self.sources = StageSources(self.stage, self._settings)
         self.pace = pace_of(self.stage, self._settings)
-        by_time = TimeCut(self.sources.first_at, now_ms()) if self.stage.aligns_time else None
+        is_join = len(self.stage.inputs) > 1
+        by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if self.stage.aligns_time else None
         self.cut = None if by_time is None else by_time.shortened
         self.intake = Intake(self.sources, self.pace, by_time)
         self.stager = Stager(deployed, runner, self.sources, services)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +33,7 @@ def _nothing() -> _Ints:
     return np.empty(0, np.int64)
 
 
-@dataclass
+@dataclass(frozen=True)
 class _ReadAhead:
     """The offsets and times of one partition's records that have a time, from `start` up to `end`, exclusive."""
 
@@ -43,6 +44,8 @@ class _ReadAhead:
 
     def since(self, start: int) -> _ReadAhead:
         """What remains for a batch that begins at `start`."""
+        if start == self.start:
+            return self
         if not self.start <= start <= self.end:
             return _ReadAhead(start, start)
         first = np.searchsorted(self.offsets, start)
@@ -53,14 +56,25 @@ class _ReadAhead:
         """The first offset for which too few records have been read to tell whether a time is reached there."""
         return int(self.offsets[-_WITNESSES:][0]) if len(self.offsets) else self.end
 
+    @cached_property
+    def _latest(self) -> _Ints:
+        """The running maximum of `times`."""
+        return np.maximum.accumulate(self.times)
+
     def first(self, time_ms: int, *, is_complete: bool) -> int | None:
         """The offset at which this time is reached; None if it is not, or if that depends on records not yet read."""
-        reached = self.times >= time_ms
-        counts = np.concatenate([[0], np.cumsum(reached)])
-        rows = np.flatnonzero(reached)
-        stops = np.minimum(rows + _WITNESSES, len(reached))
-        confirmed = 2 * (counts[stops] - counts[rows]) > (stops - rows if is_complete else _WITNESSES)
-        return int(self.offsets[rows[confirmed.argmax()]]) if confirmed.any() else None
+        # No earlier record has this time. Unless that one is an outlier, the first piece holds the answer.
+        begin, size = int(np.searchsorted(self._latest, time_ms)), _WITNESSES
+        while begin < len(self.times):
+            reached = self.times[begin : begin + size + _WITNESSES] >= time_ms
+            counts = np.concatenate([[0], np.cumsum(reached)])
+            rows = np.flatnonzero(reached[:size])
+            stops = np.minimum(rows + _WITNESSES, len(reached))
+            confirmed = 2 * (counts[stops] - counts[rows]) > (stops - rows if is_complete else _WITNESSES)
+            if confirmed.any():
+                return int(self.offsets[begin + rows[confirmed.argmax()]])
+            begin, size = begin + size, 4 * size
+        return None
 
 
 class ColumnTimes:
@@ -85,20 +99,19 @@ class ColumnTimes:
                 first = ahead.first(time_ms, is_complete=ahead.end >= end)
                 if first is not None or ahead.end >= end or ahead.undecided > start + room:
                     break
-                self._read(partition, ahead, min(end, ahead.end + step))
+                ahead = self._ahead[partition] = self._extended(partition, ahead, min(end, ahead.end + step))
             if first is None:
                 first = end if ahead.end >= end else ahead.undecided
             found[partition] = min(first, end)
             room -= found[partition] - start
         return found
 
-    def _read(self, partition: int, ahead: _ReadAhead, end: int) -> None:
+    def _extended(self, partition: int, ahead: _ReadAhead, end: int) -> _ReadAhead:
         parts = self._topic.parts((self._topic.range(partition, ahead.end, end),))
-        blocks = [(ahead.offsets, ahead.times), *(self._timed(block) for part in parts for block in part.records())]
-        ahead.offsets, ahead.times = (np.concatenate(column) for column in zip(*blocks, strict=True))
-        ahead.end = end
+        blocks = [(ahead.offsets, ahead.times), *(self.timed(block) for part in parts for block in part.records())]
+        return _ReadAhead(ahead.start, end, *(np.concatenate(column) for column in zip(*blocks, strict=True)))
 
-    def _timed(self, block: Records) -> tuple[_Ints, _Ints]:
+    def timed(self, block: Records) -> tuple[_Ints, _Ints]:
         """The offsets and times of the block's records that have a time."""
         try:
             (rows,) = self._decode([block])

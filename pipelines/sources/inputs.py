@@ -11,6 +11,9 @@ from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.topic import SourceTopic
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
 
+# Enough offsets to hold a record besides the markers of transactions.
+_TAIL = 32
+
 
 class StageSources:
     """Each method does what `SourceTopic`'s does, for every input. `starts` are the offsets that the plan begins at."""
@@ -65,6 +68,17 @@ class StageSources:
             return self._times[number].first_at(time_ms, mine, most, of_input(ends, number)) if mine else {}
 
         return self._joined(first)
+
+    def newest_time(self, number: int, ends: Mapping[int, int]) -> int:
+        """The largest event time among the last records of an input's partitions; -1 if there is none."""
+        topic, times = self.topics[number], self._times[number]
+        begins = topic.begins()
+        tails = tuple(topic.range(p, max(begins.get(p, end), end - _TAIL), end) for p, end in ends.items())
+        blocks = (block for part in topic.parts(tails) for block in part.records())
+        found = (
+            times.timed(block)[1] if isinstance(times, ColumnTimes) else block.times.to_numpy() for block in blocks
+        )
+        return max((int(some.max()) for some in found if len(some)), default=-1)
 
     def range(self, slot: int, start: int, end: int) -> Range:
         number, partition = split_slot(slot)

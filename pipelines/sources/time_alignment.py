@@ -37,9 +37,13 @@ FirstAt = Callable[[int, Mapping[int, int], int, Mapping[int, int]], Mapping[int
 
 
 class TimeCut:
-    """Remembers how far one query's batches have come in time. `now_ms` is where to look first."""
+    """Remembers how far one query's batches have come in time. `now_ms` is where to look first.
 
-    def __init__(self, first_at: FirstAt, now_ms: int) -> None:
+    whole_ms: keep the records of one millisecond in one batch whenever they fit, so that the operator orders them.
+    """
+
+    def __init__(self, first_at: FirstAt, now_ms: int, *, whole_ms: bool = False) -> None:
+        self._whole_ms = whole_ms
         self._first_at = first_at
         self._time = now_ms
         # Of the batch before, how long an offset was, and whether it ended within a millisecond.
@@ -86,6 +90,8 @@ class TimeCut:
                 step = max(2 * step, _LEAST_STEP_MS)
             else:
                 guess = (low + high) // 2
+        if self._whole_ms and any(sure.values()):
+            return low, sure
         self._is_within = True
         return low, _with_some(sure, beyond, most)
 

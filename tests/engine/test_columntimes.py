@@ -1,16 +1,18 @@
 """A backlog whose event time comes from a column is cut by that time, so records in time order are never late."""
 
 import json
+import random
 from collections import Counter
 
 import confluent_kafka as ck
+import numpy as np
 import pyarrow as pa
 import pytest
 
 from pipelines.engine.input import GivenPart
 from pipelines.formats.records import GivenRecords
 from pipelines.sources.batch_sizer import Bounds, Pace
-from pipelines.sources.column_timestamps import ColumnTimes
+from pipelines.sources.column_timestamps import ColumnTimes, _ReadAhead
 from pipelines.sources.offset_tracker import Intake
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.topic import SourceTopic
@@ -103,6 +105,21 @@ def shortened(times, end, most):
     (query,) = parse_pipeline(SQL.format(topic="t"), pipeline="p", default_tasks=1).queries
     cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
     return [r.end for r in cut.shortened(tuple(topic.range(p, 0, end) for p in range(len(times))), most)]
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_the_search_for_a_time_agrees_with_a_scan_of_all_records(is_complete):
+    chance = random.Random(1)
+    times = [chance.randrange(3_000) if chance.random() < 0.2 else n for n in range(2_000)]
+    ahead = _ReadAhead(0, len(times), np.arange(len(times)), np.array(times))
+
+    def is_reached(row, time_ms):
+        witnesses = [at >= time_ms for at in times[row : row + 32]]
+        return witnesses[0] and 2 * sum(witnesses) > (len(witnesses) if is_complete else 32)
+
+    for time_ms in (*range(0, 2_100, 97), 1_990, 1_999):
+        expected = next((row for row in range(len(times)) if is_reached(row, time_ms)), None)
+        assert expected == ahead.first(time_ms, is_complete=is_complete)
 
 
 @pytest.mark.parametrize("outlier", [10, 4_999, 5_000])
