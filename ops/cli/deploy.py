@@ -65,9 +65,11 @@ def deploy(
     from ops.earliest import check_start
     from ops.replace import current_body
     from pipelines.deploy import deployed_queries
+    from pipelines.formats import schemas
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.replacement import sql_changes
     from pipelines.plan.replacement import QueryChange
+    from pipelines.sql.planner.inference import with_inferred_columns
     from pipelines.textfiles import read_text
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
@@ -88,6 +90,8 @@ def deploy(
     with registry_of(settings) as registry:
         changes: list[QueryChange] = []
         if replace or dry_run:
+            schemas.connect(settings)
+            sql = with_inferred_columns(sql)
             _, changes = sql_changes(pipeline, current_body(settings, registry, pipeline), sql, settings.tasks)
         if dry_run:
             deploy_changes.show_dry_run(pipeline, changes, json=json)
