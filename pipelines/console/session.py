@@ -46,7 +46,9 @@ class Session:
         try:
             notice = apply_setting(statement, self.properties)
         except Refusal as refusal:
-            raise invalid_input(refusal.code, refusal.message, property=statement.name, hint=refusal.hint) from None
+            raise invalid_input(
+                refusal.code, refusal.message, property=statement.name, hint=refusal.hint or ""
+            ) from None
         name = known_name(statement.name)
         if notice:
             return Result(notice)

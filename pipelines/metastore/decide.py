@@ -37,10 +37,16 @@ from pipelines.sql.error import Refusal, invalid_input, locate, nearest, reject
 from pipelines.sql.names import column_name, plan_word
 from pipelines.sql.parser import tree as t
 from pipelines.sql.parser.printer import print_tree
-from pipelines.sql.planner.catalog import Relation, require
+from pipelines.sql.planner.catalog import Relation, require, require_writable
 from pipelines.sql.planner.create_source import define
 from pipelines.sql.planner.named_types import OWN, with_types
-from pipelines.sql.planner.properties import SOURCE_PROPERTIES, check_properties, read_partitions
+from pipelines.sql.planner.properties import (
+    SOURCE_PROPERTIES,
+    check_properties,
+    read_partitions,
+    read_replicas,
+    read_retention,
+)
 from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.types import named_type
 
@@ -160,7 +166,12 @@ class _Decision:
         if replaced is not None and self.catalogue.users(replaced):
             _require_upgrade(replaced, relation, statement)
         given = check_properties(statement.properties, SOURCE_PROPERTIES)
-        self.world.require_topic(relation.source.topic, read_partitions(given))
+        self.world.require_topic(
+            relation.source.topic,
+            read_partitions(given),
+            replicas=read_replicas(given),
+            retention_ms=read_retention(given),
+        )
         kept = kept_topics([relation.source.topic], self.snapshot)
         return Accepted((*kept, put_relation(relation)), (relation.name,))
 
@@ -317,6 +328,8 @@ def droppable(statement: t.Drop, catalogue: SnapshotCatalogue) -> Relation | Non
             queries=users,
             hint="TERMINATE them first",
         )
+    if statement.delete_topic:
+        require_writable(relation, statement.name.at)
     if statement.delete_topic and (users := ", ".join(catalogue.topic_users(relation))):
         topic = relation.source.topic
         raise invalid_input(

@@ -43,7 +43,7 @@ _FRAMES = 12_000
 _deep = threading.Lock()
 
 
-class _Parser(Spark.parser_class):  # type: ignore[misc,name-defined]
+class _Parser(Spark.parser_class):  # type: ignore[misc,valid-type]
     """Leaves calls as they are written. sqlglot would rewrite them, time patterns included, into its own functions."""
 
     FUNCTIONS: dict[str, object] = {}  # noqa: RUF012

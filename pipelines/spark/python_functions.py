@@ -23,7 +23,9 @@ def register(session: SparkSession, calls: Iterable[PythonCall]) -> None:
     for call in {each.spark_name: each for each in calls}.values():
         udf.load(call.function)
         outcome = pa.struct([("value", arrow_type(call.type)), ("error", pa.string())])
-        session.udf.register(call.spark_name, arrow_udf(_evaluator(call.function, outcome), from_arrow_type(outcome)))
+        # PySpark's type stubs leave out struct results.
+        declare: Any = arrow_udf
+        session.udf.register(call.spark_name, declare(_evaluator(call.function, outcome), from_arrow_type(outcome)))
 
 
 def _evaluator(name: str, outcome: pa.StructType) -> Any:

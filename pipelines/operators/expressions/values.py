@@ -6,12 +6,12 @@ raises `Unsupported` from its arguments' types and constants alone, so a run ove
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-Values = pa.Array | pa.Scalar
+Values: TypeAlias = pa.Array | pa.Scalar
 
 
 class Unsupported(Exception):
