@@ -70,6 +70,7 @@ def deploy(
     from pipelines.metastore.replacement import sql_changes
     from pipelines.plan.replacement import QueryChange
     from pipelines.sql.planner.inference import with_inferred_columns
+    from pipelines.sql.planner.pipeline import notices_of
     from pipelines.textfiles import read_text
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
@@ -103,6 +104,7 @@ def deploy(
         elif replace:
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
+    warnings = [*notices_of(sql), *warnings]
     queries = [
         {
             "query": deployed.query.name,
