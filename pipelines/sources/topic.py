@@ -23,7 +23,7 @@ from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
 from pipelines.sources.timestamp_search import RecordTimes
 from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.errors import InvalidConfig, Unrecoverable
-from statestore.kafka.admin import Admin, Topic
+from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned, Range
 
@@ -90,7 +90,7 @@ class SourceTopic:
                 self._require_same(self.topic, planned_range.topic_id)
 
     def _require_same(self, found: Topic, recorded: str) -> None:
-        if found.topic_id != recorded:
+        if not is_same_id(recorded, found.topic_id):
             raise Unrecoverable(
                 "source topic was deleted and recreated, so the stored offsets are no longer valid",
                 topic=found.name,
