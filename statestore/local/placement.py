@@ -31,7 +31,7 @@ from statestore.transactions.base import Transaction
 _START, _SEQUENCE = 8, 4
 WINDOW_SUFFIX_BYTES = _SUFFIX = _START + _SEQUENCE
 # From this many keys on, Arrow sorts a look-up faster than `Database.get_many` does.
-_SORTED_MIN = 100
+_SORTED_MIN = 1_000
 
 
 class Readable(Protocol):
