@@ -64,11 +64,12 @@ def deploy(
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.earliest import check_start
     from ops.replace import current_body
-    from pipelines.deploy import deployed_queries
+    from pipelines.deploy import deployed_queries, sql_queries
     from pipelines.formats import schemas
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.replacement import sql_changes
     from pipelines.plan.replacement import QueryChange
+    from pipelines.plan.sink import sink_plan
     from pipelines.sql.planner.inference import with_inferred_columns
     from pipelines.sql.planner.pipeline import notices_of
     from pipelines.textfiles import read_text
@@ -113,7 +114,12 @@ def deploy(
             "store": deployed.query.store,
             "tasks": deployed.query.tasks,
         }
+        for deployed in sql_queries(row)
+    ]
+    sinks = [
+        {"query": deployed.stage.name, "source": plan.source.topic, "sink": plan.sink, "table": plan.table}
         for deployed in deployed_queries(row)
+        if (plan := sink_plan(deployed.stage))
     ]
     dagster = schedule.reload_dagster(settings) if changed else ""
     if json:
@@ -124,6 +130,7 @@ def deploy(
                 "pipeline": pipeline,
                 "changed": changed,
                 "queries": queries,
+                **({"sinks": sinks} if sinks else {}),
                 "dagster": dagster or None,
                 **shown,
                 **version,
@@ -135,6 +142,8 @@ def deploy(
         deploy_changes.show_changes(changes)
     else:
         _show(pipeline, queries, changed=changed, new=before is None)
+        if sinks:
+            table(("query", "reads topic", "writes to sink", "table"), [tuple(each.values()) for each in sinks])
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")

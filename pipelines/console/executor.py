@@ -23,6 +23,7 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
+from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import RUNNING, STOPPED, Registry
 from pipelines.settings import Settings
@@ -223,8 +224,9 @@ class MetastoreExecutor:
     def _query(self, query_id: str) -> DeployedQuery:
         """The query of an id. Raises `InvalidInput` with those that exist."""
         for row in self._registry.pipelines():
-            for deployed in deployed_queries(row):
-                name = row.name if len(row.queries) == 1 else f"{row.name}.{deployed.stage.name}"
+            queries = [deployed for deployed in deployed_queries(row) if deployed.stage.kind != SQL_SINK]
+            for deployed in queries:
+                name = row.name if len(queries) == 1 else f"{row.name}.{deployed.stage.name}"
                 if name.upper() == query_id.upper():
                     return deployed
         known = ", ".join(self._query_ids()) or "none is deployed"

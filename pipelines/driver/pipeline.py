@@ -35,6 +35,7 @@ from pipelines.home import in_home
 from pipelines.metastore.embedded import for_a_look, refresh
 from pipelines.metastore.service import Metastore
 from pipelines.metrics.driver import DriverMetrics
+from pipelines.plan.sink import SQL_SINK
 from pipelines.processes import remove_left
 from pipelines.recomputes import Recomputes
 from pipelines.registry import STOPPED, BatchRow, PipelineDefinition, Registry
@@ -104,6 +105,8 @@ class PipelineDriver:
             trouble=self._trouble,
         )
         self._drivers: list[Chain] = []
+        # In a run to the end of the input, sinks start when all results are written.
+        self._last: list[Chain] = []
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers(
             pipeline.name,
@@ -246,8 +249,13 @@ class PipelineDriver:
         """Small batches need no Spark, and others wait for it. What is planned stays so if the stop comes first."""
         if self._stop.is_set():
             return
-        driver.resume()
-        driver.start(until_end=self._until_end)
+        if driver.stages[0].stage.kind != SQL_SINK:
+            driver.resume()
+            driver.start(until_end=self._until_end)
+        elif self._until_end:
+            self._last.append(driver)
+        else:
+            driver.resume_and_start(until_end=False)
 
     def _watch(self) -> bool:
         """Return when the work is over, with whether the end of the input is reached; raise what a query failed of."""
@@ -267,7 +275,10 @@ class PipelineDriver:
             if failed is not None:
                 raise failed
             if self._until_end and self._state == "running" and not any(following):
-                return True
+                if not self._last:
+                    return True
+                while self._last:
+                    self._last.pop().resume_and_start(until_end=True)
         return False
 
     def _look_s(self) -> float:

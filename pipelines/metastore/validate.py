@@ -20,16 +20,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
 from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
-from pipelines.metastore.replacement import all_entries, next_revision, sql_changes, with_changes
+from pipelines.metastore.replacement import all_entries, next_revision, require_compatible, sql_changes, with_changes
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query, same_plan
 from pipelines.plan.replacement import ADDED
+from pipelines.plan.sink import SQL_SINK, sink_plan
 from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.resolve import resolved_as
 from pipelines.schedules import schedule_of, with_schedule
@@ -67,6 +68,9 @@ class World(Protocol):
 
     def require_topic(self, topic: str, partitions: int | None) -> None:
         """Make sure of the topic of a stream or table: without `partitions` it must exist. Raises `InvalidConfig`."""
+
+    def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
+        """Create or check the tables of external sinks, and give the sinks to deploy. Raises `InvalidConfig`."""
 
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
@@ -132,7 +136,8 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
     if existing is not None and existing["sql"] and statement.replaces:
         return _replaced(statement, existing, snapshot, world)
     if existing is not None:
-        if _same(parsed.queries, planned_queries(existing)):
+        sinks = [stage.fingerprint for stage in planned_stages(existing) if stage.kind == SQL_SINK]
+        if _same(parsed.queries, planned_queries(existing)) and sinks == [each.fingerprint for each in parsed.sinks]:
             return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
         hint = "use --replace to keep its state, or " if existing["sql"] else "it is a PySpark script; "
         raise InvalidInput(
@@ -145,6 +150,9 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
     if not shares_results:
         _require_free_topics(pipeline, [query.output_topic for query in parsed.queries], snapshot)
     world.require_sources([source.topic for source in parsed.sources])
+    if parsed.sinks:
+        _require_free_sinks(parsed, snapshot)
+        parsed = replace(parsed, sinks=tuple(world.prepare_sinks(parsed.sinks)))
     return _deployed(statement, parsed, snapshot, world)
 
 
@@ -156,7 +164,7 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
     body = {
         "sql": statement.text,
         "sources": [{"name": source.name, "topic": source.topic} for source in parsed.sources],
-        "queries": [world.create_topics(parsed.name, query) for query in parsed.queries],
+        "queries": [world.create_topics(parsed.name, query) for query in (*parsed.queries, *parsed.sinks)],
         "deployed_at": time.time(),
     }
     if statement.origin:
@@ -185,6 +193,10 @@ def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, 
     schedule = statement.backfill or schedule_of(desired)
     if schedule is not None:
         schedule.select(parsed.queries)
+    if parsed.sinks:
+        require_compatible(pipeline, changes)
+        _require_free_sinks(parsed, snapshot)
+        world.prepare_sinks(parsed.sinks)
     body = with_changes(pipeline, old, changes, partial(world.create_topics, pipeline))
     found = (
         []
@@ -225,6 +237,17 @@ def _require_free_topics(pipeline: str, results: Iterable[str], snapshot: Defini
                 pipeline=other,
                 hint="choose another topic with kafka_topic",
             )
+
+
+def _require_free_sinks(parsed: Pipeline, snapshot: Definitions) -> None:
+    wanted = {plan.target for plan in map(sink_plan, parsed.sinks) if plan is not None}
+    for name, body in snapshot.all(PIPELINE).items():
+        for plan in map(sink_plan, planned_stages(body)):
+            if plan is not None and plan.target in wanted and name != parsed.name:
+                hint = "choose another table with SINK_TABLE"
+                raise InvalidInput(
+                    "another pipeline writes the sink's table", sink=plan.target, pipeline=name, hint=hint
+                )
 
 
 def planned_stages(body: dict[str, Any]) -> list[Stage]:

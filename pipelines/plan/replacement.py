@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipelines.plan.query import Query
+from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage
 
 UNCHANGED, CHANGED, ADDED, REMOVED, INCOMPATIBLE = "unchanged", "changed", "added", "removed", "incompatible"
@@ -23,6 +24,7 @@ _OF_SQL: dict[str, Callable[[Query], object]] = {
 _OF_STAGE: dict[str, Callable[[Stage], object]] = {
     "source topics": lambda stage: [source.topic for source in stage.inputs],
     "output topic": lambda stage: (stage.output.topic, stage.output.internal),
+    "sink or its table": lambda stage: (plan := sink_plan(stage)) and plan.target,
     "number of partitions": lambda stage: stage.tasks,
     "keys or stateful operators": lambda stage: (
         stage.kind,
