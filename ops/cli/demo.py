@@ -18,7 +18,7 @@ def register(app: typer.Typer) -> None:
 
 def demo(
     keep: Annotated[
-        bool, typer.Option("--keep", help="Leave the local stack and the pipeline running at the end.")
+        bool, typer.Option("--keep", help="Leave the local stack and the pipelines running at the end.")
     ] = False,
     home: Annotated[
         Path, typer.Option(help="The demo's data directory. An earlier demo's data in it is deleted.")
@@ -27,7 +27,7 @@ def demo(
         float, typer.Option("--replay", min=10, max=600, help="Seconds over which the flights are produced.")
     ] = 60.0,
 ) -> None:
-    """Count 336,776 real flights through two kills and a lost disk, and check every result against pandas."""
+    """Count 336,776 real flights in SQL and in PySpark through two kills and a lost disk, and check every result."""
     from ops.demo.story import tell_story
 
     if not tell_story(home.absolute(), keep=keep, replay_s=replay_s):

@@ -1,4 +1,4 @@
-"""What the two tables of flights.sql must hold, computed from the same flights with pandas alone.
+"""What flights.sql and flights.py must produce, computed from the same flights with pandas alone.
 
 A mean is the exact sum divided by the count, one rounding: the same double as the pipeline must give.
 """
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 Key = tuple[Any, ...]
 Rows = dict[Key, dict[str, Any]]
 LATE_MIN = 15
+# The watermark delay of flights.py.
+DELAY_DAYS = 45
 # Part of an expression over aggregates: it is in the table's topic, the store holds what it is computed from.
 ONLY_IN_TOPIC = frozenset({"LATE_SHARE"})
 
@@ -44,6 +46,26 @@ def route_days(flights: pd.DataFrame) -> Rows:
     return {
         key: {"FLIGHTS": int(size), "MEAN_ARR_DELAY": _mean(total, count), "WORST_ARR_DELAY": _whole(worst)}
         for key, size, count, total, worst in by.agg(["size", "count", "sum", "max"]).itertuples()
+    }
+
+
+def destinations(flights: pd.DataFrame) -> Rows:
+    """Flights and miles to every airport."""
+    totals = flights.groupby("dest")["distance"].agg(["size", "sum"])
+    return {(dest,): {"flights": int(size), "miles": int(miles)} for dest, size, miles in totals.itertuples()}
+
+
+def closed_days(flights: pd.DataFrame) -> Rows:
+    """Flights and the worst delay of every airport on every UTC day that the final watermark has passed."""
+    import pandas as pd
+
+    times = pd.to_datetime(flights["time_hour"], utc=True)
+    last_start = times.max() - pd.Timedelta(days=DELAY_DAYS + 1)
+    days = flights.groupby([times.dt.floor("D"), "origin"])["dep_delay"].agg(["size", "max"])
+    return {
+        (day.date(), origin): {"flights": int(size), "worst_delay": _whole(worst)}
+        for (day, origin), size, worst in days.itertuples()
+        if day <= last_start
     }
 
 

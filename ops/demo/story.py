@@ -1,7 +1,9 @@
 """The demo. Only the input replay, the faults and the final comparison are specific to it; the rest is the product.
 
-start the stack → deploy → Dagster starts the driver → kill a store server → kill the driver → take a snapshot
-→ kill the driver and delete its local state → read all input → compare with pandas → check Dagster's runs → stop
+A SQL pipeline and a PySpark job read the same flights, and each fault hits both:
+
+start the stack → deploy → Dagster starts the drivers → kill a store server → kill the drivers → take a snapshot
+→ kill the drivers and delete their local state → read all input → compare with pandas → check Dagster's runs → stop
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from ops.cli.context import registry_of
 from ops.cli.output import table
 from ops.cli.stack import start_stack, stop_everything
 from ops.dagster.reload import reload_definitions
-from ops.demo import compare, flights, runs
+from ops.demo import compare, flights, job, runs
 from ops.demo.show import Show, Step
 from ops.demo.watch import Memory, MemoryWatch, Watch, wait_for
 from ops.environment import on_local_stack
@@ -38,14 +40,13 @@ from statestore.kafka.admin import Admin
 from statestore.recovery.planner import Way
 
 if TYPE_CHECKING:
-    from pipelines.deploy import DeployedQuery
     from pipelines.registry import DriverRow
 
 T = TypeVar("T")
 PIPELINE = "flights"
 SQL = Path(__file__).resolve().parents[2] / "pipelines" / "examples" / "flights.sql"
-# The query whose batches the kills wait for: it has thousands of keys.
-VICTIM = "route_days"
+# The query of each pipeline whose batches the kills wait for.
+VICTIMS = {PIPELINE: "route_days", job.PIPELINE: "days"}
 BATCHES_BEFORE_KILL = 3
 # Far longer than any step takes: a demo that hangs has to say so.
 WAIT_S = 300.0
@@ -118,16 +119,17 @@ def _down_at_the_end(settings: Settings, show: Show, *, keep: bool) -> Iterator[
 
 def _run(show: Show, settings: Settings, registry: Registry, dagster_url: str, replay_s: float) -> list[str]:
     """The steps between up and down; returns the problems found."""
-    queries = _deploy(show, settings, registry, dagster_url)
-    with show.step("Mark the pipeline as running, and load the flights") as step:
-        want(PIPELINE, RUNNING, settings, registry)
+    watches = _deploy(show, settings, registry, dagster_url)
+    with show.step("Mark both pipelines as running, and load the flights") as step:
+        for each in watches:
+            want(each.pipeline, RUNNING, settings, registry)
         data = flights.load_flights()
         replay = flights.Replay(settings.kafka_config(), flights.records(data), seconds=replay_s)
         step.result = f"{len(data):,} flights that left New York City in 2013"
-    watch = Watch(PIPELINE, queries, settings, registry)
-    story = _Story(show, watch, replay, dagster_url)
-    memory = MemoryWatch(watch)
-    memory.start()
+    story = _Story(show, watches, replay, dagster_url)
+    memories = [MemoryWatch(each) for each in watches]
+    for memory in memories:
+        memory.start()
     try:
         story.start()
         story.kill_server()
@@ -136,105 +138,117 @@ def _run(show: Show, settings: Settings, registry: Registry, dagster_url: str, r
         story.read_all()
     finally:
         replay.cancel()
-        peak = memory.stop()
-    with show.step("Compare every key of both tables, in the topics and in the stores, with pandas") as step:
-        keys, differing = compare.with_pandas(watch, data)
+        peaks = [memory.stop() for memory in memories]
+    with show.step("Compare every key of both SQL tables, in the topics and in the stores, with pandas") as step:
+        keys, differing = compare.with_pandas(watches[0], data)
         step.result = f"{keys:,} keys, " + (f"{len(differing):,} differences" if differing else "all equal")
-    problems += [*story.check_runs(), *_report_memory(show, watch, peak), *differing]
+    with show.step("Compare the PySpark job's topic and Parquet files with pandas") as step:
+        keys, of_job = job.with_pandas(settings, data)
+        step.result = f"{keys:,} keys, " + (f"{len(of_job):,} differences" if of_job else "all equal")
+    problems += [*story.check_runs(), *differing, *of_job]
+    show.say(f"\nThe demo took {show.seconds:.0f} s.")
+    for each, peak in zip(watches, peaks, strict=True):
+        problems += _report_memory(show, each, peak)
     for line in compare.shortened(problems):
         show.say(f"FAILED: {line}")
     if not problems:
-        show.say(f"{len(data):,} of {len(data):,} flights counted exactly once")
+        show.say(f"{len(data):,} of {len(data):,} flights counted exactly once, by SQL and by PySpark")
     return problems
 
 
-def _deploy(show: Show, settings: Settings, registry: Registry, dagster_url: str) -> list[DeployedQuery]:
+def _deploy(show: Show, settings: Settings, registry: Registry, dagster_url: str) -> list[Watch]:
     with show.step(f"Create the topic {flights.TOPIC} and deploy {SQL.name}") as step:
         admin = Admin(settings.kafka_config())
         admin.create(flights.TOPIC, partitions=flights.PARTITIONS, settings=flights.TOPIC_SETTINGS)
         row, _ = deploy(SQL.read_text(encoding="utf-8"), PIPELINE, settings, registry)
-        queries = deployed_queries(row)
-        shown = "; Dagster shows them" if reload_definitions(dagster_url) else ""
-        step.result = f"tables {', '.join(deployed.query.name for deployed in queries)}{shown}"
-    return queries
+        step.result = f"tables {', '.join(deployed.stage.name for deployed in deployed_queries(row))}"
+    with show.step(f"Deploy {job.SCRIPT.name}, a PySpark job with no Rollforward import") as step:
+        deployment = job.deploy(settings, registry)
+        shown = "; Dagster shows both pipelines" if reload_definitions(dagster_url) else ""
+        sinks = (f"{q.name} to {q.sink.split()[0]}, {q.guarantee}" for q in deployment.script.queries)
+        step.result = "; ".join(sinks) + shown
+    return [Watch(each.name, deployed_queries(each), settings, registry) for each in (row, deployment.row)]
 
 
 def _report_memory(show: Show, watch: Watch, peak: Memory) -> list[str]:
     show.say(
-        f"\n{sum(watch.batches().values())} batches in {show.seconds:.0f} s. Peak memory {peak.total / _GIB:.2f} GiB: "
+        f"{watch.pipeline}: {sum(watch.batches().values())} batches. Peak memory {peak.total / _GIB:.2f} GiB: "
         f"JVM {peak.jvm / _GIB:.2f}, driver {peak.driver / _GIB:.2f}, store servers {peak.servers / _GIB:.2f}, "
         f"Spark's Python workers {peak.workers / _GIB:.2f}"
     )
     used = peak.total - peak.workers
-    return [f"the pipeline used {used / _GIB:.2f} GiB; the limit is 3 GiB"] if used >= MEMORY_BOUND_BYTES else []
+    return [f"{watch.pipeline} used {used / _GIB:.2f} GiB; the limit is 3 GiB"] if used >= MEMORY_BOUND_BYTES else []
 
 
 class _Story:
     """The steps while the pipeline runs. Each releases a share of the input, so that every fault hits a live batch."""
 
-    def __init__(self, show: Show, watch: Watch, replay: flights.Replay, dagster_url: str) -> None:
+    def __init__(self, show: Show, watches: list[Watch], replay: flights.Replay, dagster_url: str) -> None:
         self._show = show
-        self._watch = watch
+        self._watches = watches
         self._replay = replay
         self._dagster_url = dagster_url
 
     def start(self) -> None:
-        """Wait for the sensor to start the driver, then begin the replay."""
-        with self._show.step("Dagster's sensor launches a run that starts the driver") as step:
-            driver = self._await(self._watch.running, "the driver to start", step)
-            step.result = f"driver {driver.pid}, {len(driver.servers)} store servers"
+        """Wait for the sensor to start the drivers, then begin the replay."""
+        with self._show.step("Dagster's sensor launches the runs that start the drivers") as step:
+            drivers = [self._await(watch.running, "the driver to start", step) for watch in self._watches]
+            step.result = ", ".join(f"{driver.pipeline} has driver {driver.pid}" for driver in drivers)
         self._replay.slow_from = 0.3
         self._replay.start()
         with self._show.step("Produce the flights and wait for the first batches") as step:
             self._await_batches(step, BATCHES_BEFORE_KILL, before={})
 
     def kill_server(self) -> None:
-        """Kill a store server; the driver replaces it."""
+        """Kill a store server of each pipeline; its driver replaces it."""
         since = time.time()
-        with self._show.step("kill -9 a store server during a batch") as step:
-            victim = self._require_driver().servers[0]["pid"]
-            batch = self._watch.await_batch_begin(VICTIM)
-            os.kill(victim, signal.SIGKILL)
-            step.result = f"server {victim}, batch {batch} of {VICTIM}"
-        with self._show.step("The driver starts another server, which recovers the tasks") as step:
-            before = self._watch.done()
-            self._await(lambda: self._recoveries(since), "the tasks to recover", step)
+        with self._show.step("kill -9 a store server of each pipeline during a batch") as step:
+            self._kill_in_batch(step, "server", lambda driver: driver.servers[0]["pid"])
+        with self._show.step("Each driver starts another server, which recovers the tasks") as step:
+            before = self._done()
+            for watch in self._watches:
+                self._await(partial(_recoveries, watch, since), "the tasks to recover", step)
             self._await_batches(step, 2, before=before)
         self._replay.slow_from = 0.65
         self._show_recoveries(since)
 
     def kill_driver(self) -> None:
-        """Kill the driver; Dagster starts another on the same local state."""
-        with self._show.step("kill -9 the driver during a batch") as step:
-            old = self._kill_in_batch(step)
-        self._recover(old, "Dagster's sensor notices and launches a recovery run")
+        """Kill the drivers; Dagster starts others on the same local state."""
+        since = time.time()
+        with self._show.step("kill -9 both drivers during a batch") as step:
+            old = self._kill_in_batch(step, "driver", lambda driver: driver.pid)
+        self._recover(old, since, "Dagster's sensor notices and launches recovery runs")
 
     def lose_disk(self) -> list[str]:
-        """Take a snapshot, go on, then lose the driver and all local state. Returns a problem if no snapshot is used."""
+        """Take a snapshot, go on, then lose the drivers and all local state. Returns a problem if no snapshot is used."""
         with self._show.step("A Dagster run snapshots the stores to S3") as step:
-            self._await(lambda: self._watch.counted() >= self._replay.total * 0.6, "more input", step)
+            self._await(lambda: self._counted() >= self._replay.total * 0.6, "more input", step)
             run_id = runs.launch(self._dagster_url, "snapshot_pipelines")
             run = self._await(lambda: self._finished(run_id), "the snapshot run", step)
             step.result = f"run {run_id[:8]}: {run.status}"
         self._replay.slow_from = 0.8
-        with self._show.step("A few batches later, kill -9 the driver and delete all local state") as step:
-            self._await_batches(step, BATCHES_BEFORE_KILL, before=self._watch.done())
-            old = self._kill_in_batch(step)
-            psutil.wait_procs(_kill(server["pid"] for server in old.servers), timeout=2)
-            shutil.rmtree(self._watch.settings.states / PIPELINE)
-        recoveries = self._recover(
-            old, "The sensor's recovery run restores the snapshot and replays the changelog tail"
-        )
-        restored = any(row.plan["way"] == Way.SNAPSHOT.value and row.plan["records"] for row in recoveries)
-        return [] if restored else ["no task was restored from a snapshot and a changelog tail"]
+        with self._show.step("A few batches later, kill -9 both drivers and delete all local state") as step:
+            self._await_batches(step, BATCHES_BEFORE_KILL, before=self._done())
+            since = time.time()
+            old = self._kill_in_batch(step, "driver", lambda driver: driver.pid, then=_delete_state)
+        self._recover(old, since, "The sensor's recovery runs restore the snapshots and replay the changelog tails")
+        return [
+            f"no task of {watch.pipeline} was restored from a snapshot and a changelog tail"
+            for watch in self._watches
+            if not any(r.plan["way"] == Way.SNAPSHOT.value and r.plan["records"] for r in _recoveries(watch, since))
+        ]
 
     def read_all(self) -> None:
         """Release the remaining input and wait until every query has committed it."""
         replay = self._replay
         replay.slow_from = 1.0
+
+        def is_complete() -> bool:
+            return replay.sent == replay.total and all(watch.has_read_all() for watch in self._watches)
+
         with self._show.step("Wait until all flights are counted") as step:
-            self._await(lambda: replay.sent == replay.total and self._watch.has_read_all(), "the last batch", step)
-            step.result = ", ".join(f"{number} batches of {name}" for name, number in self._watch.batches().items())
+            self._await(is_complete, "the last batch", step)
+            step.result = ", ".join(f"{number + 1} batches of {name}" for name, number in self._done().items())
 
     def check_runs(self) -> list[str]:
         """Wait for the Dagster runs launched so far; returns a problem for each that did not succeed."""
@@ -245,65 +259,86 @@ class _Story:
             step.result = ", ".join(f"{number} × {what}" for what, number in counts.items())
         return [f"Dagster run {run.run_id} of {run.job}: {run.status}" for run in ended if run.status != runs.SUCCESS]
 
-    def _kill_in_batch(self, step: Step) -> DriverRow:
-        driver = self._require_driver()
-        batch = self._watch.await_batch_begin(VICTIM)
-        os.kill(driver.pid, signal.SIGKILL)
-        step.result = f"driver {driver.pid}, batch {batch} of {VICTIM}"
-        return driver
+    def _kill_in_batch(
+        self,
+        step: Step,
+        what: str,
+        pid_of: Callable[[DriverRow], int],
+        then: Callable[[Watch, DriverRow], None] = lambda _watch, _driver: None,
+    ) -> list[DriverRow]:
+        """Kill one process of each pipeline. Returns the drivers as they were before."""
+        drivers, told = [], []
+        for watch in self._watches:
+            driver, query = _require_driver(watch), VICTIMS[watch.pipeline]
+            batch = watch.await_batch_begin(query)
+            os.kill(pid_of(driver), signal.SIGKILL)
+            then(watch, driver)
+            drivers.append(driver)
+            told.append(f"{what} {pid_of(driver)} in batch {batch} of {query}")
+        step.result = ", ".join(told)
+        return drivers
 
-    def _recover(self, old: DriverRow, title: str) -> list[RecoveryRow]:
-        killed = time.time()
+    def _recover(self, old: list[DriverRow], since: float, title: str) -> None:
         with self._show.step(title) as step:
-            before = self._watch.done()
-            new = self._await(lambda: self._watch.running(newer_than=old.pid), "the next driver", step)
-            step.result = (
-                f"driver {new.pid} started {new.started_at - killed:.1f} s after the kill "
-                f"and was running after {time.time() - killed:.1f} s"
-            )
+            before, told = self._done(), []
+            for watch, killed in zip(self._watches, old, strict=True):
+                self._await(partial(watch.running, newer_than=killed.pid), "the next driver", step)
+                told.append(f"{watch.pipeline} runs again after {time.time() - since:.1f} s")
+            step.result = ", ".join(told)
             self._await_batches(step, 1, before=before)
-        return self._show_recoveries(killed)
+        self._show_recoveries(since)
+
+    def _done(self) -> dict[str, int]:
+        return {query: batch for watch in self._watches for query, batch in watch.done().items()}
+
+    def _counted(self) -> int:
+        return min(watch.counted() for watch in self._watches)
 
     def _await(self, look: Callable[[], T | None], what: str, step: Step) -> T:
         def with_progress() -> T | None:
             if self._replay.error is not None:
                 raise self._replay.error
-            batches = ", ".join(f"{name} batch {number}" for name, number in self._watch.done().items())
-            step.note(
-                f"{self._replay.sent:,} flights sent, {self._watch.counted():,} counted; {batches or 'no batch yet'}"
-            )
+            batches = ", ".join(f"{name} batch {number}" for name, number in self._done().items())
+            step.note(f"{self._replay.sent:,} flights sent, {self._counted():,} counted; {batches or 'no batch yet'}")
             return look()
 
         return wait_for(what, with_progress, timeout_s=WAIT_S + self._replay.seconds, poll_s=0.5)
 
     def _await_batches(self, step: Step, number: int, *, before: dict[str, int]) -> None:
         """Wait until every query has finished `number` more batches than `before`."""
-        wanted = {q.query.name: before.get(q.query.name, -1) + number for q in self._watch.queries}
-        done = self._watch.done
+        queries = {deployed.stage.query for watch in self._watches for deployed in watch.queries}
+        wanted, done = {query: before.get(query, -1) + number for query in queries}, self._done
         self._await(lambda: all(done().get(name, -1) >= batch for name, batch in wanted.items()), "batches", step)
 
     def _finished(self, run_id: str) -> runs.Run | None:
         return next((run for run in runs.all_runs(self._dagster_url) if run.run_id == run_id and run.is_finished), None)
 
-    def _require_driver(self) -> DriverRow:
-        driver = self._watch.running()
-        if driver is None:
-            raise Unavailable("the driver is not running", pipeline=PIPELINE, hint="see `rollforward logs flights`")
-        return driver
-
-    def _recoveries(self, since: float) -> list[RecoveryRow]:
-        return self._watch.registry.recoveries(PIPELINE, since=since)
-
-    def _show_recoveries(self, since: float) -> list[RecoveryRow]:
-        rows = sorted(self._recoveries(since), key=lambda row: (row.plan["task"], row.id))
+    def _show_recoveries(self, since: float) -> None:
+        rows = [row for watch in self._watches for row in _recoveries(watch, since)]
         table(
             ("     task", "recovery", "reason", "records replayed", "seconds"),
             [
                 (f"     {r.plan['task']}", *(r.plan[key] for key in ("way", "reason", "records", "seconds")))
-                for r in rows
+                for r in sorted(rows, key=lambda row: (row.plan["task"], row.id))
             ],
         )
-        return rows
+
+
+def _require_driver(watch: Watch) -> DriverRow:
+    driver = watch.running()
+    if driver is None:
+        hint = f"see `rollforward logs {watch.pipeline}`"
+        raise Unavailable("the driver is not running", pipeline=watch.pipeline, hint=hint)
+    return driver
+
+
+def _recoveries(watch: Watch, since: float) -> list[RecoveryRow]:
+    return watch.registry.recoveries(watch.pipeline, since=since)
+
+
+def _delete_state(watch: Watch, driver: DriverRow) -> None:
+    psutil.wait_procs(_kill(server["pid"] for server in driver.servers), timeout=2)
+    shutil.rmtree(watch.settings.states / watch.pipeline)
 
 
 def _kill(pids: Iterable[int]) -> list[psutil.Process]:

@@ -12,7 +12,9 @@ import psutil
 
 from ops import control
 from pipelines.deploy import DeployedQuery
+from pipelines.operators.base import DUE_MS, PENDING
 from pipelines.registry import DriverRow, Registry
+from pipelines.scripts.watermark_clock import USED, WATERMARK
 from pipelines.settings import Settings
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
@@ -36,7 +38,7 @@ def wait_for(what: str, look: Callable[[], T | None], *, timeout_s: float, poll_
 
 
 class Watch:
-    """One pipeline on this machine."""
+    """One pipeline on this machine. `queries` are its stages."""
 
     def __init__(self, pipeline: str, queries: list[DeployedQuery], settings: Settings, registry: Registry) -> None:
         self.pipeline = pipeline
@@ -46,7 +48,7 @@ class Watch:
         config = settings.kafka_config()
         self._admin = Admin(config)
         self._reader = Reader(config)
-        self._logs = {q.query.name: BatchesLog(self._reader, q.batches_topic, tasks=q.query.tasks) for q in queries}
+        self._logs = {q.stage.name: BatchesLog(self._reader, q.batches_topic, tasks=q.stage.tasks) for q in queries}
 
     def running(self, *, newer_than: int | None = None) -> DriverRow | None:
         """The driver if it runs, and is another process than `newer_than`. Raises `Unavailable` if it has failed."""
@@ -64,7 +66,7 @@ class Watch:
 
     def counted(self) -> int:
         """Records of the finished batches of the slowest query, as the registry has them."""
-        records = {query.query.name: 0 for query in self.queries}
+        records = {query.stage.query: 0 for query in self.queries}
         for batch in self.registry.batches(pipeline=self.pipeline, limit=100_000):
             records[batch.query] += batch.records
         return min(records.values())
@@ -82,15 +84,19 @@ class Watch:
         return int(begun)
 
     def has_read_all(self) -> bool:
-        """Whether every query has finished a batch that ends where its source topic ends, as Kafka has it."""
-        for deployed in self.queries:
-            log = self._logs[deployed.query.name].driver_log()
-            if log.planned is None or log.done < log.planned.batch:
+        """Whether every query has finished all input in all its stages and needs no further batch, as Kafka has it."""
+        newest: dict[str, int] = {}
+        for stage in (deployed.stage for deployed in self.queries):
+            log = self._logs[stage.name].driver_log()
+            if log.planned is None or log.done != newest.setdefault(stage.query, log.planned.batch):
                 return False
-            partitions = len(log.planned.ranges)
-            ends = self._admin.ends(deployed.query.source.topic, partitions=partitions)
-            if {r.partition: r.end for r in log.planned.ranges} != ends:
+            progress = log.finished.progress
+            if progress.get(WATERMARK, 0) > progress.get(USED, 0) or progress.keys() & {DUE_MS, PENDING}:
                 return False
+            if not stage.upstream:
+                ends = self._admin.ends(stage.inputs[0].topic, partitions=len(log.planned.ranges))
+                if {r.partition: r.end for r in log.planned.ranges} != ends:
+                    return False
         return True
 
     def batches(self) -> dict[str, int]:

@@ -1,0 +1,63 @@
+"""The demo's PySpark job, `pipelines/examples/flights.py`: its deploy, and its results against pandas."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import unquote, urlsplit
+
+import pyarrow.parquet as pq
+
+from ops.demo.compare import differences
+from ops.demo.expected import Rows, closed_days, destinations
+from ops.scripts.deploy import Deployment, deploy_script
+from pipelines.registry import Registry
+from pipelines.scripts.definition import Request
+from pipelines.settings import Settings
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+PIPELINE, TOPIC = "airports", "destinations"
+SCRIPT = Path(__file__).resolve().parents[2] / "pipelines" / "examples" / "flights.py"
+
+
+def deploy(settings: Settings, registry: Registry) -> Deployment:
+    """As `rollforward deploy --require exactly-once` does."""
+    arguments = ("--brokers", settings.bootstrap_servers, "--output", str(_output(settings)))
+    return deploy_script(Request(PIPELINE, SCRIPT, arguments, require="exactly-once"), settings, registry)
+
+
+def with_pandas(settings: Settings, flights: pd.DataFrame) -> tuple[int, list[str]]:
+    """The number of keys in the topic and the files, and the differences."""
+    totals, days = destinations(flights), closed_days(flights)
+    return len(totals) + len(days), [
+        *differences(f"topic {TOPIC}", _from_topic(settings), totals, stored=False),
+        *differences("Parquet", from_files(_output(settings)), days, stored=False),
+    ]
+
+
+def _output(settings: Settings) -> Path:
+    return settings.home / "days"
+
+
+def _from_topic(settings: Settings) -> Rows:
+    config = settings.kafka_config()
+    reader, partitions = Reader(config), range(Admin(config).describe([TOPIC])[TOPIC].partitions)
+    records = (record for number in partitions for chunk in reader.read(TOPIC, number, start=0) for record in chunk)
+    return {((record.key or b"").decode(),): json.loads(record.value or b"{}") for record in records}
+
+
+def from_files(folder: Path) -> Rows:
+    """The rows of the files that the sink's log lists, as Spark would read them. A repeated key is a row of its own."""
+    logs = (log for log in (folder / "_spark_metadata").glob("*") if log.name.removesuffix(".compact").isdigit())
+    files = {json.loads(line)["path"] for log in logs for line in log.read_text(encoding="utf-8").splitlines()[1:]}
+    rows: Rows = {}
+    for file in sorted(files):
+        for row in pq.ParquetFile(unquote(urlsplit(file).path)).read().to_pylist():
+            key = (row.pop("day"), row.pop("origin"))
+            rows[(*key, "twice") if key in rows else key] = row
+    return rows
