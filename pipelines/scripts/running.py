@@ -185,9 +185,10 @@ class SparkQuery(LiveQuery):
 
         def stop_between_batches() -> None:
             reported = self._reported
-            while (
-                self.isActive and self._native.status["isDataAvailable"] and not self._finished_batches(after=reported)
-            ):
+            while self.isActive and not self._finished_batches(after=reported):
+                status = self._native.status
+                if not status["isDataAvailable"] and not status["isTriggerActive"]:
+                    break
                 time.sleep(_POLL_S)
             self._native.stop()
 
