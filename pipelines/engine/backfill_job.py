@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -80,8 +80,8 @@ def run_backfill(
     """Stage what differs, or in a dry run only compare. Raises what Spark raises; then nothing may be committed."""
     from pyspark.accumulators import AddingAccumulatorParam
 
-    reports: list[tuple[int, Compared]] = []
-    reported = session.sparkContext.accumulator(reports, AddingAccumulatorParam([]))  # type: ignore[type-var]
+    appending: Any = AddingAccumulatorParam([])  # type: ignore[type-var]
+    reported: Any = session.sparkContext.accumulator([], appending)
     program = backfill_program(stage, period, lambda task, compared: reported.add([(task, compared)]))
     attempts = replace(attempts, trial=attempts.trial or period.dry_run)
     staged = ProgramRunner(stage, program).run(session, batch, attempts)

@@ -103,7 +103,7 @@ def by_group(ids, values):
 @pytest.mark.parametrize(("call", "model"), CASES)
 def test_add_and_running_continue_from_a_state(call, model):
     plain = aggregator_of(call)
-    for aggregator in [plain.for_merging(), *([] if plain.store else [plain])]:
+    for aggregator in {plain.for_merging(), *([] if plain.store else [plain, plain.for_stream()])}:
         for seed in range(6):
             (ids, values), (more_ids, more) = draw(seed, call.type, 4), draw(seed + 100, call.type)
             state = aggregator.add(aggregator.empty(3), rows_of(aggregator, ids, values))

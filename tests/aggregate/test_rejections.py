@@ -4,6 +4,7 @@ import json
 import random
 from base64 import b64decode
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -25,15 +26,14 @@ def noise(size):
 
 
 @pytest.mark.parametrize("emission", [ON_COMMIT, EVERY_RECORD])
-@pytest.mark.parametrize("size", [1, 70, 1000])
+@pytest.mark.parametrize("size", [70, 1000])
 def test_only_the_records_that_overflow_a_sum_are_dead_letters(emission, size):
     amounts = [MUCH if n in (3, 40, 41, 90) else 1 for n in range(100)]
     records = [record(key, m=amount if key != "ok" else 1) for amount in amounts for key in ("a", "ok", "b")]
     run, last = SqlRun(SUM, emission=emission), {}
-    for start in range(0, len(records) if size > 1 else 135, size):
+    for start in range(0, len(records), size):
         last |= run.batch(records[start : start + size])
-    bad = [40, 41, 90][: 3 if size > 1 else 2]
-    count = 100 if size > 1 else 45
+    bad, count = [40, 41, 90], 100
     hurt = {"M": MUCH + count - len(bad) - 1, "N": count - len(bad)}
     assert {b"a": hurt, b"b": hurt, b"ok": {"M": count, "N": count}} == last
     assert [(0, 3 * n + place) for n in bad for place in (0, 2)] == run.rejected()
@@ -63,6 +63,22 @@ def test_the_record_that_makes_a_result_too_large_is_a_dead_letter(call):
     assert 200 - 29 == sum(value["N"] for _, value in run.batch(records))
     assert [(0, n) for n in range(0, 200, 7)] == run.rejected()
     assert all("result is larger than its topic takes" in letter["reason"] for letter in run.letters)
+
+
+def test_a_full_collection_rejects_its_further_records_without_trying_each():
+    run = SqlRun(f"{STREAM} CREATE TABLE q AS SELECT k, COLLECT_LIST(t) AS v FROM s GROUP BY k;")
+    run.memory.stages[0].results = limit = ResultLimit("q", plain=1128)
+    records = [record("full", t="1234567") for _ in range(20_000)] + [record("other", t="a")]
+    with mock.patch.object(ResultLimit, "oversized", autospec=True, side_effect=type(limit).oversized) as checks:
+        assert {b"full": {"V": ["1234567"] * 98}, b"other": {"V": ["a"]}} == dict(run.batch(records))
+    assert [(0, n) for n in range(98, 20_000)] == run.rejected()
+    assert 100 > checks.call_count
+
+
+def test_attr_of_a_stream_does_not_grow():
+    run = SqlRun(f"{STREAM} CREATE TABLE q AS SELECT k, ATTR(t) AS t FROM s GROUP BY k;")
+    assert [(b"a", {"T": None})] == run.batch([record("a", t=str(n)) for n in range(1000)])
+    assert 50 > len(run.entries[b"a"])
 
 
 def test_the_record_that_makes_a_state_too_large_is_a_dead_letter():

@@ -43,7 +43,7 @@ def test_two_stages_in_memory():
 class Served:
     """Two tasks on a real server, and a source topic of two partitions."""
 
-    def __init__(self, kafka, name, folder):
+    def __init__(self, kafka, name, folder, retention_ms=None):
         self.world = world = TaskWorld(kafka, name, folder, None, tasks=2)
         self.source, self.output = f"{name}-in", f"{name}-results"
         for topic in (self.source, self.output):
@@ -55,6 +55,7 @@ class Served:
         self.dead = f"{name}-dead"
         for task in range(2):
             spec = replace(world.spec, number=task, output_topic=self.output, dead_letter_topic=self.dead)
+            spec = replace(spec, store=replace(spec.store, retention_ms=retention_ms))
             self.client.open_task(spec, self.epoch)
         self.producer = TransactionalProducer(world.kafka, name, transactions=False)
         self.ends = [0, 0]

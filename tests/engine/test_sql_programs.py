@@ -21,11 +21,12 @@ from pipelines.engine.sql import stateless
 from pipelines.formats.decode import decoder
 from pipelines.formats.records import GivenRecords
 from pipelines.operators import projection
+from pipelines.operators.base import BatchTime
 from pipelines.plan import query_from_json
-from pipelines.plan.periods import DAY_MS
+from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.plan.stage import stage_of
 from pipelines.testing.memory import Message
-from tests.engine.test_program import served  # noqa: F401
+from tests.engine.test_program import Served, served  # noqa: F401
 from tests.support.sql_run import SqlRun, query_of, record
 from tests.upgrade.make_golden import GOLDEN
 
@@ -173,3 +174,42 @@ def test_a_batch_of_the_release_routes_dead_letters_by_the_text_that_its_path_wr
     frame = spark.createDataFrame(pa.table(rows.select(["__error", "__raw"])))
     assert [task for (task,) in frame.selectExpr(f"pmod(hash(CAST(NULL AS BINARY), {letter}), 7)").collect()] == tasks
     assert {1} == set(routed(query, values, text_routing=False)[1])
+
+
+@pytest.fixture
+def windowed(kafka, unique, tmp_path_factory):
+    found = Served(kafka, unique, tmp_path_factory.mktemp("s"), retention_ms=HOUR_MS)
+    yield found
+    found.server.shutdown()
+    found.server.close_tasks()
+
+
+def commit_distinct(world, number, batch, window=""):
+    """Commit a batch of a distinct count, and return the number of stored keys."""
+    stream = STREAM.replace("'json'", "'json', timestamp='b'")
+    sql = f"{stream} CREATE TABLE q AS SELECT k, COUNT_DISTINCT(t) AS n FROM s {window} GROUP BY k;"
+    run = runner_of(stage_of(query_of(sql))).run_locally
+    world.commit(number, run(batch, world.attempts(number), attempt=-1, most_bytes=1 << 30, at=lambda _, work: work()))
+    return sum(task["keys"] for task in world.client.act("figures")["tasks"])
+
+
+def test_the_elements_of_a_distinct_count_expire_with_their_window(windowed):
+    window, stored = "WINDOW TUMBLING (SIZE 1 HOUR, GRACE PERIOD 0 SECONDS)", []
+    for number, (hour, texts) in enumerate([(1, "abc"), (1, "cd"), (9, "a")]):
+        batch = windowed.batch([json.dumps({"k": "k", "t": text, "b": hour * HOUR_MS}) for text in texts])
+        stored.append(commit_distinct(windowed, number, batch, window))
+    assert [3, 4, 1] == [json.loads(each.value)["N"] for each in windowed.records(windowed.output)]
+    assert [4, 5, 2] == stored
+
+
+@pytest.mark.full
+def test_a_million_distinct_values_of_one_key_are_counted_exactly(served):  # noqa: F811
+    for number in range(5):
+        # Each batch repeats some values of the one before.
+        numbers = range(max(0, number * 200_000 - 1000), (number + 1) * 200_000)
+        values = pa.array([b'{"k":"k","b":1,"t":"%032x"}' % (n * 0x9E3779B97F4A7C15 % 2**64) for n in numbers])
+        offsets = pa.array(numbers)
+        part = GivenPart((GivenRecords(0, pa.nulls(len(values), pa.binary()), values, offsets, offsets),))
+        stored = commit_distinct(served, number, Batch(("s",), (SourcePart(0, 0, part),), BatchTime(1_700_000_000_000)))
+    assert [200_000 * n for n in range(1, 6)] == [json.loads(each.value)["N"] for each in served.records(served.output)]
+    assert 1_000_001 == stored

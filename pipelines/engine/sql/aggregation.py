@@ -41,6 +41,8 @@ class AggregationParts:
     def __init__(self, query: Query, on_error: str) -> None:
         self.query, self.on_error = query, on_error
         self.aggregation = Aggregation.of(query.aggregates)
+        if not query.changelog:
+            self.aggregation = self.aggregation.for_stream()
         shown = columns_read([query.having, *(output.expression for output in query.outputs)])
         # The stored entry of a table's row has all key columns.
         self.carried = tuple(key.name for key in query.group_by if query.changelog or key.name in shown)

@@ -27,6 +27,10 @@ class Aggregation:
         """The aggregation of a plan. Raises `InvalidConfig` for an unknown function."""
         return cls(map(aggregator_of, calls))
 
+    def for_stream(self) -> Aggregation:
+        """The same aggregates in the form that never retracts."""
+        return Aggregation(each.for_stream() for each in self.aggregators)
+
     def for_merging(self) -> Aggregation:
         """The same aggregates in the form whose states can be merged."""
         return Aggregation(each.for_merging() for each in self.aggregators)

@@ -112,6 +112,10 @@ class Aggregator(ABC):
     def result(self, state: State) -> pa.Array:
         """The value that each state stands for."""
 
+    def for_stream(self) -> Aggregator:
+        """The aggregator to use where nothing is ever retracted. It may keep less, in a state of the same types."""
+        return self
+
     def for_merging(self) -> Aggregator:
         """The aggregator to use where states get merged. Its state may have more columns after those of this one."""
         return self

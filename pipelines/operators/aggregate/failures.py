@@ -1,7 +1,8 @@
 """Finds the records that an aggregation fails on, inside the worker.
 
 Keys are independent, so only the rows of failing keys are searched. A record is rejected only if it fails when it alone
-is added to the state that its key's earlier records have left.
+is added to the state that its key's earlier records have left. The exception is a full collection, where each
+attempt is costly and all fail: after many results in a row that are too large, only a sample of the records is tried.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.aggregate.base import RECORD_ERRORS
-from pipelines.operators.aggregate.groups import Groups
+from pipelines.operators.aggregate.groups import Bools, Groups, Ints
 from pipelines.operators.columns import KEY
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState
 
 # Aggregates rows into an overlay. Raises `KeysFailed` or one of `RECORD_ERRORS`.
 Attempt = Callable[[pa.RecordBatch, Overlay], object]
+_RAISED = "aggregation failed: "
+# After this many oversized results in a row, a key's records are rejected in stretches whose last record fails too.
+_STREAK_MAX = 32
 
 
 class KeysFailed(ValueError):
@@ -36,21 +40,53 @@ def failing_records(rows: pa.RecordBatch, committed: RawState, attempt: Attempt)
     suspects = np.flatnonzero(_among(rows, keys).to_numpy(zero_copy_only=False))
     if not len(suspects):
         return {}
-    rows = rows.take(suspects)
-    groups, state, found = Groups.of(rows[KEY]), Overlay(committed), {}
-    ids, names = groups.ids, rows[KEY].take(groups.lasts).to_pylist()
-    ranks = groups.runs.slots - groups.runs.heads[ids] - 1
-    # All keys advance together. A key's step doubles after a success and halves after a failure.
-    done, steps = np.zeros(groups.count, np.int64), np.ones(groups.count, np.int64)
-    while (steps := np.minimum(steps, groups.sizes - done)).any():
-        chosen = np.flatnonzero((ranks >= done[ids]) & (ranks < (done + steps)[ids]))
-        reasons = _failing_keys(rows.take(chosen), state, attempt)
-        failed = np.array([name in reasons for name in names])
-        rejected = failed & (steps == 1)
-        found |= {int(suspects[row]): reasons[names[ids[row]]] for row in chosen[rejected[ids[chosen]]]}
-        done += np.where(failed, rejected, steps)
-        steps = np.where(failed, np.maximum(1, steps // 2), steps * 2)
-    return dict(sorted(found.items()))
+    found = _Search(rows.take(suspects), Overlay(committed), attempt).rejected()
+    return {int(suspects[row]): reason for row, reason in sorted(found.items())}
+
+
+class _Search:
+    """All keys advance together. The number of records that a key tries doubles after a success and halves after a failure."""
+
+    def __init__(self, rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> None:
+        self._rows, self._state, self._attempt = rows, state, attempt
+        self._groups = groups = Groups.of(rows[KEY])
+        self._names = rows[KEY].take(groups.lasts).to_pylist()
+        self._ranks = groups.runs.slots - groups.runs.heads[groups.ids] - 1
+        self._done = np.zeros(groups.count, np.int64)
+        self._found: dict[int, str] = {}
+
+    def rejected(self) -> dict[int, str]:
+        steps, streaks = np.ones_like(self._done), np.zeros_like(self._done)
+        while (steps := np.minimum(steps, self._left)).any():
+            failed, reasons = self._try(self._done, steps, self._state)
+            alone = failed & (steps == 1)
+            self._reject(alone.astype(np.int64), reasons)
+            self._done += np.where(failed, 0, steps)
+            steps = np.where(failed, np.maximum(1, steps // 2), steps * 2)
+            oversized = alone & np.array([not reasons.get(name, _RAISED).startswith(_RAISED) for name in self._names])
+            streaks = np.where(oversized, streaks + 1, 0)
+            while (stretches := np.where(streaks < _STREAK_MAX, 0, np.minimum(streaks, self._left))).any():
+                failed, reasons = self._try(self._done + stretches - 1, np.minimum(stretches, 1), Overlay(self._state))
+                self._reject(np.where(failed, stretches, 0), reasons)
+                streaks = np.where(failed, streaks + stretches, np.where(stretches, 0, streaks))
+        return self._found
+
+    @property
+    def _left(self) -> Ints:
+        return self._groups.sizes - self._done
+
+    def _chosen(self, starts: Ints, counts: Ints) -> Ints:
+        ids = self._groups.ids
+        return np.flatnonzero((self._ranks >= starts[ids]) & (self._ranks < (starts + counts)[ids]))
+
+    def _try(self, starts: Ints, counts: Ints, state: Overlay) -> tuple[Bools, dict[bytes, str]]:
+        reasons = _failing_keys(self._rows.take(self._chosen(starts, counts)), state, self._attempt)
+        return np.array([name in reasons for name in self._names]), reasons
+
+    def _reject(self, counts: Ints, reasons: dict[bytes, str]) -> None:
+        for row in self._chosen(self._done, counts).tolist():
+            self._found[row] = reasons[self._names[self._groups.ids[row]]]
+        self._done += counts
 
 
 def _failing_keys(rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> dict[bytes, str]:
@@ -65,7 +101,7 @@ def _failing_keys(rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> dic
     except RECORD_ERRORS as error:
         groups = Groups.of(rows[KEY])
         if groups.count == 1:
-            return {rows[KEY][0].as_py(): f"aggregation failed: {error}"}
+            return {rows[KEY][0].as_py(): f"{_RAISED}{error}"}
         first = groups.ids < groups.count // 2
         return _failing_keys(rows.filter(first), state, attempt) | _failing_keys(rows.filter(~first), state, attempt)
     layer.flush()

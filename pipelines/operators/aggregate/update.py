@@ -76,24 +76,23 @@ class Updater:
         old_times, old = self._aggregation.decode(state.get(keys))
         existing, times = valid(old_times), rows[TIME].to_numpy()
         elements = Elements(state, now_ms, keys, self._window is not None)
+        aggregators = self._aggregation.aggregators
         if self._every:
-            inputs = self._inputs(rows, groups, existing, elements)
-            after = [
-                each.running(*pair) for each, *pair in zip(self._aggregation.aggregators, old, inputs, strict=True)
-            ]
+            calls = zip(aggregators, old, self._inputs(rows, groups, existing, elements), strict=True)
+            after = [each.running(before, given) for each, before, given in calls]
             times = groups.runs.accumulate(np.maximum, filled(old_times, -1), times)
             self._store(state, keys, times[groups.lasts], [taken(each, groups.lasts) for each in after])
             return self._every_update(rows, groups, keys, starts, times, old, after, existing)
         if self._merging is not None:
             after = self._merged(self._merging, rows, groups, old, existing)
         else:
-            inputs = self._inputs(rows, groups, existing, elements)
-            after = [each.update(*pair) for each, *pair in zip(self._aggregation.aggregators, old, inputs, strict=True)]
+            calls = zip(aggregators, old, self._inputs(rows, groups, existing, elements), strict=True)
+            after = [each.update(before, given) for each, before, given in calls]
         times = groups.reduce(np.maximum, times, filled(old_times, -1))
         self._store(state, keys, times, after)
         columns = self._columns(rows, groups.lasts, keys, starts, times) | self._aggregation.results(after)
         updates = self._updates(columns, self._aggregation.results(old) if self._keeps_before else {}, existing)
-        if self._window is None:
+        if starts is None:
             return updates
         # Readers of the results may window them again, so they leave in time order.
         order = np.argsort(groups.lasts) if self._merging is None else np.lexsort((starts, times))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from itertools import count
+from itertools import count, islice
 from typing import Any
 
 import pyarrow as pa
 
+from pipelines.operators.aggregate.base import Aggregator
 from pipelines.operators.aggregate.functions.texts import Collection
 from pipelines.sql.functions.registry import Value, wrong_type
 from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
@@ -126,6 +127,9 @@ class Attr(Collection):
     def result_type(self) -> pa.DataType:
         return self.type
 
+    def for_stream(self) -> Aggregator:
+        return _StreamAttr(self.call)
+
     def load(self, stored: Any) -> Any:
         return stored or {}
 
@@ -153,6 +157,19 @@ class Attr(Collection):
         kept[name] = kept.get(name, 0) + times
 
 
+class _StreamAttr(Attr):
+    """Without retractions, two values are enough to know that the rows differ."""
+
+    retracts = False
+
+    def load(self, stored: Any) -> Any:
+        return dict(islice((stored or {}).items(), 2))
+
+    def _count(self, kept: dict[str, int], name: str, times: int) -> None:
+        if name in kept or len(kept) < 2:
+            super()._count(kept, name, times)
+
+
 class Histogram(Attr):
     """How often each string occurs."""
 
@@ -166,6 +183,9 @@ class Histogram(Attr):
     @property
     def result_type(self) -> pa.DataType:
         return pa.map_(pa.string(), pa.int64())
+
+    def for_stream(self) -> Aggregator:
+        return self
 
     def shown(self, stored: Any) -> Any:
         return list(stored.items())
