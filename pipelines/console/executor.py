@@ -91,7 +91,7 @@ class MetastoreExecutor:
                 what = f"{statement.kind.lower()} {statement.name.text}"
                 return self._changed(with_defaults(parsed, properties), query_pipeline(statement), what)
             case t.InsertSelect():
-                return self._changed(parsed.text, "", f"rows for {statement.name.text}")
+                return self._changed(with_defaults(parsed, properties), "", f"rows for {statement.name.text}")
             case t.AlterSource():
                 return self._changed(parsed.text, "", f"{statement.kind.lower()} {statement.name.text}")
             case t.CreateType():

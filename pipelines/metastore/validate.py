@@ -66,7 +66,9 @@ class World(Protocol):
     def require_sources(self, topics: list[str]) -> None:
         """Raises `InvalidConfig` unless the topics exist."""
 
-    def require_topic(self, topic: str, partitions: int | None) -> None:
+    def require_topic(
+        self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
+    ) -> None:
         """Make sure of the topic of a stream or table: without `partitions` it must exist. Raises `InvalidConfig`."""
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
