@@ -70,8 +70,19 @@ class Topics:
         compacted = [topic for topic, policy in policies.items() if policy == "compact"]
         self.configure(compacted, {"cleanup.policy": "compact,delete", "retention.ms": "-1"})
         partitions = [TopicPartition(topic, partition, offset) for (topic, partition), offset in offsets.items()]
-        for deleted in self._admin.delete_records(partitions).values():
-            deleted.result(TIMEOUT_S)
+
+        def deleted():
+            try:
+                for each in self._admin.delete_records(partitions).values():
+                    each.result(TIMEOUT_S)
+            except KafkaException as error:
+                # A broker reports the new policy a moment before its logs follow it.
+                if error.args[0].code() != KafkaError.POLICY_VIOLATION:
+                    raise
+                return False
+            return True
+
+        await_("the deletion of records", deleted)
         self.configure(compacted, {"cleanup.policy": "compact"})
 
     def configure(self, topics, settings):
