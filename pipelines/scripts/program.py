@@ -97,7 +97,7 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
     sys.argv = [str(script), *bundle.arguments]
     sys.path[:0] = map(str, archives)
     # The script's `secrets.py`, say, must win over the standard module that we have imported.
-    for name in [name for name in sys.modules if name.partition(".")[0] in bundle.origins]:
+    for name in [name for name in sys.modules.copy() if name.partition(".")[0] in bundle.origins]:
         del sys.modules[name]
     sys.meta_path.insert(0, _StoredFinder(bundle, folder))
     return script
