@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 import pyarrow.parquet as pq
@@ -36,7 +37,7 @@ def with_pandas(settings: Settings, flights: pd.DataFrame) -> tuple[int, list[st
     totals, days = destinations(flights), closed_days(flights)
     return len(totals) + len(days), [
         *differences(f"topic {TOPIC}", _from_topic(settings), totals, stored=False),
-        *differences("Parquet", from_files(_output(settings)), days, stored=False),
+        *differences("Parquet", _from_files(_output(settings)), days, stored=False),
     ]
 
 
@@ -51,13 +52,18 @@ def _from_topic(settings: Settings) -> Rows:
     return {((record.key or b"").decode(),): json.loads(record.value or b"{}") for record in records}
 
 
-def from_files(folder: Path) -> Rows:
-    """The rows of the files that the sink's log lists, as Spark would read them. A repeated key is a row of its own."""
+def committed_rows(folder: Path) -> Iterator[dict[str, Any]]:
+    """The rows of the Parquet files that a file sink's log lists, as Spark would read them."""
     logs = (log for log in (folder / "_spark_metadata").glob("*") if log.name.removesuffix(".compact").isdigit())
     files = {json.loads(line)["path"] for log in logs for line in log.read_text(encoding="utf-8").splitlines()[1:]}
-    rows: Rows = {}
     for file in sorted(files):
-        for row in pq.ParquetFile(unquote(urlsplit(file).path)).read().to_pylist():
-            key = (row.pop("day"), row.pop("origin"))
-            rows[(*key, "twice") if key in rows else key] = row
+        yield from pq.ParquetFile(unquote(urlsplit(file).path)).read().to_pylist()
+
+
+def _from_files(folder: Path) -> Rows:
+    """A repeated key is a row of its own."""
+    rows: Rows = {}
+    for row in committed_rows(folder):
+        key = (row.pop("day"), row.pop("origin"))
+        rows[(*key, "twice") if key in rows else key] = row
     return rows

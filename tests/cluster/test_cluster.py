@@ -24,10 +24,11 @@ from infra.ports import free_port
 from ops.environment import driver_environment
 from pipelines import names
 from pipelines.deploy import deployed_queries
+from pipelines.registry import Registry
 from pipelines.settings import Settings
 from statestore.failpoints import arm
 from statestore.kafka.admin import Admin
-from tests.crash.matrix import check
+from tests.crash.matrix import check, script
 from tests.crash.matrix.auditor import Auditor
 from tests.crash.matrix.workload import SQL, Workload
 from tests.support.certificates import secrets
@@ -328,3 +329,39 @@ def test_nobody_waits_for_a_server_that_never_answers(
         assert pipeline.stop() == 0
     finally:
         checked.close()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_script_survives_the_loss_of_a_server_a_worker_and_its_driver(
+    kafka: str, unique: str, settings: Settings, cluster: Cluster, tmp_path: Path
+) -> None:
+    settings, folder = cluster.use_in(settings).model_copy(update={"answer_timeout_s": 20.0}), tmp_path / "held"
+    with closing(Workload(kafka, unique, seed=7)) as load, closing(Registry(settings.metastore)) as registry:
+        script.deploy(unique, settings, registry, folder)
+        with closing(PipelineUnderTest(settings, unique, None)) as pipeline:
+
+            def await_batches() -> None:
+                mark = max((row.id for row in registry.newest_batches(unique)), default=0)
+
+                def done() -> bool:
+                    after = [row.query for row in registry.batches(pipeline=unique, after=mark)]
+                    return all(after.count(query) >= 2 for query in script.QUERIES)
+
+                pipeline.await_("two batches of every query", done, 600)
+
+            def kill_worker() -> None:
+                worker = psutil.Process(cluster.worker(0).pid)
+                for process in [*worker.children(recursive=True), worker]:
+                    process.kill()
+
+            pipeline.start()
+            for fault in (cluster.servers[0].kill, kill_worker, pipeline.kill_driver):
+                load.resume()
+                await_batches()
+                fault()
+                await_batches()
+                load.pause()
+                pipeline.await_("the input is processed", lambda: script.caught_up(unique, settings, registry), 600)
+                assert script.differences(unique, settings, load, folder) == []
+            assert pipeline.stop() == 0

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from ops.environment import driver_environment
+from ops.environment import driver_environment, with_jars
 from pipelines.metastore.embedded import deploy, want
 from pipelines.registry import RUNNING, Registry
 from pipelines.settings import Settings
@@ -21,13 +21,19 @@ from tests.support.waiting import TooLate, await_
 
 
 class PipelineUnderTest:
-    """Deploys on construction. `environment` is added to that of its drivers."""
+    """Deploys `sql` on construction; None stands for a script that is deployed already. `environment` is added to that of its drivers."""
 
-    def __init__(self, settings: Settings, name: str, sql: str, environment: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, settings: Settings, name: str, sql: str | None, environment: dict[str, str] | None = None
+    ) -> None:
         self.settings = settings
         self.name = name
         self.registry = Registry(settings.metastore)
-        deploy(sql, name, settings, self.registry)
+        self._flags = ["--script"] if sql is None else []
+        if sql is None:
+            self.settings = with_jars(settings, self.registry.pipeline(name))
+        else:
+            deploy(sql, name, settings, self.registry)
         want(name, RUNNING, settings, self.registry)
         self.environment = environment or {}
         self.log = settings.home / "driver.log"
@@ -35,7 +41,14 @@ class PipelineUnderTest:
 
     def start(self, *, until_end: bool = False) -> subprocess.Popen[bytes]:
         """Start a driver and return at once."""
-        command = [sys.executable, "-m", "pipelines.driver", self.name, *(["--until-end"] if until_end else [])]
+        command = [
+            sys.executable,
+            "-m",
+            "pipelines.driver",
+            self.name,
+            *self._flags,
+            *(["--until-end"] if until_end else []),
+        ]
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
                 command,

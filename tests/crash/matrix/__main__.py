@@ -12,8 +12,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.crash.matrix.bench import Bench
-from tests.crash.matrix.faults import FAULTS
+from tests.crash.matrix.bench import Bench, ScriptBench
+from tests.crash.matrix.faults import FAULTS, SQL_ONLY
 from tests.crash.matrix.run import Outcome, report, run
 
 
@@ -23,10 +23,14 @@ def main() -> int:
     parser.add_argument("--only", default="", help=f"faults, with commas between: {', '.join(FAULTS)}")
     parser.add_argument("--minutes", type=float, default=0, help="go on with random faults for so long; 0: each once")
     parser.add_argument("--small", action="store_true", help="the driver computes small batches itself, as by default")
+    parser.add_argument("--script", action="store_true", help="run the PySpark job in place of the SQL pipeline")
     parser.add_argument("--report", type=Path, default=Path("build/crash-matrix.json"))
     arguments = parser.parse_args()
-    chosen = arguments.only.split(",") if arguments.only else list(FAULTS)
-    unknown = set(chosen) - set(FAULTS)
+    kind, known = (
+        (ScriptBench, [name for name in FAULTS if name not in SQL_ONLY]) if arguments.script else (Bench, FAULTS)
+    )
+    chosen = arguments.only.split(",") if arguments.only else list(known)
+    unknown = set(chosen) - set(known)
     if unknown:
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
     print(f"seed {arguments.seed}; replay with --seed {arguments.seed}", flush=True)
@@ -39,7 +43,7 @@ def main() -> int:
     home = Path(tempfile.mkdtemp(prefix="crash-matrix-"))
     outcomes: list[Outcome] = []
     try:
-        with closing(Bench(home, arguments.seed, small=arguments.small)) as bench:
+        with closing(kind(home, arguments.seed, small=arguments.small)) as bench:
             deadline = time.monotonic() + arguments.minutes * 60
             for number, name in enumerate(chosen):
                 outcomes += run(bench, [name], arguments.seed + number, logs=logs)

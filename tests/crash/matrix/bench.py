@@ -23,12 +23,13 @@ from infra import ports
 from infra.stack import Stack
 from ops import control
 from ops.environment import with_spark
+from pipelines.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy, want
 from pipelines.registry import RUNNING, Registry
 from pipelines.settings import AT_ONCE, Settings
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
-from tests.crash.matrix import check
+from tests.crash.matrix import check, script
 from tests.crash.matrix.auditor import Auditor
 from tests.crash.matrix.workload import SQL, Workload
 from tests.support.network import Network, ProxiedBroker
@@ -49,6 +50,8 @@ class Bench:
     small: the driver computes small batches itself, as by default. Otherwise Spark computes them all.
     spark_start: at once, so that there is a JVM to kill, unless no fault is to meet one.
     """
+
+    queries: tuple[str, ...] = ("hot", "uniq", "cheap", "balances")
 
     def __init__(self, home: Path, seed: int, *, small: bool = False, spark_start: str = AT_ONCE) -> None:
         self.home = home
@@ -101,7 +104,7 @@ class Bench:
         ends.callback(self.load.close)
         self.registry = Registry(self.settings.metastore)
         ends.callback(self.registry.close)
-        deploy(SQL.format(topic=NAME), NAME, self.settings, self.registry)
+        self._deploy()
         want(NAME, RUNNING, self.settings, self.registry)
         self.drivers: set[int] = set()
         self._failures = 0
@@ -114,8 +117,20 @@ class Bench:
         self._supervisor.start()
         ends.callback(self._end_supervisor)
         self.load.resume()
-        self.auditor = Auditor(NAME, self._beside, self.registry, self.load)
-        ends.callback(self.auditor.close)
+        self.auditor = self._audit(ends)
+
+    def _deploy(self) -> None:
+        deploy(SQL.format(topic=NAME), NAME, self.settings, self.registry)
+
+    def _audit(self, ends: ExitStack) -> Auditor | None:
+        auditor = Auditor(NAME, self._beside, self.registry, self.load)
+        ends.callback(auditor.close)
+        return auditor
+
+    def has_state(self, task: str) -> bool:
+        """Whether the task has a store to recover."""
+        stages = (deployed.stage for deployed in deployed_queries(self.registry.pipeline(NAME)))
+        return any(stage.state_schema and stage.name == task.rpartition("-")[0] for stage in stages)
 
     def close(self) -> None:
         """End everything, and leave nothing."""
@@ -235,7 +250,7 @@ class Bench:
     def progressed(self, mark: int) -> bool:
         """Whether every query has finished two batches since: the first may have been under way then."""
         after = [row.query for row in self.registry.batches(pipeline=NAME, after=mark)]
-        return all(after.count(name) >= 2 for name in ("hot", "uniq", "cheap", "balances"))
+        return all(after.count(name) >= 2 for name in self.queries)
 
     def await_caught_up(self) -> None:
         """Pause the input and wait until all of it has been processed."""
@@ -270,3 +285,23 @@ class Bench:
         """The end of the driver's log."""
         text = control.driver_log(self.settings, NAME).read_text(errors="replace").splitlines()[-lines:]
         return "\n".join(line[:300] for line in text)
+
+
+class ScriptBench(Bench):
+    """The same with `job.py` in the place of the SQL. Its stores are not read by key, so it has no auditor."""
+
+    queries = script.QUERIES
+
+    def _deploy(self) -> None:
+        script.deploy(NAME, self.settings, self.registry, self.home / "held")
+
+    def _audit(self, ends: ExitStack) -> None:
+        return None
+
+    def _caught_up(self) -> bool:
+        done = script.caught_up(NAME, self.settings, self.registry)
+        return done and control.status(self.registry, NAME).state == "running"
+
+    def problems(self) -> list[str]:
+        found = script.differences(NAME, self.settings, self.load, self.home / "held")
+        return found + check.stores(NAME, self.settings, self.registry) + self.failures()

@@ -357,7 +357,7 @@ def _delete(*which: str) -> Fault:
 def _ways(bench: Bench, since: float) -> set[str]:
     """How the stores were opened since then; a stateless query has nothing to open."""
     plans = [row.plan for row in bench.registry.recoveries(NAME, since=since)]
-    return {plan["way"] for plan in plans if not plan["task"].startswith("cheap")}
+    return {plan["way"] for plan in plans if bench.has_state(plan["task"])}
 
 
 def _await_alone(bench: Bench, session: int) -> None:
@@ -480,6 +480,10 @@ def deleted_records(bench: Bench, choose: random.Random) -> None:
         finally:
             bench.settings = bench.settings.model_copy(update={"accept_loss": False})
     bench.load.resume()
+
+
+# These stage rows of the SQL tables by hand, or expect a start to fail, which a script's query does only later.
+SQL_ONLY = ("duplicated-attempts", "deleted-records")
 
 
 def tidy(folder: Path) -> None:

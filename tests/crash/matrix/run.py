@@ -47,7 +47,7 @@ def _one(bench: Bench, name: str, choose: random.Random) -> Outcome:
     print(f"{name}", flush=True)
     problems: list[str] = []
     fault_s = recovery_s = checked_s = None
-    views, moments = bench.auditor.views, bench.auditor.moments
+    audited = _audited(bench)
     try:
         bench.load.resume()
         # A fault that has failed half-way may have left no driver.
@@ -70,11 +70,15 @@ def _one(bench: Bench, name: str, choose: random.Random) -> Outcome:
         problems.append(f"{type(error).__name__}: {error} ({at})")
     finally:
         tidy(bench.points)
-    views, moments = bench.auditor.views - views, bench.auditor.moments - moments
-    if not problems and not (views and moments):
+    views, moments = (now - before for now, before in zip(_audited(bench), audited, strict=True))
+    if bench.auditor is not None and not problems and not (views and moments):
         problems.append(f"the auditor has had {views} views between batches and {moments} at any moment")
     print(f"    fault {fault_s} s, recovery {recovery_s} s, {problems or 'equal'}", flush=True)
     return Outcome(name, fault_s, recovery_s, checked_s, views, moments, tuple(problems))
+
+
+def _audited(bench: Bench) -> tuple[int, int]:
+    return (0, 0) if bench.auditor is None else (bench.auditor.views, bench.auditor.moments)
 
 
 def _since(started: float) -> float:
