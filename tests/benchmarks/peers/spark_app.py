@@ -1,8 +1,10 @@
 """The workloads of the benchmark on Spark's own state and its Kafka sink, which is at-least-once.
 
-Arguments: workload, bootstrap servers, name, source topic, work folder, records a batch at most, `aggregation` or
-`python` (transformWithState). Results go to the topics `<name>-<table>`; the checkpoint folder tells the progress. The
-state store is RocksDB with changelog checkpoints, the fastest that Spark has.
+Arguments: workload, bootstrap servers, name, source topic, work folder, records a batch at most, and `aggregation`,
+`parquet` or `python` (transformWithState). Results go to the topics `<name>-<table>`, or with `parquet` to
+`<folder>/files/<table>`. The checkpoint folder tells the progress.
+
+The state store is RocksDB with changelog checkpoints, the fastest that Spark has.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as f
+from pyspark.sql.streaming import DataStreamWriter
 from pyspark.sql.streaming.stateful_processor import StatefulProcessor, StatefulProcessorHandle
 
 BID = "auction BIGINT, price BIGINT, bidder BIGINT, dateTime BIGINT"
@@ -126,6 +129,24 @@ def with_python_state(bids: DataFrame) -> dict[str, DataFrame]:
     return {"totals": totals}
 
 
+def to_topic(frame: DataFrame, bootstrap: str, topic: str) -> DataStreamWriter:
+    columns = [column for column in frame.columns if column != "key"]
+    return (
+        frame.select("key", f.to_json(f.struct(*columns), {"ignoreNullFields": "false"}).alias("value"))
+        .writeStream.format("kafka")
+        .option("kafka.bootstrap.servers", bootstrap)
+        .option("kafka.compression.type", "lz4")
+        .option("topic", topic)
+    )
+
+
+def to_files(frame: DataFrame, folder: str) -> DataStreamWriter:
+    def append(batch: DataFrame, batch_id: int) -> None:
+        batch.withColumn("batch", f.lit(batch_id)).write.mode("append").parquet(folder)
+
+    return frame.writeStream.foreachBatch(append)
+
+
 def main() -> None:
     workload, bootstrap, name, source, folder, batch, kind = sys.argv[1:]
     spark = session(folder)
@@ -143,14 +164,13 @@ def main() -> None:
     rows = raw.select(f.from_json(f.col("value").cast("string"), schema).alias("v")).select("v.*")
     tables = with_python_state(rows) if kind == "python" else aggregated(workload, rows)
     for table, frame in tables.items():
-        columns = [column for column in frame.columns if column != "key"]
+        sink = (
+            to_files(frame, f"{folder}/files/{table}")
+            if kind == "parquet"
+            else to_topic(frame, bootstrap, f"{name}-{table}")
+        )
         (
-            frame.select("key", f.to_json(f.struct(*columns), {"ignoreNullFields": "false"}).alias("value"))
-            .writeStream.format("kafka")
-            .option("kafka.bootstrap.servers", bootstrap)
-            .option("kafka.compression.type", "lz4")
-            .option("topic", f"{name}-{table}")
-            .option("checkpointLocation", f"{folder}/checkpoint/{table}")
+            sink.option("checkpointLocation", f"{folder}/checkpoint/{table}")
             .outputMode("append" if workload == "stateless" else "update")
             .trigger(processingTime=f"{os.environ['COMMIT_INTERVAL_MS']} milliseconds")
             .start()

@@ -30,7 +30,7 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario(
             "restart",
             "time from kill -9 to new committed results",
-            (*_BOTH, "kafka-streams-transactional"),
+            (*_BOTH, "kafka-streams-transactional", "spark", "rollforward-script"),
             restart.UNITS,
             restart.measure,
             keys=lambda options: options.state_keys,

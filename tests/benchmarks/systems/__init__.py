@@ -4,6 +4,7 @@ from tests.benchmarks.systems.base import Broker, NotPossible, System
 from tests.benchmarks.systems.kafka_streams import KafkaStreams, KafkaStreamsTransactional
 from tests.benchmarks.systems.quix import QuixStreams
 from tests.benchmarks.systems.rollforward import Rollforward, RollforwardHalfCpu
+from tests.benchmarks.systems.script import RollforwardScript
 from tests.benchmarks.systems.spark import Spark
 
 SYSTEMS: dict[str, type[System]] = {
@@ -14,8 +15,11 @@ SYSTEMS: dict[str, type[System]] = {
         KafkaStreams,
         KafkaStreamsTransactional,
         QuixStreams,
-        Spark,
-        Spark.with_python_state(),
+        *(
+            variant
+            for engine in (Spark, RollforwardScript)
+            for variant in (engine, engine.to_parquet(), engine.with_python_state(), engine.with_large_python_batches())
+        ),
     )
 }
 

@@ -183,9 +183,13 @@ class System(ABC):
         """The topics of its results, for systems that expect them."""
         topics.create(self.broker.bootstrap, *self.output_topics().values())
 
+    @property
+    def interval_ms(self) -> int:
+        """The time between a peer's commits."""
+        return round(1000 * (self.broker.interval_s or 1.0))
+
     def spawn(self, command: list[str], environment: dict[str, str] | None = None) -> None:
         """Start its process, with its output in the log."""
-        interval_ms = round(1000 * (self.broker.interval_s or 1.0))
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
                 command,
@@ -193,6 +197,6 @@ class System(ABC):
                 stdout=output,
                 stderr=output,
                 cwd=self.folder,
-                env={**os.environ, "COMMIT_INTERVAL_MS": str(interval_ms), **(environment or {})},
+                env={**os.environ, "COMMIT_INTERVAL_MS": str(self.interval_ms), **(environment or {})},
                 start_new_session=True,
             )

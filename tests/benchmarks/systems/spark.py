@@ -9,8 +9,12 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import ClassVar
 
+import pyarrow.parquet as pq
+
 from infra.jars import resolve
 from infra.java import find_java
+from tests.benchmarks import outputs
+from tests.benchmarks.outputs import Expected
 from tests.benchmarks.systems.base import NotPossible, System
 from tests.benchmarks.workloads import OF_ALL_PEERS
 
@@ -29,9 +33,20 @@ class Spark(System):
 
     @classmethod
     def with_python_state(cls) -> type[Spark]:
-        """State in Python: `transformWithState`, where every access is a message to the JVM."""
-        fields = {"name": "spark-python-state", "kind": "python", "most": 120_000, "batch_share": 0.01}
-        return type("SparkPythonState", (cls,), fields)
+        """State in Python: `transformWithState`, where on Spark every access is a message to the JVM."""
+        fields = {"name": f"{cls.name}-python-state", "kind": "python", "most": 120_000, "batch_share": 0.01}
+        return type("PythonState", (cls,), fields)
+
+    @classmethod
+    def with_large_python_batches(cls) -> type[Spark]:
+        """The same with batches of 300,000 records, which touch nearly all of 100,000 keys."""
+        fields = {"name": f"{cls.name}-python-large", "kind": "python", "most": 1_200_000, "batch_share": 0.075}
+        return type("LargePythonState", (cls,), fields)
+
+    @classmethod
+    def to_parquet(cls) -> type[Spark]:
+        """Updated rows are appended to Parquet by `foreachBatch`, since the file sink has no update mode."""
+        return type("ToParquet", (cls,), {"name": f"{cls.name}-parquet", "kind": "parquet"})
 
     @classmethod
     def version(cls) -> str:
@@ -40,7 +55,7 @@ class Spark(System):
     def prepare(self) -> None:
         if self.kind == "python" and self.workload.peer != "key-totals":
             raise NotPossible("implemented only for the key-totals workloads")
-        if self.workload.peer not in OF_ALL_PEERS:
+        if self.workload.peer not in OF_ALL_PEERS or (self.kind, self.workload.peer) == ("parquet", "stateless"):
             raise NotPossible("not implemented for this workload")
         jars = resolve("connector", find_java(self.broker.cache), cache=self.broker.cache)
         self._connector = os.pathsep.join(map(str, jars))
@@ -53,9 +68,28 @@ class Spark(System):
             "JAVA_HOME": str(self.broker.found.java_home),
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
+        self.spawn([sys.executable, str(PROGRAM), *self.arguments()], environment)
+
+    def arguments(self) -> list[str]:
+        """Of the script."""
         batch = max(1, int((self.broker.batch or 4_000_000) * self.batch_share))
-        where = [self.broker.bootstrap, self.run, self.topic, str(self.folder), str(batch)]
-        self.spawn([sys.executable, str(PROGRAM), self.workload.peer, *where, self.kind], environment)
+        return [
+            self.workload.peer,
+            self.broker.bootstrap,
+            self.run,
+            self.topic,
+            str(self.folder),
+            str(batch),
+            self.kind,
+        ]
+
+    def require_correct(self, expected: dict[str, Expected]) -> None:
+        if self.kind != "parquet":
+            super().require_correct(expected)
+            return
+        for table, rows in expected.items():
+            written = pq.read_table(self.folder / "files" / table).sort_by("batch").drop_columns("batch").to_pylist()
+            outputs.require_equal(f"{self.name} {table}", rows, {row.pop("key"): row for row in written})
 
     def committed(self) -> int:
         return min(self._committed(self.folder / "checkpoint" / table) for table in self.workload.tables)
