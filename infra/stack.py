@@ -6,7 +6,8 @@ Owns the layout of a home and which processes belong to it:
     <home>/stack.lock     held by `up` and `down`; the kernel frees it with its process
     <home>/run/<name>.json      one record per process (infra.process)
     <home>/logs/<name>.log      one log per process
-    <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/  <home>/schema-registry/      the components' own folders
+    <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/  <home>/schema-registry/  <home>/api/
+                          the components' own folders
 
 Invariants: two commands never change one home at the same time; `up` starts what is missing or dead and touches nothing
 that runs; when a component fails, what this call started is stopped again; after `down` no process of the stack is
@@ -20,12 +21,13 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 from infra import jars, process
+from infra.api import API, ApiServer
 from infra.broker import Broker
 from infra.dagster import DAEMON, STORAGE, WEBSERVER, Dagster
 from infra.errors import InfraError
@@ -42,7 +44,7 @@ MONITORING = "monitoring"
 SCHEMA_REGISTRY = NAME
 COMPONENTS = (KAFKA, S3, DAGSTER)
 # Started only when they are asked for.
-OPTIONAL = (MONITORING, SCHEMA_REGISTRY)
+OPTIONAL = (MONITORING, SCHEMA_REGISTRY, API)
 PROCESSES = (KAFKA, S3, DAEMON, WEBSERVER)
 MONITORS = (PROMETHEUS, ALERTMANAGER)
 LOCK_TIMEOUT_S = 300.0
@@ -51,7 +53,7 @@ MADE_BY_UP = ".made-by-up"
 # A database without the topics that it speaks of would refuse every statement.
 DATABASE = "metastore.db"
 ENTRIES = (
-    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, "stack.lock"),
+    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, API, "stack.lock"),
     *(DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm"),
 )
 # Of what a wipe leaves, so many are named.
@@ -90,6 +92,7 @@ class StackStatus:
     prometheus_url: str | None = None
     alertmanager_url: str | None = None
     schema_registry_url: str | None = None
+    api_url: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """As plain dicts, lists, strings and numbers."""
@@ -115,6 +118,7 @@ class Stack:
         self.schema_registry = SchemaRegistryServer(
             self.home / SCHEMA_REGISTRY, self._log(SCHEMA_REGISTRY), self._record(SCHEMA_REGISTRY)
         )
+        self.api = ApiServer(self.home / API, self._log(API), self._record(API))
         self._dagster = Dagster(home=self.home / "dagster", logs=self.home / "logs", records=self.home / "run")
         self.monitoring = Monitoring(
             home=self.home / "monitoring", logs=self.home / "logs", records=self.home / "run", cache=self.cache
@@ -132,10 +136,12 @@ class Stack:
         s3_port: int | None = None,
         dagster_port: int | None = None,
         monitored: Monitored | None = None,
+        api_command: Sequence[str] = (),
     ) -> StackStatus:
         """Starts what is missing or dead of the named components and returns when they answer.
 
-        They are `kafka`, `s3`, `dagster` and, not by default, `schema-registry` and `monitoring`, which needs `monitored`.
+        They are `kafka`, `s3`, `dagster` and, not by default, `schema-registry`, `monitoring`, which needs `monitored`,
+        and `api`, which needs `api_command` and gets the same environment as Dagster.
         `dagster` needs `dagster_module` and `dagster_yaml`. `env` is added to the environment of the Dagster processes,
         which also holds JAVA_HOME, PYSPARK_PYTHON, ROLLFORWARD_HOME and, with a broker, ROLLFORWARD_BOOTSTRAP_SERVERS.
         A port given for a component that already runs is not looked at. Waits up to five minutes for another `up` or
@@ -160,6 +166,8 @@ class Stack:
                     started += self._up_schema_registry(java, tell)
                 if MONITORING in wanted and monitored is not None:
                     started += self._up_monitoring(monitored, tell)
+                if API in wanted and api_command:
+                    started += self._up_api(api_command, {**self._env(java), **(env or {})}, tell)
                 if DAGSTER in wanted and dagster_module and dagster_yaml:
                     full_env = {**self._env(java), **(env or {})}
                     started += self._up_dagster(dagster_module, dagster_yaml, full_env, dagster_port, tell)
@@ -202,7 +210,7 @@ class Stack:
 
     def require_own(self) -> None:
         """Raises CopiedHome while processes run of a home of which this one is a copy: neither may be used in its place."""
-        for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY):
+        for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API):
             process.require_own(self._record(name))
 
     def _up_kafka(self, java: JavaHome, port: int | None, tell: Progress) -> list[str]:
@@ -216,7 +224,18 @@ class Stack:
         tell(KAFKA, f"ready on {self.broker.address}")
         if before not in (None, self.broker.port) and self._dagster.stop():
             tell(DAGSTER, "stopped, as the broker's address has changed")
+        if before not in (None, self.broker.port):
+            process.stop(self._record(API))
         return [KAFKA]
+
+    def _up_api(self, command: Sequence[str], env: Mapping[str, str], tell: Progress) -> list[str]:
+        record = process.read_record(self._record(API))
+        if record is not None and process.is_alive(record):
+            tell(API, f"already running on {self.api.url}, pid {record.pid}")
+            return []
+        self.api.start(command, env)
+        tell(API, f"ready on {self.api.url}")
+        return [API]
 
     def _up_s3(self, java: JavaHome, port: int | None, tell: Progress) -> list[str]:
         record = process.read_record(self._record(S3))
@@ -241,12 +260,9 @@ class Stack:
         return [SCHEMA_REGISTRY]
 
     def _optional(self) -> tuple[str, ...]:
-        """The processes that `up` starts only on request; the registry if this home has ever had one."""
-        return (
-            (*MONITORS, SCHEMA_REGISTRY)
-            if self.schema_registry.home.exists() or self._record(SCHEMA_REGISTRY).exists()
-            else MONITORS
-        )
+        """The processes that `up` starts only on request; the registry and the API if this home has ever had them."""
+        had = (name for name in (SCHEMA_REGISTRY, API) if (self.home / name).exists() or self._record(name).exists())
+        return (*MONITORS, *had)
 
     def _up_monitoring(self, monitored: Monitored, tell: Progress) -> list[str]:
         started = self.monitoring.start(monitored, on_step=lambda detail: tell(MONITORING, detail))
@@ -277,7 +293,8 @@ class Stack:
     def _status(self, *, java_home: str | None, started: tuple[str, ...] = ()) -> StackStatus:
         addresses = {KAFKA: self.broker.address, S3: self.s3.endpoint, WEBSERVER: self._dagster.url, DAEMON: None}
         addresses |= {name: self.monitoring.url(name) for name in MONITORS} | {
-            SCHEMA_REGISTRY: self.schema_registry.url
+            SCHEMA_REGISTRY: self.schema_registry.url,
+            API: self.api.url,
         }
         # What this machine has never run is not missing.
         optional = tuple(name for name in self._optional() if self._record(name).exists())
@@ -294,6 +311,7 @@ class Stack:
             prometheus_url=running.get(PROMETHEUS),
             alertmanager_url=running.get(ALERTMANAGER),
             schema_registry_url=running.get(SCHEMA_REGISTRY),
+            api_url=running.get(API),
         )
 
     def _component(self, name: str, address: str | None) -> ComponentStatus:

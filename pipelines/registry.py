@@ -48,7 +48,7 @@ class PipelineDefinition:
     """A deployed pipeline. `queries` is a list of {plan, topic ids}; `desired` is running or stopped.
 
     `origin` is the pipeline that a clone is a copy of. `script` describes a PySpark script, whose `sql` is empty.
-    `revision` counts the versions of its code.
+    `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
     """
 
     name: str
@@ -60,6 +60,8 @@ class PipelineDefinition:
     origin: str = ""
     script: dict[str, Any] | None = None
     revision: int = 1
+    owners: tuple[str, ...] = ()
+    start_schedule: dict[str, str] | None = None
 
 
 class DriverRow(Base):
@@ -398,4 +400,13 @@ def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None)
     fields = {field: body[field] for field in ("sql", "sources", "queries", "deployed_at")}
     state, origin = (desired or {}).get("state", STOPPED), body.get("origin", "")
     script, revision = body.get("script"), body.get("revision", 1)
-    return PipelineDefinition(name=name, **fields, desired=state, origin=origin, script=script, revision=revision)
+    return PipelineDefinition(
+        name=name,
+        **fields,
+        desired=state,
+        origin=origin,
+        script=script,
+        revision=revision,
+        owners=tuple((desired or {}).get("owners", ())),
+        start_schedule=(desired or {}).get("start_schedule"),
+    )

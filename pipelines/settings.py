@@ -40,7 +40,8 @@ _WAIT_S_MAX = 1e9
 _TRANSACTION_MS_MIN = 1_000
 
 
-def _owner(owner: str) -> str:
+def check_owner(owner: str) -> str:
+    """The owner, if Dagster accepts it. Raises ValueError."""
     if _OWNER.fullmatch(owner) is None:
         raise ValueError("expected team:NAME or an e-mail address")
     return owner
@@ -136,6 +137,9 @@ class Settings(BaseSettings):
         repr=False,
         description="SQLAlchemy URL of the metastore database, SQLite or PostgreSQL. Percent-encode special characters "
         "in the password. Default: a SQLite file in `<home>`.",
+    )
+    project_dir: Path | None = Field(
+        None, description="Folder with a `pipelines.toml`, for `rollforward apply` and the Dagster job `apply_project`."
     )
     spark_master: str = Field(
         "local[2]", description="Spark master URL. With `local[n]`, keep n at or below the number of cores."
@@ -278,7 +282,7 @@ class Settings(BaseSettings):
         description="Dagster records one batch of each query per this interval, which limits the growth of its event "
         "log. 0 records every batch.",
     )
-    owners: list[Annotated[str, AfterValidator(_owner)]] = Field(
+    owners: list[Annotated[str, AfterValidator(check_owner)]] = Field(
         [], description="Owners of the Dagster assets, each `team:NAME` or an e-mail address."
     )
     alertmanager_url: _HttpUrl = Field(
@@ -384,7 +388,7 @@ class Settings(BaseSettings):
 
     # Settings are handed on to processes that run in other folders.
 
-    @field_validator("home", "state_dir", "java_home", "class_archive", mode="after")
+    @field_validator("home", "state_dir", "project_dir", "java_home", "class_archive", mode="after")
     @classmethod
     def _absolute_path(cls, path: Path | None) -> Path | None:
         return None if path is None else _absolute(path)

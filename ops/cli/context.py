@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from pipelines.settings import Settings
 
 DAGSTER_MODULE = "ops.dagster.definitions"
+API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
 
 
 def settings_of_here() -> Settings:

@@ -20,6 +20,7 @@ from ops.cli import (
     incidents,
     lifecycle,
     metastore,
+    project,
     query,
     recover,
     reset,
@@ -43,7 +44,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Run SQL streaming pipelines from Kafka to Kafka, with exactly-once state, on Spark and Dagster.",
+    help="Run PySpark and SQL streaming pipelines over Kafka, with exactly-once state, on Spark and Dagster.",
     epilog="First steps: [bold]rollforward up[/], then [bold]rollforward deploy FILE --pipeline NAME[/], "
     "then [bold]rollforward start NAME[/]. For a guided example, run [bold]rollforward demo[/].",
 )
@@ -51,6 +52,7 @@ app = typer.Typer(
 for group in (
     stack,
     deploy,
+    project,
     lifecycle,
     top,
     incidents,

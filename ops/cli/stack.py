@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ops.cli.context import (
+    API_COMMAND,
     DAGSTER_MODULE,
     configured,
     dagster_yaml,
@@ -57,14 +58,14 @@ def up(
     ] = False,
     json: Json = False,
 ) -> None:
-    """Start the local stack: Kafka, an S3 server, Dagster and, if installed, Prometheus and Alertmanager."""
+    """Start the local stack: Kafka, an S3 server, Dagster, the HTTP API and, if installed, Prometheus and Alertmanager."""
     settings = configured()
     with progress("Starting the local stack") as tell:
         if fetch_monitoring:
             from infra import tools
 
             tools.fetch(stack_of(settings).cache, tell)
-        now = start_stack(settings, tell, schema_registry=schema_registry)
+        now = start_stack(settings, tell, schema_registry=schema_registry, api=True)
     if json:
         answer(now.to_json())
         return
@@ -74,6 +75,7 @@ def up(
     if now.schema_registry_url:
         say(f"Schemas  {now.schema_registry_url}")
     say(f"Dagster  {now.dagster_url}")
+    say(f"API      {now.api_url}")
     if now.prometheus_url:
         say(f"Alerts   {now.prometheus_url} (Prometheus), {now.alertmanager_url} (Alertmanager)")
     else:
@@ -81,12 +83,13 @@ def up(
     say("Next: rollforward deploy FILE --pipeline NAME")
 
 
-def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False) -> StackStatus:
+def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False) -> StackStatus:
     """Start what is missing. `settings` are the configured ones, without the stack's own broker in them."""
     from infra.stack import MONITORING, SCHEMA_REGISTRY
     from ops import warm_up
 
     components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
+    components += ["api"] if api else []
     stack = stack_of(settings)
     if stack.monitoring.installed():
         components.append(MONITORING)
@@ -96,6 +99,7 @@ def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = F
         started = stack.up(
             components=components,
             monitored=monitored(settings),
+            api_command=API_COMMAND,
             dagster_module=DAGSTER_MODULE,
             dagster_yaml=dagster_yaml(),
             env=stack_environment(settings),

@@ -27,6 +27,7 @@ from ops.dagster.jobs import JOBS
 from ops.dagster.live import observe_pipelines
 from ops.dagster.maintenance import SCHEDULES as WORK_SCHEDULES
 from ops.dagster.maintenance import WORK_JOBS
+from ops.dagster.project import apply_project, start_schedules
 from ops.dagster.reconcile import reconcile
 from ops.dagster.resetting import RESET_JOBS
 from ops.dagster.snapshots import observe_snapshots, snapshot_assets
@@ -35,7 +36,15 @@ from ops.environment import settings_now
 from pipelines.data_starts import DataStarts
 from pipelines.settings import Settings
 
-ALL_JOBS = [*JOBS, *RESET_JOBS, *WORK_JOBS, verify_pipeline, old_runs.delete_old_runs, scheduled_backfill]
+ALL_JOBS = [
+    *JOBS,
+    *RESET_JOBS,
+    *WORK_JOBS,
+    verify_pipeline,
+    apply_project,
+    old_runs.delete_old_runs,
+    scheduled_backfill,
+]
 SCHEDULES = [*WORK_SCHEDULES, old_runs.SCHEDULE]
 SENSORS = [
     reconcile,
@@ -86,6 +95,7 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
     drift, drift_schedules = drift_checks(pipelines)
     health, health_schedules = health_checks(pipelines)
     archive, archive_schedules = archive_assets(pipelines, settings)
+    owners = {pipeline.name: pipeline.owners for pipeline in pipelines}
     worked = [
         *job_assets(pipelines),
         *snapshot_assets(pipelines, settings),
@@ -94,20 +104,29 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
     ]
     return dg.Definitions(
         assets=[
-            *(_described(spec, settings) for spec in pipeline_assets(pipelines, broken)),
-            *(asset.map_asset_specs(lambda spec: _described(spec, settings)) for asset in worked),
+            *(_described(spec, settings, owners) for spec in pipeline_assets(pipelines, broken)),
+            *(asset.map_asset_specs(lambda spec: _described(spec, settings, owners)) for asset in worked),
         ],
         asset_checks=[*drift, *health],
         jobs=ALL_JOBS,
-        schedules=[*SCHEDULES, *drift_schedules, *health_schedules, *archive_schedules, *backfills],
+        schedules=[
+            *SCHEDULES,
+            *drift_schedules,
+            *health_schedules,
+            *archive_schedules,
+            *backfills,
+            *start_schedules(pipelines),
+        ],
         sensors=SENSORS,
     )
 
 
-def _described(spec: dg.AssetSpec, settings: Settings) -> dg.AssetSpec:
+def _described(spec: dg.AssetSpec, settings: Settings, owners: dict[str, tuple[str, ...]]) -> dg.AssetSpec:
     """With its owners, and tags by which people find it."""
     tags = {"rollforward/service": settings.service, "rollforward/group": spec.group_name or "none"}
-    return spec.replace_attributes(owners=settings.owners, tags={**spec.tags, **tags})
+    return spec.replace_attributes(
+        owners=list(owners.get(spec.group_name or "") or settings.owners), tags={**spec.tags, **tags}
+    )
 
 
 defs = build_definitions(settings_now())

@@ -35,6 +35,8 @@ class Deployed:
     queries: tuple[Query, ...]
     stages: tuple[Stage, ...] = ()
     script: Script | None = None
+    owners: tuple[str, ...] = ()
+    start_schedule: dict[str, str] | None = None
 
     @cached_property
     def outline(self) -> Outline:
@@ -128,5 +130,7 @@ def deployed(row: PipelineDefinition) -> Deployed:
         sources=tuple((str(source["name"]), str(source["topic"])) for source in row.sources),
         queries=tuple(stage.definition for stage in stages if isinstance(stage.definition, Query)),
         stages=stages,
+        owners=row.owners,
+        start_schedule=row.start_schedule,
         script=None if row.script is None else Script.from_json(row.script),
     )

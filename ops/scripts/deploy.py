@@ -79,6 +79,8 @@ def _inspect(request: Request, settings: Settings, before: PipelineDefinition | 
     deployed = None if before is None or before.script is None else Script.from_json(before.script)
     chains = {} if before is None else deployed_chains(before)
     stored = {name: [each.stage for each in stages] for name, stages in chains.items()}
+    # A repeated deploy, as by Dagster, keeps the variables that its own environment lacks.
+    saved = {} if deployed is None else variables.load(settings.home, request.pipeline, deployed.code, ())
     with tempfile.TemporaryDirectory() as folder:
         result = Path(folder, "result")
         # Arguments and variables may be secrets, so they go through stdin.
@@ -86,7 +88,8 @@ def _inspect(request: Request, settings: Settings, before: PipelineDefinition | 
             [sys.executable, "-m", "ops.scripts.inspect", str(result)],
             input=pickle.dumps((request, deployed, stored)),
             stdout=2,
-            env=driver_environment(settings),
+            env={**saved, **driver_environment(settings)},
+            cwd=request.directory,
             check=False,
         )
         if not result.exists():

@@ -55,6 +55,8 @@ def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepte
     """Accept the statement, whatever its kind, or raise `SqlError`, `InvalidInput` or `InvalidConfig`."""
     if statement.job is not None:
         return decide_job(statement, statement.job, snapshot, world)
+    if statement.attributes is not None:
+        return _described(statement.pipeline, statement.attributes, snapshot)
     if statement.kind != SQL:
         accepted = validate(statement, snapshot, world)
         left = _unfilled(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()
@@ -65,6 +67,15 @@ def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepte
     except Refusal as refusal:
         error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
     raise error
+
+
+def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions) -> Accepted:
+    """They are kept with the desired state. Once the pipeline has them, only starts and stops change that state."""
+    if snapshot.get(PIPELINE, pipeline) is None:
+        raise unknown_pipeline(pipeline, snapshot.names(PIPELINE))
+    now = snapshot.get(DESIRED, pipeline) or {}
+    wanted = {**now, **attributes, **({"state": now["state"]} if "owners" in now else {})}
+    return Accepted(() if wanted == now else (put(DESIRED, pipeline, wanted),))
 
 
 class _Decision:

@@ -33,7 +33,8 @@ from statestore.errors import InvalidInput
 DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"
 SCHEDULE = "schedule"
 DEPLOY_JOB, ADD_QUERY = "deploy-job", "add-query"
-KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY)
+DESCRIBE = "describe"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE)
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
 _VERBS = {"RESUME": START, "PAUSE": STOP}
 
@@ -53,7 +54,7 @@ class Statement:
 
     `origin` is the pipeline that a deployed one is a copy of, and empty for any other statement. `backfill` is the
     schedule to set: a deploy without one keeps the current schedule, a `schedule` statement without one removes it.
-    A deploy that `replaces` may change the code of a deployed pipeline.
+    A deploy that `replaces` may change the code of a deployed pipeline. `attributes` are those of a `describe`.
     """
 
     kind: str
@@ -64,6 +65,7 @@ class Statement:
     backfill: BackfillSchedule | None = None
     job: Job | None = None
     replaces: bool = False
+    attributes: dict[str, Any] | None = None
 
     @property
     def logged(self) -> str:
@@ -95,6 +97,14 @@ def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> State
     """Sets the pipeline's backfill schedule; None removes it."""
     verb = "remove" if backfill is None else "set"
     return Statement(SCHEDULE, pipeline, f"-- {verb} the backfill schedule of {pipeline}", backfill=backfill)
+
+
+def describe_pipeline(pipeline: str, owners: list[str], schedule: dict[str, str] | None, *, starts: bool) -> Statement:
+    """Sets the pipeline's owners and start schedule. The first such statement also starts it, if it `starts`."""
+    attributes = {"owners": owners, "start_schedule": schedule, **({"state": "running"} if starts else {})}
+    return Statement(
+        DESCRIBE, pipeline, f"-- set the owners and the start schedule of {pipeline}", attributes=attributes
+    )
 
 
 def start_pipeline(pipeline: str) -> Statement:

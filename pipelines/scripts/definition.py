@@ -108,7 +108,10 @@ class Script:
 
 @dataclass(frozen=True)
 class Request:
-    """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`."""
+    """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`.
+
+    `directory` is the script's working directory; None for this process's.
+    """
 
     pipeline: str
     script: Path
@@ -120,6 +123,7 @@ class Request:
     start_from: str = ""
     deterministic: bool = False
     replaces: bool = False
+    directory: Path | None = None
 
 
 @dataclass(frozen=True)

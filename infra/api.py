@@ -1,0 +1,55 @@
+"""The local stack's HTTP API server. The caller names the program, which must take `--port` and answer `/live`."""
+
+from __future__ import annotations
+
+import http.client
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from infra import ports, process
+from infra.process import ProcessSpec
+
+API = "api"
+# Where clients look by default.
+USUAL_PORT = 8088
+START_TIMEOUT_S = 120.0
+
+
+@dataclass(frozen=True)
+class ApiServer:
+    """The server of one folder; `record` and `log` belong to its process."""
+
+    home: Path
+    log: Path
+    record: Path
+
+    def start(self, command: Sequence[str], env: Mapping[str, str]) -> None:
+        """Start it on its last port, or else the usual one, or else a free one. Raises `InfraError`."""
+        process.stop(self.record)
+        last = ports.kept(self.home, API) or (USUAL_PORT if ports.is_free(USUAL_PORT) else None)
+        port = ports.choose(None, last, component=API)
+        self.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ports.keep(self.home, {API: port})
+        spec = ProcessSpec(
+            API, (*command, "--port", str(port)), {**os.environ, **env}, self.home, self.log, self.record
+        )
+        process.start_and_await(spec, lambda: _answers(port), timeout_s=START_TIMEOUT_S)
+
+    @property
+    def url(self) -> str | None:
+        """Its address; None if it was never started."""
+        port = ports.kept(self.home, API)
+        return f"http://{ports.HOST}:{port}" if port else None
+
+
+def _answers(port: int) -> bool:
+    connection = http.client.HTTPConnection(ports.HOST, port, timeout=5.0)
+    try:
+        connection.request("GET", "/live")
+        return connection.getresponse().status == http.client.OK
+    except (OSError, http.client.HTTPException):
+        return False
+    finally:
+        connection.close()

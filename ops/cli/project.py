@@ -1,0 +1,82 @@
+"""`init` and `apply`: pipelines as code."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from ops.cli import schedule
+from ops.cli.context import registry_of, settings_of_here
+from ops.cli.guard import describe, error_text
+from ops.cli.options import Json
+from ops.cli.output import answer, note, say, table
+
+FAILED = "failed"
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands."""
+    app.command(epilog="[bold]rollforward init jobs[/]")(init)
+    app.command(
+        epilog="[bold]rollforward apply jobs --replace[/]\n\nApplying runs the code of each script up to its first wait. "
+        "Pipelines that the file does not list are left alone."
+    )(apply)
+
+
+def init(
+    folder: Annotated[Path, typer.Argument(file_okay=False, help="The project's folder.")] = Path(),
+) -> None:
+    """Create a project with a pipelines.toml, a SQL pipeline and a PySpark job."""
+    from ops.project.scaffold import create_project
+
+    for path in create_project(folder):
+        say(f"Created {path}")
+    say(f"Both jobs read the topic `orders`. Create it or edit them, then run: rollforward apply {folder}")
+
+
+def apply(
+    folder: Annotated[
+        Path | None, typer.Argument(file_okay=False, help="The project's folder. Default: project_dir, or this one.")
+    ] = None,
+    replace: Annotated[
+        bool,
+        typer.Option("--replace", help="Give pipelines whose code has changed the new code, and keep their state."),
+    ] = False,
+    json: Json = False,
+) -> None:
+    """Deploy every pipeline in a project's pipelines.toml, with its schedules and owners.
+
+    One that fails does not stop the others, and the command then exits with 1.
+    """
+    from ops.project.apply import UNCHANGED, apply_entry
+    from ops.project.manifest import read_manifest
+
+    settings = settings_of_here()
+    folder = (folder or settings.project_dir or Path()).resolve()
+    entries, results = read_manifest(folder), list[dict[str, Any]]()
+    with registry_of(settings) as registry:
+        for name, entry in entries.items():
+            try:
+                result = apply_entry(folder, name, entry, settings, registry, replace=replace, tell=_tell)
+                results.append({"pipeline": name, "result": result})
+            except Exception as error:
+                if (described := describe(error)) is None:
+                    raise
+                note(f"{name}: {error_text(described)}")
+                results.append({"pipeline": name, "result": FAILED, "error": described})
+    outcomes = {each["result"] for each in results}
+    dagster = schedule.reload_dagster(settings) if outcomes - {UNCHANGED, FAILED} else ""
+    if json:
+        answer({"pipelines": results, "dagster": dagster or None})
+    else:
+        table(("pipeline", "result"), [(each["pipeline"], each["result"]) for each in results])
+        if dagster:
+            say(f"Dagster {dagster}")
+    if FAILED in outcomes:
+        raise typer.Exit(1)
+
+
+def _tell(step: str, detail: str) -> None:
+    note(f"{step}: {detail}")

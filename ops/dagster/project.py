@@ -1,0 +1,77 @@
+"""Pipelines as code: the job that deploys the project, and the schedules that start scripts.
+
+The folder comes from the settings, never from a run's configuration. Dagster has no login, and a deploy runs code.
+"""
+
+# Annotations stay real here: Dagster reads an op's configuration from them.
+from collections.abc import Sequence
+
+import dagster as dg
+from pydantic import Field
+
+from infra.stack import Stack
+from ops.dagster.deployed import Deployed, current
+from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.jobs import LAUNCH_OP, launch_pipeline
+from ops.dagster.maintenance import TAGS
+from ops.dagster.reload import reload_definitions
+from ops.dagster.runs import PIPELINE_TAG
+from ops.environment import settings_now
+from statestore.errors import InvalidConfig
+
+
+class ApplyConfig(dg.Config):
+    """How to deploy the project."""
+
+    replace: bool = Field(default=False, description="Give pipelines whose code has changed the new code.")
+
+
+@dg.op(name="apply", description="Deploys every pipeline in the pipelines.toml of `project_dir`.")
+def apply_op(context: dg.OpExecutionContext, config: ApplyConfig) -> dict[str, str]:
+    """A pipeline that fails fails the run, after the others have had their turn."""
+    # Loading the definitions must not load Kafka's library.
+    from ops.project.apply import UNCHANGED, apply_entry
+    from ops.project.manifest import read_manifest
+
+    def tell(step: str, detail: str) -> None:
+        context.log.info(f"{step}: {detail}")
+
+    settings, failures, results = settings_now(), Failures(context.log), {}
+    with told_to_dagster(), current(settings) as registry:
+        if (folder := settings.project_dir) is None:
+            raise InvalidConfig("no project is configured", hint="set project_dir, then restart Dagster")
+        for name, entry in read_manifest(folder).items():
+            with failures.of(name):
+                results[name] = apply_entry(folder, name, entry, settings, registry, replace=config.replace, tell=tell)
+                tell(name, results[name])
+        context.add_output_metadata(results)
+        if set(results.values()) - {UNCHANGED}:
+            url = Stack(settings.home).status().dagster_url
+            if url is None or not reload_definitions(url):
+                context.log.info("Reload this code location to see the changes")
+        failures.raise_first()
+    return results
+
+
+@dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Deploys the project, like `rollforward apply`.")
+def apply_project() -> None:
+    """One step."""
+    apply_op()
+
+
+def start_schedules(pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition]:
+    """One for each script that has a schedule. A tick leaves a script that is still running alone."""
+    return [
+        dg.ScheduleDefinition(
+            name=f"start_{pipeline.name}",
+            job=launch_pipeline,
+            cron_schedule=schedule["cron"],
+            execution_timezone=schedule["timezone"],
+            run_config={"ops": {LAUNCH_OP: {"config": {"pipeline": pipeline.name, "reason": "its schedule"}}}},
+            tags={PIPELINE_TAG: pipeline.name},
+            default_status=dg.DefaultScheduleStatus.RUNNING,
+            description=f"Runs the script of {pipeline.name}.",
+        )
+        for pipeline in pipelines
+        if (schedule := pipeline.start_schedule) is not None
+    ]

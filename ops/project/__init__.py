@@ -1,0 +1,1 @@
+"""Pipelines as code: a folder of jobs with a `pipelines.toml`."""

@@ -1,0 +1,62 @@
+"""Deploys one pipeline of a project. Every step is idempotent, so an interrupted apply is repeated."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ops.earliest import check_start
+from ops.environment import Progress
+from ops.project.manifest import Entry
+from ops.replace import switch_driver
+from ops.scripts.deploy import deploy_script
+from pipelines.metastore.embedded import deploy, execute
+from pipelines.metastore.statement import describe_pipeline, schedule_backfill
+from pipelines.registry import Registry
+from pipelines.scripts.definition import Request
+from pipelines.settings import Settings
+from pipelines.textfiles import read_text
+
+DEPLOYED, REPLACED, UPDATED, UNCHANGED = "deployed", "replaced", "updated", "unchanged"
+
+
+def apply_entry(
+    folder: Path, name: str, entry: Entry, settings: Settings, registry: Registry, *, replace: bool, tell: Progress
+) -> str:
+    """Make the pipeline what the entry says, and return what that took. Raises as `rollforward deploy` does."""
+    before = registry.find(name)
+    if entry.is_script:
+        done = deploy_script(_request(folder, name, entry, replace), settings, registry, tell)
+        row, changed = done.row, done.changed
+        for notice in done.notices:
+            tell(name, notice)
+    else:
+        sql, backfill = read_text(folder / entry.file), entry.backfill_schedule()
+        row, changed = deploy(sql, name, settings, registry, backfill=backfill, replaces=replace)
+        if before is None:
+            check_start(row, settings, registry)
+        if backfill is None:
+            changed |= execute(schedule_backfill(name, None), settings).changed
+    if before is not None and row.revision != before.revision:
+        switch_driver(settings, registry, before, tell)
+    # A script with a schedule first runs at its first tick.
+    starts = entry.start and entry.schedule is None
+    changed |= execute(describe_pipeline(name, entry.owners, entry.start_schedule(), starts=starts), settings).changed
+    if before is None:
+        return DEPLOYED
+    return REPLACED if row.revision != before.revision else UPDATED if changed else UNCHANGED
+
+
+def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
+    return Request(
+        name,
+        (folder / entry.file).resolve(),
+        tuple(entry.arguments),
+        tuple((folder / each).resolve() for each in entry.py_files),
+        tuple((folder / each).resolve() for each in entry.files),
+        entry.env,
+        entry.require,
+        entry.start_from,
+        entry.deterministic,
+        replaces=replace,
+        directory=folder,
+    )

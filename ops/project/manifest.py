@@ -1,0 +1,107 @@
+"""Reads `pipelines.toml`, which has one table per pipeline."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
+
+from pipelines.names import require_name
+from pipelines.schedules import BackfillSchedule, parse_schedule
+from pipelines.settings import check_owner
+from pipelines.textfiles import read_text
+from statestore.errors import InvalidInput
+
+MANIFEST = "pipelines.toml"
+_FOR_SCRIPTS = {"arguments", "py_files", "files", "env", "start_from", "deterministic", "schedule"}
+
+
+class _Table(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, hide_input_in_errors=True)
+
+
+class Schedule(_Table):
+    """When Dagster starts a script that finishes."""
+
+    cron: str
+    timezone: str = "UTC"
+
+
+class Backfill(Schedule):
+    """A backfill schedule."""
+
+    lookback: str
+    queries: list[str] = []
+
+
+class Entry(_Table):
+    """One pipeline. Paths are relative to the folder. Fields named like options of `rollforward deploy` mean the same."""
+
+    file: str
+    owners: list[Annotated[str, AfterValidator(check_owner)]] = []
+    start: bool = True
+    schedule: Schedule | None = None
+    backfill: Backfill | None = None
+    arguments: list[str] = []
+    py_files: list[str] = []
+    files: list[str] = []
+    env: dict[str, str] = {}
+    require: Literal["", "exactly-once"] = ""
+    start_from: Literal["", "earliest", "checkpoint", "latest"] = ""
+    deterministic: bool = False
+
+    @property
+    def is_script(self) -> bool:
+        """Whether it is a PySpark script."""
+        return self.file.lower().endswith(".py")
+
+    def backfill_schedule(self) -> BackfillSchedule | None:
+        """Raises `InvalidInput`."""
+        given = self.backfill
+        return None if given is None else parse_schedule(given.cron, given.lookback, given.timezone, given.queries)
+
+    def start_schedule(self) -> dict[str, str] | None:
+        """As the metastore keeps it. Raises `InvalidInput`."""
+        if self.schedule is None:
+            return None
+        checked = parse_schedule(self.schedule.cron, "1h", self.schedule.timezone)
+        return {"cron": checked.cron, "timezone": checked.timezone}
+
+
+def read_manifest(folder: Path) -> dict[str, Entry]:
+    """The folder's pipelines, in the file's order. Raises `InvalidInput` for the first mistake in any of them."""
+    path = folder / MANIFEST
+    if not path.is_file():
+        raise InvalidInput(f"the folder has no {MANIFEST}", folder=folder, hint="`rollforward init` creates one")
+    try:
+        tables = tomllib.loads(read_text(path))
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidInput("the file is not valid TOML", file=path, error=error) from None
+    entries = {}
+    for name, table in tables.items():
+        try:
+            entries[require_name(name, "pipeline")] = _entry(folder, table)
+        except InvalidInput as error:
+            raise InvalidInput(
+                error.message, **{**error.fields, "pipeline": name}, hint=error.hint or f"correct {path}"
+            ) from None
+    return entries
+
+
+def _entry(folder: Path, table: object) -> Entry:
+    try:
+        entry = Entry.model_validate(table)
+    except ValidationError as error:
+        problems = (f"{'.'.join(map(str, each['loc'])) or 'table'}: {each['msg']}" for each in error.errors())
+        raise InvalidInput(f"invalid entry in {MANIFEST}: {'; '.join(problems)}") from None
+    if misplaced := entry.model_fields_set & ({"backfill"} if entry.is_script else _FOR_SCRIPTS):
+        kind = "a PySpark script" if entry.is_script else "a SQL pipeline"
+        raise InvalidInput(f"{kind} takes no {', '.join(sorted(misplaced))}")
+    for name in (entry.file, *entry.py_files, *entry.files):
+        if not (folder / name).exists():
+            raise InvalidInput("file does not exist", file=folder / name)
+    entry.backfill_schedule()
+    entry.start_schedule()
+    return entry
