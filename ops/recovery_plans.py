@@ -8,23 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import cycle
 from typing import Any
 
 from ops.environment import Progress
+from ops.remote_stores import RemoteStores
 from pipelines.deploy import deployed_queries
 from pipelines.registry import PipelineDefinition
 from pipelines.settings import Settings
-from statestore.config import RocksConfig, TaskSpec
+from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.local.checkpoint import Checkpoint
 from statestore.log.batch_log import BatchesLog, Position
 from statestore.recovery.checks import has_later, require_positions
-from statestore.recovery.facts import UNUSABLE, Found, gather, unusable, why_not_opened, with_done, with_snapshots
+from statestore.recovery.facts import Found, gather, with_done, with_snapshots
 from statestore.recovery.planner import Option, every_way, none_because, plan_recovery
 from statestore.recovery.replay import require_no_records
 from statestore.runtime.clock import Moment
+from statestore.server.folders import stored_version
 from statestore.snapshots.service import Snapshots
 
 # In the place of a way, where there is none.
@@ -32,19 +35,35 @@ UNRECOVERABLE = "unrecoverable"
 
 
 def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> list[dict[str, Any]]:
-    """One plan per task, with `local_batch`; where there is no way, `way` is `unrecoverable` and `reason` says why."""
+    """One plan per task, with `local_batch`; where there is no way, `way` is `unrecoverable` and `reason` says why.
+
+    With remote store servers, `server` is the one that a new driver would give the task: they take turns.
+    """
     config = settings.kafka_config()
     admin, reader = Admin(config), Reader(config)
     admin.check()
     snapshot_config = settings.snapshot_config()
     snapshots = None if snapshot_config is None else Snapshots(snapshot_config)
-    plans = []
+    plans, remote, turns = [], RemoteStores(settings), cycle(settings.store_server_addresses or [""])
     for deployed in deployed_queries(row):
         log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.stage.tasks)
         for spec in deployed.task_specs(settings.states):
             tell(spec.name, "reading the last commit, the local store and the snapshots")
-            plans.append(_plan(spec, log, reader, admin, snapshots, transactions=settings.transactions))
+            server = next(turns)
+            stored = _stored(spec, server, remote)
+            plan = _plan(spec, log, reader, admin, snapshots, transactions=settings.transactions, stored=stored)
+            plans.append({**plan, "server": server} if server else plan)
     return plans
+
+
+def _stored(spec: TaskSpec, server: str, remote: RemoteStores) -> tuple[Checkpoint | None, str]:
+    """`stored_version`, on the remote server if there is one."""
+    if not server:
+        return stored_version(spec)
+    if server in remote.unreachable:
+        return None, f"store server {server} cannot be reached"
+    found = remote.at(server, spec)
+    return (None, "") if found is None else (found.checkpoint, found.problem)
 
 
 def _plan(
@@ -55,8 +74,9 @@ def _plan(
     snapshots: Snapshots | None,
     *,
     transactions: bool,
+    stored: tuple[Checkpoint | None, str] | None = None,
 ) -> dict[str, Any]:
-    checkpoint, problem = _local(spec)
+    checkpoint, problem = stored or stored_version(spec)
     asked = Moment()
     local_batch = None if checkpoint is None else checkpoint.batch
     position = log.position(spec.number)
@@ -106,19 +126,3 @@ def _unrecoverable(
         "ways": [way.to_json() for way in ways],
         "local_batch": local_batch,
     }
-
-
-def _local(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
-    """The local store's checkpoint, or why there is none to use."""
-    problem = why_not_opened(spec.folder)
-    if problem or not spec.folder.exists():
-        return None, problem
-    try:
-        database = TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())
-        try:
-            checkpoint = database.checkpoint()
-        finally:
-            database.close()
-    except UNUSABLE as error:
-        return None, unusable(error)
-    return checkpoint, "" if checkpoint is not None else "local store is incomplete"

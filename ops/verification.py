@@ -1,29 +1,26 @@
-"""Verifying a pipeline's local stores from outside: nothing is owned, stopped or written."""
+"""Verifying a pipeline's stores from outside: nothing is owned, stopped or written."""
 
 from __future__ import annotations
 
 import os
-from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import Literal
 
 from ops.environment import Progress
-from ops.snapshots import config_of
+from ops.remote_stores import RemoteStores
 from pipelines.deploy import deployed_queries
 from pipelines.processes import remove_left
 from pipelines.registry import PipelineDefinition
 from pipelines.settings import Settings
-from statestore.config import RocksConfig, TaskSpec
+from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
-from statestore.integrity.verification import Verified, verify, verify_against, verify_digest, verify_empty
+from statestore.integrity.store_check import Comparison, StoreCheck
+from statestore.integrity.verification import Verified
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.local.checkpoint import TaskDatabase
 from statestore.log.batch_log import BatchesLog
-from statestore.snapshots.service import Snapshots
-from statestore.timetravel.query_history import look_back
 
 Against = Literal["digest", "changelog", "snapshot"]
 _INCOMPLETE = "the local store is incomplete"
@@ -32,7 +29,7 @@ _numbers = count()
 
 @dataclass(frozen=True)
 class Skipped:
-    """A task with committed state whose store could not be compared. `expected`: its store lives on another machine."""
+    """A task with committed state whose store could not be compared. `expected`: it may be on a server that cannot be reached."""
 
     task: str
     reason: str
@@ -83,29 +80,30 @@ def verify_pipeline(
     against: Against = "digest",
     full: bool = False,
 ) -> Verification:
-    """Compare every local store with its committed digest, its changelog or its newest snapshot. The pipeline may be running.
+    """Compare every store as `Comparison` says, on the machine that has it. The pipeline may be running.
 
-    A digest that differs or is unknown is followed by a comparison with the changelog, which names the keys. A sample has
-    no digest, so it uses the changelog too. A snapshot with the store's digest is not downloaded, unless `full`. Raises
-    `OutOfReach` if no snapshot leads to a store's batch.
+    Raises `OutOfReach` if no snapshot leads to a store's batch.
     """
-    Admin(settings.kafka_config()).check()
-    reader, outcome = Reader(settings.kafka_config()), Verification([], [])
+    kafka, how = settings.kafka_config(), Comparison(against, percent, full)
+    Admin(kafka).check()
+    check, remote = StoreCheck(kafka, settings.snapshot_config(), _work_folder, tell), RemoteStores(settings)
+    reader, outcome = Reader(kafka), Verification([], [])
     for spec in (spec for deployed in deployed_queries(row) for spec in deployed.task_specs(settings.states)):
         # Read before the store is opened, so that a first commit in between does not look like lost state.
         has_committed = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).position(spec.number) is not None
-        if not spec.folder.exists():
+        if (there := remote.newest(spec)) is not None:
+            tell(spec.name, f"verifying on {there.address}")
+            verified = remote.verify(there.address, spec, how, has_committed=has_committed)
+        elif spec.folder.exists():
+            verified = check.run(spec, how, has_committed=has_committed)
+        else:
             if has_committed:
-                remote = bool(settings.store_server_addresses)
-                outcome.skipped.append(Skipped(spec.name, f"no local store at {spec.folder}", expected=remote))
+                outcome.skipped.append(_missing(spec, remote))
             continue
-        with closing(TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())) as database:
-            if database.checkpoint() is not None:
-                outcome.verified.append(_verified(spec, database, settings, tell, percent, against, full=full))
-            elif has_committed:
-                outcome.skipped.append(Skipped(spec.name, _INCOMPLETE))
-            else:
-                outcome.verified.append(verify_empty(spec, database, against))
+        if verified is None:
+            outcome.skipped.append(Skipped(spec.name, _INCOMPLETE))
+        else:
+            outcome.verified.append(verified)
     return outcome
 
 
@@ -126,49 +124,12 @@ def verify_all(
     return outcome.verified
 
 
-def _verified(
-    spec: TaskSpec,
-    database: TaskDatabase,
-    settings: Settings,
-    tell: Progress,
-    percent: float,
-    against: Against,
-    *,
-    full: bool,
-) -> Verified:
-    if against == "snapshot":
-        return _with_snapshot(spec, database, settings, tell, percent, full=full)
-    by_digest = None
-    if against == "digest" and percent >= 100:
-        tell(spec.name, "computing the store's digest")
-        batches = BatchesLog(Reader(settings.kafka_config()), spec.batches_topic, tasks=spec.tasks)
-        by_digest = verify_digest(spec, batches, database)
-    if by_digest is not None and not by_digest.differs:
-        return by_digest
-    by_key = _with_changelog(spec, database, settings, tell, percent)
-    return replace(by_key, digest_differs=by_digest is not None)
-
-
-def _with_changelog(
-    spec: TaskSpec, database: TaskDatabase, settings: Settings, tell: Progress, percent: float
-) -> Verified:
-    def progressed(done: int, total: int) -> None:
-        tell(spec.name, f"{done:,} of {total:,} offsets")
-
-    work = _work_folder(spec)
-    reader = Reader(settings.kafka_config())
-    return verify(spec, reader, database, work, percent=percent, on_progress=progressed)
-
-
-def _with_snapshot(
-    spec: TaskSpec, database: TaskDatabase, settings: Settings, tell: Progress, percent: float, *, full: bool
-) -> Verified:
-    kafka, config = settings.kafka_config(), config_of(settings)
-    tell(spec.name, "comparing with the newest snapshot")
-    cut = look_back([spec], Reader(kafka), Admin(kafka), Snapshots(config), any_timeline=True)
-    work = _work_folder(spec)
-    task, pin_life_s = cut.tasks[0], config.pin_life_s
-    return verify_against(spec, database, task, work, pin_life_s=pin_life_s, percent=percent, full=full)
+def _missing(spec: TaskSpec, remote: RemoteStores) -> Skipped:
+    if remote.unreachable:
+        return Skipped(
+            spec.name, f"it may be on {', '.join(remote.unreachable)}, which cannot be reached", expected=True
+        )
+    return Skipped(spec.name, "no store server has it" if remote.addresses else f"no local store at {spec.folder}")
 
 
 def _work_folder(spec: TaskSpec) -> Path:

@@ -49,7 +49,7 @@ def verify(
     differ, or with --sample, the store is compared with its changelog key by key. Differing keys are shown in hexadecimal.
 
     Exits with 1 if a store differs, if a store is missing or incomplete, or if there was nothing to verify. With
-    store_server_addresses set, stores on other machines are listed and do not fail the command.
+    store_server_addresses set, each server verifies its own stores; a server that cannot be reached does not fail the command.
     """
     if sample is not None and full:
         raise typer.BadParameter("use --sample or --full, not both")

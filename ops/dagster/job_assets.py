@@ -19,6 +19,7 @@ from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
 from ops.dagster.lag import newest_batches
 from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
+from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import RECOVER_JOB, STOP_JOB
 from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
 from ops.environment import settings_now
@@ -62,6 +63,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
                     if starts:
                         context.log.info(f"Starting {pipeline.name}")
                         want(pipeline.name, RUNNING, settings, registry)
+                        require_lasting_machine(context.instance)
                         start_driver(context.log, registry, pipeline.name, timeout_s=config.timeout_s)
                     batches = newest_batches(registry, [pipeline])
                     now = status.statuses(settings, registry, context.instance, [pipeline], batches)[pipeline.name]

@@ -15,6 +15,7 @@ from ops import control
 from ops.dagster.deployed import current
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.recovery import Watcher, recover, spark_page
+from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, take_run
 from ops.environment import settings_now
 from pipelines.metastore.embedded import want
@@ -71,6 +72,7 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
         if config.only_if_desired and desired != RUNNING:
             context.log.info(f"Skipped: {config.pipeline} was stopped after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
+        require_lasting_machine(context.instance)
         context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
             want(config.pipeline, RUNNING, settings_now(), registry)

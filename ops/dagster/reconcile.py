@@ -17,6 +17,7 @@ from ops.dagster.deployed import Broken, opened, read_deployed
 from ops.dagster.incidents import Action, Decision, Incident, Memory, decide
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
 from ops.dagster.reported import EVERY_TICK_S
+from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import PIPELINE_TAG, runs_in_progress
 from ops.environment import settings_now
 from pipelines.settings import Settings
@@ -58,6 +59,8 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
             )
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:
+        # The tick fails with the reason. The runs would fail one after the other.
+        require_lasting_machine(context.instance)
         return dg.SensorResult(run_requests=requests, cursor=cursor)
     return dg.SensorResult(cursor=cursor, skip_reason=dg.SkipReason(_summary(decisions, broken)))
 

@@ -30,6 +30,7 @@ from ops.dagster.findings import (
     seconds_since,
     summary,
 )
+from ops.dagster.run_launcher import require_lasting_machine
 from ops.environment import settings_now
 from pipelines.metastore.embedded import refresh, want
 from pipelines.registry import RUNNING, Registry
@@ -104,6 +105,7 @@ def recover(
             context.log.info(f"Skipped: {pipeline} was stopped after this run was requested")
             return {"pipeline": pipeline, "skipped": True}
         _require_ways(estimated, pipeline)
+        require_lasting_machine(context.instance)
         # Looked at again: the estimate takes seconds, in which another driver may have come up.
         fresh = look(settings, registry, pipeline)
         if outlived(fresh, restart_if_older_than):

@@ -13,6 +13,7 @@ from pydantic import Field
 from ops import control
 from ops.dagster.deployed import current
 from ops.dagster.failure import told_to_dagster
+from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import take_run
 from ops.environment import settings_now
 from pipelines.metastore.embedded import want
@@ -90,6 +91,8 @@ def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> lis
     dry_run = config.confirm != config.pipeline
     settings = settings_now()
     with told_to_dagster(), current(settings) as registry:
+        if not dry_run:
+            require_lasting_machine(context.instance)
         done = bootstrap_all(registry, settings, config.pipeline, dry_run=dry_run)
         if not dry_run:
             want(config.pipeline, RUNNING, settings, registry)

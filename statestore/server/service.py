@@ -3,7 +3,7 @@
     do_exchange  read    keys in, committed states out, batch by batch
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
-    do_action    open, close, commit-load, commit, snapshot, figures, ping
+    do_action    open, close, commit-load, commit, snapshot, figures, ping; describe-, verify- and delete-folder
     do_get       entries of a store, for queries
 
 One process per core: two tasks in one interpreter compete for it. Where it listens and who may call, `server/transport.py` says.
@@ -47,7 +47,7 @@ from statestore.listener import RestoreMeter
 from statestore.log.batch_log import BatchesLog
 from statestore.runtime import allocator, logs
 from statestore.runtime.no_pandas import keep_pandas_out
-from statestore.server import protocol, transport
+from statestore.server import folders, protocol, transport
 from statestore.server.fencing import require_newest
 from statestore.server.staging import SCANNED
 from statestore.server.task import Task
@@ -204,6 +204,14 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "ping":
                 # Takes no lock: a task that waits for Kafka is no reason to call the server dead.
                 return {"pid": os.getpid()}
+            case "describe-folder":
+                return folders.describe_folder(self._here(protocol.task_from_fields(command["task"])))
+            case "verify-folder":
+                return folders.verify_folder(
+                    self._here(protocol.task_from_fields(command["task"])), self._config, command
+                )
+            case "delete-folder":
+                return self._delete(self._here(protocol.task_from_fields(command["task"])))
             case "restoring":
                 found = [(task, meter.figures()) for task, meter in list(self._restoring.items())]
                 return {"restoring": [{"task": task, **figures} for task, figures in found if figures is not None]}
@@ -275,6 +283,16 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             del self._tasks[name]
             task.close()
             return {"closed": True}
+
+    def _delete(self, spec: TaskSpec) -> dict[str, Any]:
+        """Delete a dropped task's store. A driver that was killed has left it open."""
+        with self._openings.setdefault(spec.name, threading.Lock()):
+            folders.require_dropped(spec, self._config)
+            task = self._tasks.get(spec.name)
+            if task is not None and task.spec.pipeline == spec.pipeline:
+                del self._tasks[spec.name]
+                task.close()
+            return folders.delete_folder(spec)
 
     def _require_to_follow(self, old: Task, spec: TaskSpec, command: dict[str, Any]) -> None:
         """Raise `Fenced` unless the driver that asks has opened the task itself, or is the newest.

@@ -67,6 +67,15 @@ def test_a_dry_run_shows_what_is_found_and_changes_nothing(world: World, instanc
     assert instance.fetch_observations(AssetKey(["sales", "cities_store"]), limit=1).records == []
 
 
+def test_no_driver_is_started_in_a_container_that_ends_with_the_run(world, instance, monkeypatch):
+    world.deploy("sales")
+    launcher = type("K8sRunLauncher", (), {})()
+    monkeypatch.setattr(type(instance), "run_launcher", property(lambda _: launcher))
+    told = failure(run(recover_pipeline, "recover", instance, pipeline="sales")).description
+    assert "would end with its run's container" in told and "rollforward run NAME" in told
+    assert world.registry.driver("sales") is None
+
+
 def test_an_unknown_pipeline_fails_with_the_names_that_exist(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     for job, op in ((launch_pipeline, "launch"), (stop_pipeline, "stop"), (recover_pipeline, "recover")):

@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Barrier
 
-from ops.verification import _with_changelog
+from ops.verification import _work_folder
 from pipelines.settings import Settings
+from statestore.integrity.store_check import StoreCheck
 from statestore.integrity.verification import Verified
 from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS, TaskWorld
@@ -20,7 +21,7 @@ from tests.support.task import ROCKS, TaskWorld
 def verified(world: TaskWorld, settings: Settings, tell: Callable[[str, str], None]) -> Verified:
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     try:
-        return _with_changelog(world.spec, database, settings, tell, 100)
+        return StoreCheck(settings.kafka_config(), None, _work_folder, tell).with_changelog(world.spec, database, 100)
     finally:
         database.close()
 

@@ -1,0 +1,76 @@
+"""Verifies one task's store folder from outside its owner. The command line and remote store servers both use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec
+from statestore.errors import InvalidConfig
+from statestore.integrity.verification import Verified, verify, verify_against, verify_digest, verify_empty
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
+from statestore.local.checkpoint import TaskDatabase
+from statestore.log.batch_log import BatchesLog
+from statestore.snapshots.service import Snapshots
+from statestore.timetravel.query_history import look_back
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """What a store is compared with: its `digest`, `changelog` or `snapshot`; and over which `percent` of its keys.
+
+    A digest that differs or is unknown is followed by a comparison with the changelog, which names the keys. A sample has
+    no digest, so it uses the changelog too. A snapshot with the store's digest is not downloaded, unless `full`.
+    """
+
+    against: str = "digest"
+    percent: float = 100
+    full: bool = False
+
+
+@dataclass(frozen=True)
+class StoreCheck:
+    """`work` gives an unused path beside a task's store, for the other side of a comparison."""
+
+    kafka: KafkaConfig
+    snapshots: SnapshotConfig | None
+    work: Callable[[TaskSpec], Path]
+    tell: Callable[[str, str], None] = lambda _task, _detail: None
+
+    def run(self, spec: TaskSpec, how: Comparison, *, has_committed: bool) -> Verified | None:
+        """None if the store is incomplete. Raises `OutOfReach` if no snapshot leads to its batch."""
+        with closing(TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())) as database:
+            if database.checkpoint() is None:
+                return None if has_committed else verify_empty(spec, database, how.against)
+            if how.against == "snapshot":
+                return self._with_snapshot(spec, database, how)
+            by_digest = None
+            if how.against == "digest" and how.percent >= 100:
+                self.tell(spec.name, "computing the store's digest")
+                batches = BatchesLog(Reader(self.kafka), spec.batches_topic, tasks=spec.tasks)
+                by_digest = verify_digest(spec, batches, database)
+            if by_digest is not None and not by_digest.differs:
+                return by_digest
+            return replace(self.with_changelog(spec, database, how.percent), digest_differs=by_digest is not None)
+
+    def with_changelog(self, spec: TaskSpec, database: TaskDatabase, percent: float) -> Verified:
+        """Compare key by key with the changelog."""
+
+        def progressed(done: int, total: int) -> None:
+            self.tell(spec.name, f"{done:,} of {total:,} offsets")
+
+        return verify(spec, Reader(self.kafka), database, self.work(spec), percent=percent, on_progress=progressed)
+
+    def _with_snapshot(self, spec: TaskSpec, database: TaskDatabase, how: Comparison) -> Verified:
+        if self.snapshots is None:
+            hint = "set snapshot_url to a location, or remove the setting to use the default folder"
+            raise InvalidConfig("snapshots are turned off", hint=hint)
+        self.tell(spec.name, "comparing with the newest snapshot")
+        cut = look_back([spec], Reader(self.kafka), Admin(self.kafka), Snapshots(self.snapshots), any_timeline=True)
+        life_s = self.snapshots.pin_life_s
+        return verify_against(
+            spec, database, cut.tasks[0], self.work(spec), pin_life_s=life_s, percent=how.percent, full=how.full
+        )

@@ -1,0 +1,65 @@
+"""What a store server on its own machine does with a task's folder for the command line, whether or not it hosts the task."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing, suppress
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from statestore.config import RocksConfig, ServerConfig, TaskSpec
+from statestore.errors import InvalidInput
+from statestore.integrity.store_check import Comparison, StoreCheck
+from statestore.kafka.admin import Admin
+from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.recovery.facts import UNUSABLE, unusable, why_not_opened
+
+
+def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
+    """The checkpoint of the store in the task's folder, or why there is none to use. Owns and writes nothing."""
+    problem = why_not_opened(spec.folder)
+    if problem or not spec.folder.exists():
+        return None, problem
+    try:
+        with closing(TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())) as database:
+            checkpoint = database.checkpoint()
+    except UNUSABLE as error:
+        return None, unusable(error)
+    return checkpoint, "" if checkpoint is not None else "local store is incomplete"
+
+
+def describe_folder(spec: TaskSpec) -> dict[str, Any]:
+    """`stored_version` as plain values."""
+    checkpoint, problem = stored_version(spec)
+    return {"exists": spec.folder.exists(), "checkpoint": checkpoint and asdict(checkpoint), "problem": problem}
+
+
+def verify_folder(spec: TaskSpec, config: ServerConfig, command: dict[str, Any]) -> dict[str, Any]:
+    """Compare the store as `command` says."""
+    with TemporaryDirectory(dir=spec.folder.parent, prefix=f"{spec.name}.verify-") as work:
+        check = StoreCheck(config.kafka, config.snapshots, lambda _spec: Path(work, "other"))
+        verified = check.run(spec, Comparison(**command["how"]), has_committed=command["has_committed"])
+    return {"verified": verified and asdict(verified)}
+
+
+def require_dropped(spec: TaskSpec, config: ServerConfig) -> None:
+    """Raises `InvalidInput` unless the task's folder is one of the server's and its changelog is gone."""
+    if config.states is None or spec.folder.resolve().parent.parent != config.states.resolve():
+        raise InvalidInput("the folder is not one of this store server's", task=spec.name, pipeline=spec.pipeline)
+    if Admin(config.kafka).describe([spec.store.changelog_topic]):
+        raise InvalidInput("the task's changelog still exists, so its store is kept", task=spec.name)
+
+
+def delete_folder(spec: TaskSpec) -> dict[str, Any]:
+    """Delete a closed task's store with the files beside it, and the pipeline's folder once it is empty."""
+    existed = spec.folder.exists()
+    for path in (spec.folder, *spec.folder.parent.glob(f"{spec.folder.name}.*")):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+    with suppress(OSError):
+        spec.folder.parent.rmdir()
+    return {"deleted": existed}
