@@ -89,7 +89,7 @@ def run_backfill(
     figures = map(astuple, dict(reported.value).values())
     compared = replace(Compared(*map(sum, zip(*figures, strict=True))), records=staged.records)
     # The stream has counted these records already.
-    return replace(staged, records=0, dead_letters=0), compared
+    return replace(staged, records=0, undecodable=0), compared
 
 
 def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compared], None]) -> Program:
