@@ -18,6 +18,7 @@ from pipelines.metastore.drift import find_drift
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
 from pipelines.registry import BatchRow, Registry
+from pipelines.scripts.definition import ROLLFORWARD, QueryRecord, Script
 from statestore import failpoints
 from statestore.errors import InvalidInput, InvariantBroken
 from statestore.log.batch_log import slot_of
@@ -31,8 +32,10 @@ def quiet(*_):
 class Deployed(ChainWorld):
     def deploy_as(self, name):
         stages = two_stages(name, self.sources, f"{name}-out")
-        query = {"name": "q", "topic": f"{name}-out", "topics": self.sources}
-        script = {"file": "job.py", "code": "0" * 64, "packages": [], "queries": [query]}
+        query = QueryRecord(
+            "q", ROLLFORWARD, "", "", "", "", "", tuple(self.sources), f"{name}-out", stages=("q_1", "q")
+        )
+        script = Script("job.py", "0" * 64, queries=(query,)).to_json()
         execute(deploy_job(name, Job(script, tuple(stage for stage, _ in stages))), self.settings)
         row = self.registry.pipeline(name)
         runners = [ProgramRunner(stage, program) for stage, program in stages]
