@@ -23,6 +23,7 @@ import structlog
 
 from pipelines.driver.user_errors import user_error, user_frames
 from pipelines.engine.record_size import ResultTooLarge
+from pipelines.operators.base import UserCodeFailed
 from statestore.errors import InvalidInput, RollforwardError, text_of
 from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slot_label
 
@@ -46,6 +47,7 @@ _PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
 # How Spark wraps what a function in the JVM raises, such as an ML model's.
 _JVM_FUNCTION = "[FAILED_EXECUTE_UDF]"
 _TOO_LARGE = f"{ResultTooLarge.__module__}.{ResultTooLarge.__qualname__}: "
+_USER_CODE = f"{UserCodeFailed.__module__}.{UserCodeFailed.__qualname__}: "
 _PYTHON = ("pyarrow.lib.Arrow", "ValueError", "TypeError", "KeyError", "OverflowError", "ArithmeticError", "decimal.")
 # What a worker fails of that has no memory left, or is to end.
 _PYTHON_NOT_DATA = ("pyarrow.lib.ArrowMemoryError", "pyarrow.lib.ArrowCancelled")
@@ -72,6 +74,8 @@ def _python_error(traceback: str) -> str | None:
     """The line that names the exception of a worker. The traceback's own lines are indented."""
     lines = [line for line in traceback.splitlines() if line and not line.startswith(" ")]
     last = lines[-1] if lines else ""
+    if last.startswith(_USER_CODE):
+        return f"user code failed: {last.removeprefix(_USER_CODE)}"
     if last.startswith(_TOO_LARGE):
         return last.removeprefix(_TOO_LARGE)
     of_data = last.startswith((*_PYTHON, *_PYTHON_MORE)) and not last.startswith(_PYTHON_NOT_DATA)

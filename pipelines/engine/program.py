@@ -82,6 +82,7 @@ class Branch:
 
     handles_refused: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
     forward: the rows skip routing and steps, and go to this port of the internal topic. The steps write port 0.
+    observe: sees the rows that are forwarded, and may change the task's notes.
     """
 
     inputs: tuple[int, ...]
@@ -90,6 +91,7 @@ class Branch:
     segments: tuple[Segment, ...] = ()
     handles_refused: bool = False
     forward: int | None = None
+    observe: Callable[[pa.RecordBatch, dict[str, int]], None] | None = None
 
 
 class Routing(Enum):

@@ -20,7 +20,7 @@ from pipelines.operators.base import Inputs, Operator
 class StepGroup:
     """Group `number` of `groups`. The last one stages the output rows; the others yield theirs.
 
-    forward: ports by branch number, for the first group.
+    forward: the port and `Branch.observe` by branch number, for the first group.
     unhandled: the inputs whose poison records no decoder handles, for the last group.
     """
 
@@ -31,7 +31,7 @@ class StepGroup:
     topic: str
     internal: bool
     every_task: bool
-    forward: dict[int, int]
+    forward: dict[int, tuple[int, Callable[[pa.RecordBatch, dict[str, int]], None] | None]]
     unhandled: frozenset[int]
 
     @property
@@ -89,7 +89,10 @@ class StepGroup:
     def _kept(self, inputs: Inputs, context: AttemptContext) -> Inputs:
         for branch, rows in inputs:
             if branch in self.forward:
-                context.hand_on(rows, self.forward[branch])
+                port, observe = self.forward[branch]
+                if observe is not None:
+                    observe(rows, context.notes)
+                context.hand_on(rows, port)
             else:
                 yield branch, rows
 
@@ -107,7 +110,9 @@ def step_groups(program: Program, tasks: int, topic: str) -> list[StepGroup | Sp
     if isinstance(runs[-1], SparkSegment):
         runs.append([])
     count = sum(isinstance(run, list) for run in runs)
-    forward = {number: each.forward for number, each in enumerate(program.branches) if each.forward is not None}
+    forward = {
+        number: (each.forward, each.observe) for number, each in enumerate(program.branches) if each.forward is not None
+    }
     inputs = {number for branch in program.branches for number in branch.inputs}
     handled = {number for branch in program.branches if branch.handles_refused for number in branch.inputs}
     found: list[StepGroup | SparkSegment] = []

@@ -21,6 +21,10 @@ PENDING = "pending"
 DUE_MS = "due_ms"
 
 
+class UserCodeFailed(Exception):
+    """User code that an operator called with records has raised. The message is one line, and becomes the dead letter's."""
+
+
 class NeedsFallback(Exception):
     """Raised by a step to have the whole batch computed by `Program.fallback`."""
 

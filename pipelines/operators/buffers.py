@@ -25,7 +25,10 @@ COMPLETE_GROUPS_MAX = 1_000_000
 
 @dataclass(frozen=True)
 class Buffers:
-    """Rows of `schema` are `keys` grouping columns, then the buffer. `time` is the grouping column that expires."""
+    """Rows of `schema` are `keys` grouping columns, then the buffer. `time` is the grouping column that expires.
+
+    Entries are in the order of that time, unless they are `sessions`.
+    """
 
     store: str
     schema: pa.Schema
@@ -33,16 +36,22 @@ class Buffers:
     mode: str
     watermarks: Watermarks
     time: int | None = None
+    sessions: bool = False
+
+    @property
+    def order(self) -> int | None:
+        """The column whose time an entry's key begins with."""
+        return None if self.sessions else self.time
 
     def stored_keys(self, rows: pa.Table, keys: pa.BinaryArray | None = None) -> pa.BinaryArray:
         """The keys of the rows' entries. `keys` are their encoded grouping columns, if those are at hand."""
         keys = encode_keys(rows.columns[: self.keys], len(rows)) if keys is None else keys
-        return keys if self.time is None else timed_keys(event_times(rows.column(self.time)), keys)
+        return keys if self.order is None else timed_keys(event_times(rows.column(self.order)), keys)
 
     def rows(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> pa.RecordBatch:
         """The rows of entries."""
         types = self.schema.types
-        groups = decode_rows(keys if self.time is None else untimed_keys(keys), types[: self.keys])
+        groups = decode_rows(keys if self.order is None else untimed_keys(keys), types[: self.keys])
         return pa.record_batch([*groups, *decode_rows(values, types[self.keys :])], schema=self.schema)
 
     def expired(self, rows: pa.Table | pa.RecordBatch, context: TaskContext) -> pa.BooleanArray:
@@ -109,12 +118,19 @@ class SaveBuffers:
         if buffers.mode != "complete":
             return
         found = store.scan(pa.array([b""], pa.binary()), pa.nulls(1, pa.binary()), self.complete_max + 1)
+        is_cut = len(found) > self.complete_max
         found = found.filter(pc.invert(pc.is_in(found.column("key"), value_set=keys)))
-        if len(found) + len(keys) > self.complete_max:
+        stored = buffers.rows(found.column("key").combine_chunks(), found.column("value").combine_chunks())
+        stored = self.not_replaced(stored, rows)
+        if is_cut or len(stored) + len(keys) > self.complete_max:
             raise InvalidConfig(
                 "aggregate has too many groups for complete mode",
                 task=context.task,
                 limit_per_task=self.complete_max,
                 hint="use update mode, or group by fewer values",
             )
-        yield buffers.rows(found.column("key").combine_chunks(), found.column("value").combine_chunks())
+        yield stored
+
+    def not_replaced(self, stored: pa.RecordBatch, merged: pa.Table) -> pa.RecordBatch:
+        """Of stored rows whose keys are not among the merged ones, those that still hold."""
+        return stored

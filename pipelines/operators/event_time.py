@@ -5,7 +5,7 @@ Watermarks are in milliseconds and event times in microseconds. A time at or bel
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -97,6 +97,12 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
     return keys[:most], values[:most]
 
 
+def note_maxima(names: Iterable[str], rows: pa.RecordBatch, notes: dict[str, int]) -> None:
+    """Note the largest time so far of each of these columns, in milliseconds, under its name. There must be rows."""
+    for name in names:
+        notes[name] = max(notes.get(name, 0), pc.max(event_times(rows.column(name), null=0)).as_py() // 1000)
+
+
 @dataclass(frozen=True)
 class Measured:
     """Gives an operator its rows by side instead of by branch, and notes the largest event times on the way.
@@ -122,7 +128,5 @@ class Measured:
     def _measured(self, inputs: Inputs, context: TaskContext) -> Iterator[tuple[int, pa.RecordBatch]]:
         for branch, rows in inputs:
             names = [name for name in rows.schema.names if name in self.maxima]
-            for name in names:
-                largest_ms = pc.max(event_times(rows.column(name), null=0)).as_py() // 1000
-                context.notes[name] = max(context.notes.get(name, 0), largest_ms)
+            note_maxima(names, rows, context.notes)
             yield self.sides[branch], rows.drop_columns(names)

@@ -15,6 +15,8 @@ from pipelines.operators.event_time import Watermarks
 
 # The query's watermark for the next batch, in a stage's progress; and the one that the last batch had, also a mark.
 WATERMARK, USED = "watermark", "watermark.used"
+# A mark that is 1 in the query's first batch.
+FIRST = "first"
 _OUTPUT = "out."
 
 
@@ -53,7 +55,7 @@ class WatermarkClock(Clock):
 
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
         marks = {name: value for name, value in (upstream or {}).items() if self._is_passed_on(name)}
-        marks[USED] = before.get(WATERMARK, 0)
+        marks[USED], marks[FIRST] = before.get(WATERMARK, 0), int(USED not in before)
         for operator in self.operators:
             names = operator.watermarks
             marks[names.late] = before.get(names.evict, 0)

@@ -41,6 +41,8 @@ _COLUMNS = pa.schema(
         "headers": HEADERS,
     }
 )
+_PROVIDER = "spark.sql.streaming.stateStore.providerClass"
+_ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
 _DDL = (
     "key binary, value binary, topic string, partition int, offset long, timestamp timestamp, timestampType int, "
     "headers array<struct<key: string, value: binary>>"
@@ -138,6 +140,7 @@ def on_spark(spark, script, batches, folder):
         found[-1] += [rows] if rows else []
 
     with _restored(spark), _reading_files(spark, source):
+        spark.conf.set(_PROVIDER, _ROCKSDB if "transformWithState" in script.read_text() else spark.conf.get(_PROVIDER))
         frame, writer = started(script)
         sink = frame.writeStream.outputMode(writer.output_mode).foreachBatch(collect)
         query = sink.option("checkpointLocation", str(folder / "checkpoint")).start()
@@ -158,6 +161,7 @@ def _restored(spark):
         "spark.sql.shuffle.partitions",
         "spark.sql.session.timeZone",
         "spark.sql.streaming.noDataMicroBatches.enabled",
+        _PROVIDER,
     ):
         stack.callback(spark.conf.set, name, spark.conf.get(name))
     spark.conf.set("spark.sql.shuffle.partitions", "1")

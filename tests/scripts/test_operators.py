@@ -1,6 +1,7 @@
 """The operators of scripts and their clock, without a JVM. Python stands in for Spark's merge."""
 
 import random
+from collections import Counter
 from decimal import Decimal
 
 import pyarrow as pa
@@ -12,6 +13,7 @@ from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
 from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
 from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
 from pipelines.operators.event_time import Measured, Watermarks
+from pipelines.operators.sessions import RestoreSessions
 from pipelines.plan.stage import Stage, StageInput, StageOutput
 from pipelines.scripts.watermark_clock import USED, TimedOperator, WatermarkClock, maximum_name, output_name
 from pipelines.testing.memory import MemoryQuery, Message
@@ -172,3 +174,41 @@ def test_a_user_error_names_the_last_exception_and_quotes_no_source():
 )
 def test_no_record_is_blamed_for_a_fault_of_the_engine_or_the_installation(text):
     assert user_error(text) is None
+
+
+def test_sessions_are_the_same_whatever_the_limit_on_evictions():
+    window = pa.struct([("c0", pa.int64()), ("c1", pa.int64())])
+    schema = pa.schema([("c0", pa.int64()), ("c1", window), ("c2", pa.int64())])
+
+    class WithSessions(RestoreSessions):
+        def process(self, inputs, context):
+            def widened(rows):
+                bounds = [rows["c1"], pa.array(rows["c1"].to_numpy() + 3_000)]
+                return rows.set_column(1, "c1", pa.StructArray.from_arrays(bounds, fields=list(window)))
+
+            return super().process(((side, widened(rows)) for side, rows in inputs), context)
+
+    def merge(batches, _time):
+        counts = Counter()
+        for row in pa.Table.from_batches(batches, schema).to_pylist():
+            counts[row["c0"], tuple(row["c1"].values())] += row["c2"]
+        yield pa.RecordBatch.from_pylist([{"c0": k, "c1": w, "c2": n} for (k, w), n in counts.items()], schema)
+
+    chance, buffers = random.Random(5), Buffers("a", schema, 2, "append", FIRST, 1, sessions=True)
+    batches = [[(chance.randrange(6), 30 + n * 8 - chance.randrange(20)) for _ in range(15)] for n in range(10)]
+    found = []
+    for most in (1, 10_000):
+        steps = (WithSessions(buffers, "i", True, most), ArrowSegment(merge, schema), SaveBuffers(buffers))
+        query = query_of(steps, [0], delay_ms=30)
+        outputs = [
+            query.run([Message("in", None, b"%d %d" % pair) for pair in some]) for some in [*batches, [(9, 999)]]
+        ]
+        tables = [pa.ipc.open_stream(each.value).read_all() for out in outputs + query.drain() for each in out.messages]
+        found.append(sorted((r["c0"], r["c1"]["c0"], r["c1"]["c1"], r["c2"]) for t in tables for r in t.to_pylist()))
+    expected = []
+    for key, ms in sorted(pair for some in batches for pair in some):
+        if expected and expected[-1][0] == key and ms * 1000 <= expected[-1][2]:
+            expected[-1] = (key, expected[-1][1], ms * 1000 + 3_000, expected[-1][3] + 1)
+        else:
+            expected.append((key, ms * 1000, ms * 1000 + 3_000, 1))
+    assert [expected, expected] == found

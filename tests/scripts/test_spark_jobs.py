@@ -4,7 +4,9 @@ import json
 from collections import Counter
 
 import pytest
+from pyspark.sql import Row
 from pyspark.sql import functions as F
+from pyspark.sql.streaming import StatefulProcessor
 
 from pipelines.driver.poison_records import data_error
 from pipelines.scripts.query import Writer
@@ -137,3 +139,39 @@ def test_an_exception_in_user_code_is_blamed_on_a_record(script_spark, serve, wa
     wanted = {"ansi": ["DIVIDE_BY_ZERO"], "model": ["out of Bucketizer bounds"]}
     for part in wanted.get(way, ["Refused: no such customer", "test_spark_jobs.py:", "in check"]):
         assert part in reason
+
+
+@pytest.mark.full
+def test_a_processor_gets_its_initial_state_once_and_its_exception_blames_a_record(script_spark, serve):
+    step = script_spark.sparkContext.broadcast(10)
+
+    class Counts(StatefulProcessor):
+        def init(self, handle):
+            self.handle, self.count = handle, handle.getValueState("count", "n long")
+
+        def handleInitialState(self, key, initialState, timerValues):
+            self.count.update((initialState.start,))
+            self.handle.registerTimer(2_000)
+
+        def handleInputRows(self, key, rows, timerValues):
+            self.count.update(((self.count.get() or (0,))[0] + step.value * len(list(rows)),))
+            yield Row(id=key[0], n=self.count.get()[0] + 0 // (key[0] - 13))
+
+        def handleExpiredTimer(self, key, timerValues, expiredTimerInfo):
+            yield Row(id=key[0], n=-self.count.get()[0])
+
+    initial = script_spark.range(4).selectExpr("id", "id + 1 AS start").groupBy("id")
+    grouped = kafka_orders(script_spark).groupBy("id")
+    counts = grouped.transformWithState(Counts(), "id long, n long", "update", "ProcessingTime", initial)
+    served = serve(compiled(as_json(counts), TO_KAFKA))
+
+    def run(numbers, now_ms):
+        found = values(served.run([order(number, 0) for number in numbers], now_ms, interrupted=True))
+        return sorted((row["id"], row["n"]) for row in found)
+
+    assert [(0, 21), (7, 10)] == run([0, 0, 7], 1_000)
+    assert [(0, -21), (1, -12), (1, 12), (2, -3), (3, -4)] == run([1], 2_000)
+    with pytest.raises(Exception, match="ZeroDivisionError") as raised:
+        run([13], 3_000)
+    assert data_error(raised.value).startswith("user code failed: ZeroDivisionError")
+    assert "in handleInputRows" in data_error(raised.value)

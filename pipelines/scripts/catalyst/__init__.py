@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 
 from pipelines.plan.stage import StageOutput
-from pipelines.scripts.catalyst import aggregate, deduplicate, join, jvm, kafka, prepare, single_task  # noqa: F401
+from pipelines.scripts.catalyst import aggregate, deduplicate, join, jvm, kafka, prepare, processor, single_task  # noqa: F401
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.kafka import kafka_sources
 from pipelines.scripts.catalyst.stages import SCRIPT, Layout

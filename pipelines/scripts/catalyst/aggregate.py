@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pipelines.operators import canonical
+from pipelines.operators.base import Operator
 from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
+from pipelines.operators.sessions import RestoreSessions, SaveSessions
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.aggregation import Aggregation, arguments_of, over_columns
 from pipelines.scripts.catalyst.cutter import Cutter
-from pipelines.scripts.catalyst.jvm import Plan, Unsupported
+from pipelines.scripts.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key
 from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
 from pipelines.scripts.catalyst.segments import physical_segment
@@ -21,9 +23,10 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     """Aggregates partially before the shuffle, merges with the stored buffers after it, and then evaluates."""
     parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(plan).get()
     named, calls, results = jvm.items(parts._1()), jvm.items(parts._2()), jvm.items(parts._3())
-    groups = [each.toAttribute() for each in named]
-    if any(each.metadata().contains("spark.sessionWindow") for each in groups):
-        raise Unsupported("our engine has no operator for its session window")
+    named.sort(key=_is_session)
+    groups, sessions = [each.toAttribute() for each in named], any(map(_is_session, named))
+    if sessions and len(groups) == 1:
+        raise Unsupported("its session window has no other grouping column")
     keys = [grouping_key(each.child() if jvm.kind(each) == "Alias" else each) for each in named]
     feed = cutter.feed(plan.child(), [*keys, *(argument for call in calls for argument in arguments_of(call))])
     arguments = feed.columns[len(keys) :]
@@ -35,7 +38,11 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     store, mode = f"aggregate-{watermarks.position}", cutter.output_mode
     time = None if mode == "complete" else jvm.event_time_column(groups)
     columns = aggregation.columns
-    buffers = Buffers(store, wire.schema_of(columns), len(aggregation.keys), mode, watermarks, time)
+    buffers = Buffers(store, wire.schema_of(columns), len(aggregation.keys), mode, watermarks, time, sessions)
+    restore: Operator = RestoreBuffers(buffers)
+    stores = (store, f"{store}-expiry") if sessions and time is not None else (store,)
+    if sessions:
+        restore = RestoreSessions(buffers, stores[-1], drops_late=jvm.watermark_delay_ms(groups[-1]) is not None)
     merge = physical_segment(
         cutter.session,
         lambda below: wire.sent(aggregation.merged(wire.received(below, columns)), buffers.schema.names),
@@ -43,12 +50,18 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     )
     functions = [call.aggregateFunction().prettyName() for call in calls]
     node = Node(
-        f"aggregate ({', '.join(functions)})",
-        (replace(feed, columns=columns, keys=range(buffers.keys), tail=aggregation.partial),),
-        (RestoreBuffers(buffers), merge, SaveBuffers(buffers)),
+        f"aggregate{' sessions' if sessions else ''} ({', '.join(functions)})",
+        (replace(feed, columns=columns, keys=range(buffers.keys - sessions), tail=aggregation.partial),),
+        (restore, merge, (SaveSessions if sessions else SaveBuffers)(buffers)),
         single=not keys,
-        stores=(store,),
-        state=[canonical.VERSION, functions, buffers.keys, time, [wire.type_json(each) for each in columns]],
+        stores=stores,
+        state=[
+            canonical.VERSION,
+            functions,
+            buffers.keys,
+            "sessions" if sessions else time,
+            [wire.type_json(each) for each in columns],
+        ],
         details={"aggregate": described(buffers, aggregation, groups, results, arguments)},
         every_task=time is not None or mode == "complete",
         watermarks=watermarks,
@@ -57,3 +70,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     output = [*groups, *(call.resultAttribute() for call in calls)]
     strand = cutter.after(node, output, lambda below: aggregation.evaluated(wire.received(below, columns), groups))
     return replace(strand, plan=jvm.project(results, strand.plan))
+
+
+def _is_session(column: Expression) -> bool:
+    return bool(column.metadata().contains("spark.sessionWindow"))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from pipelines.engine.program import Step
+from pipelines.engine.program import Branch, Step
 from pipelines.operators.event_time import Watermarks
 from pipelines.scripts.catalyst import wire
 from pipelines.scripts.catalyst.jvm import Attribute, Plan
@@ -87,6 +87,7 @@ class Node:
     details: JSON for the stage's definition.
     every_task: run it in tasks without rows too.
     watermarks: set if it uses them, or passes one on. With `evicts`, it needs a batch when they advance.
+    static: branches that read no topic. Each is one more side, whose rows begin with the first feed's keys.
     delayed: its output watermark from its eviction watermark, in ms. None if its output has no watermark.
     """
 
@@ -102,6 +103,7 @@ class Node:
     watermarks: Watermarks | None = None
     evicts: bool = False
     delayed: Callable[[int], int] | None = lambda watermark_ms: watermark_ms
+    static: tuple[Branch, ...] = ()
 
 
 # Gives the strand that begins with the node's output, or None to leave the node to the next function.

@@ -18,7 +18,7 @@ from pipelines.engine.program import KEY, ArrowSegment, Branch, Program, Routing
 from pipelines.names import internal_topic
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.event_time import Measured
+from pipelines.operators.event_time import Measured, note_maxima
 from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fingerprint_of
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
@@ -44,6 +44,7 @@ class _Draft:
     steps: list[Step] = field(default_factory=list)
     nodes: list[Node] = field(default_factory=list)
     labels: list[str] = field(default_factory=list)
+    maxima: list[str] = field(default_factory=list)
 
     def forward(self, branch: Branch) -> int:
         """Pass a branch's rows on to the next stage, at the port that is returned."""
@@ -86,14 +87,19 @@ class Layout:
             sides = {}
             for side, feed, strand in strands:
                 branch = self._branch(feed, strand)
-                keyed = (_keyed(feed),) if node.shuffles else ()
+                keyed = (_keyed(feed.keys, _sent_schema(feed)),) if node.shuffles else ()
                 sides[len(draft.branches)] = side
+                draft.branches.append(replace(branch, segments=(*branch.segments, *keyed)))
+            for side, branch in enumerate(node.static, len(node.feeds)):
+                sides[len(draft.branches)] = side
+                keyed = (_keyed(node.feeds[0].keys, branch.schema),)
                 draft.branches.append(replace(branch, segments=(*branch.segments, *keyed)))
         first, *rest = node.steps
         if not isinstance(first, ArrowSegment | SparkSegment):
             first = Measured(first, sides, frozenset(name for feed in node.feeds for name in feed.maxima))
         draft.steps += [first, *rest]
         draft.nodes.append(node)
+        draft.maxima += [name for feed in node.feeds for name in feed.maxima]
         draft.labels.append(node.label)
 
     def _branch(self, feed: Feed, strand: Strand) -> Branch:
@@ -103,7 +109,9 @@ class Layout:
             start, branch = 0, self._source_branch(feed, strand, strand.origin)
             if len(drafts) == 1:
                 return branch
-            port = drafts[0].forward(branch)
+            # The query's watermark is the least of all, so the first stage must know these times too.
+            drafts[0].maxima += feed.maxima
+            port = drafts[0].forward(replace(branch, observe=partial(note_maxima, tuple(feed.maxima))))
         else:
             start, port = next(at for at, each in enumerate(drafts) if strand.origin in each.nodes), 0
             drafts[start].steps.append(self._segment(drafts[start], feed, strand, strand.head))
@@ -155,8 +163,7 @@ class Layout:
                 stores=tuple(NamedStore(store) for node in draft.nodes for store in node.stores),
                 state_schema=fingerprint_of([tasks, state]) if state else "",
             )
-            measured = (each for node in draft.nodes for feed in node.feeds for each in feed.maxima)
-            delays_ms = delays_ms | {each: self._cutter.delays_ms[each] for each in measured}
+            delays_ms = delays_ms | {each: self._cutter.delays_ms[each] for each in draft.maxima}
             every_task = any(node.every_task for node in draft.nodes)
             clock = self._clock(draft, delays_ms)
             program = Program(
@@ -183,9 +190,9 @@ def _sent_schema(feed: Feed) -> pa.Schema:
     return pa.schema([*feed.schema, *wire.schema_of(list(feed.maxima.values()), list(feed.maxima))])
 
 
-def _keyed(feed: Feed) -> ArrowSegment:
-    schema = _sent_schema(feed).append(pa.field(KEY, pa.binary()))
-    return ArrowSegment(partial(_with_key, tuple(feed.keys), schema), schema, "encode key")
+def _keyed(keys: Sequence[int], rows: pa.Schema) -> ArrowSegment:
+    schema = rows.append(pa.field(KEY, pa.binary()))
+    return ArrowSegment(partial(_with_key, tuple(keys), schema), schema, "encode key")
 
 
 def _with_key(

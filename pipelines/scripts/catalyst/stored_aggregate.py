@@ -50,7 +50,7 @@ def described(
         calls.append({"name": name, **fields, "type": wire.type_json(call), "sql": function.sql(False)})
     return {
         "store": buffers.store,
-        "time": buffers.time,
+        "time": buffers.order,
         "keys": keys,
         "calls": calls,
         "columns": [wire.type_json(each) for each in aggregation.columns],

@@ -1,0 +1,83 @@
+"""A processor's rows in the form that its API uses: `Row` objects or pandas frames."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql.conversion import ArrowBatchTransformer, PandasToArrowConversion
+from pyspark.sql.pandas.types import to_arrow_schema
+from pyspark.sql.types import Row, StructType
+
+from pipelines.operators.row_codec import flat
+
+# Gives the rows from one position to another, as the processor gets them.
+Slices = Callable[[int, int], Iterator[Any]]
+
+
+@dataclass(frozen=True)
+class RowForm:
+    """`Row` objects. Timestamps are in the session's time `zone`."""
+
+    zone: str
+
+    def typed(self, columns: Sequence[pa.Array], schema: StructType) -> pa.RecordBatch:
+        """Wire columns with the schema's names and Arrow types."""
+        kinds = to_arrow_schema(schema, timezone=self.zone).types
+        return pa.record_batch([flat(c).view(k) for c, k in zip(columns, kinds, strict=True)], names=schema.names)
+
+    def keys(self, rows: pa.RecordBatch) -> list[tuple[Any, ...]]:
+        """Rows as tuples."""
+        return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
+
+    def slices(self, rows: pa.RecordBatch) -> Slices:
+        """See `Slices`."""
+        names, found = rows.schema.names, [tuple.__new__(Row, values) for values in self.keys(rows)]
+        for row in found:
+            row.__dict__["__fields__"] = names
+        return lambda start, end: iter(found[start:end])
+
+    def results(self, items: Sequence[Any], schema: StructType) -> Iterator[pa.RecordBatch]:
+        """What the processor yielded. Fields are matched by name."""
+        arrow, names = to_arrow_schema(schema, timezone="UTC"), schema.names
+        if any(map(pa.types.is_nested, arrow.types)) or any(list(row.__fields__) != names for row in items):
+            yield pa.RecordBatch.from_pylist([row.asDict(True) for row in items], schema=arrow)
+        elif items:
+            yield pa.record_batch([list(column) for column in zip(*items, strict=True)], schema=arrow)
+
+
+@dataclass(frozen=True)
+class PandasForm(RowForm):
+    """pandas frames. With `widened`, numbers have 64 bits, as `transformWithStateInPandas` gives them."""
+
+    widened: bool = False
+
+    def keys(self, rows: pa.RecordBatch) -> list[tuple[Any, ...]]:
+        return list(self._frame(rows).itertuples(index=False, name=None))
+
+    def slices(self, rows: pa.RecordBatch) -> Slices:
+        frame = self._frame(rows)
+        return lambda start, end: iter([frame.iloc[start:end].reset_index(drop=True)])
+
+    def _frame(self, rows: pa.RecordBatch) -> Any:
+        import pandas as pd
+
+        columns = ArrowBatchTransformer.to_pandas(rows, timezone=self.zone)
+        if self.widened:
+            columns = [each.astype(f"{each.dtype.kind}8") if each.dtype.kind in "if" else each for each in columns]
+        return pd.concat(columns, axis=1).set_axis(rows.schema.names, axis=1)
+
+    def results(self, items: Sequence[Any], schema: StructType) -> Iterator[pa.RecordBatch]:
+        import pandas as pd
+
+        if wrong := [each for each in items if not isinstance(each, pd.DataFrame)]:
+            raise TypeError(f"the function must yield pandas DataFrames, but yielded a {type(wrong[0]).__name__}")
+        # One conversion for many frames. Frames of other dtypes stay apart, or integers would become floats.
+        for _, alike in groupby((each for each in items if len(each)), lambda each: tuple(each.dtypes.items())):
+            frame = pd.concat(alike, ignore_index=True)
+            yield PandasToArrowConversion.convert(
+                frame, schema, timezone=self.zone, arrow_cast=True, assign_cols_by_name=True
+            )

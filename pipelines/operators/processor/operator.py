@@ -1,0 +1,217 @@
+"""Calls a user's processor: with the initial state in the first batch, then with each key's rows, then for each due timer.
+
+An exception fails the batch, so none of its state changes is kept. The driver then looks for the record to blame.
+"""
+
+from __future__ import annotations
+
+import copy
+import traceback
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql.streaming.stateful_processor import ExpiredTimerInfo, TimerValues
+from pyspark.sql.types import StructType
+
+from pipelines.operators.base import DUE_MS, PENDING, Inputs, TaskContext, UserCodeFailed
+from pipelines.operators.canonical import decode_rows
+from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times
+from pipelines.operators.keys import codes_of
+from pipelines.operators.processor.frames import RowForm
+from pipelines.operators.processor.state import Handle, Variable
+from pipelines.operators.processor.tables import Wave
+from pipelines.operators.processor.timers import NEVER, Timers
+from pipelines.operators.row_codec import flat
+from statestore.errors import InvalidInput
+
+NO_TIME, PROCESSING_TIME, EVENT_TIME = "none", "processing", "event"
+ROWS, INITIAL = 0, 1
+# Keys whose state is read at once.
+_WAVE = 10_000
+
+
+@dataclass(frozen=True)
+class Process:
+    """Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
+
+    key_types: of the key's wire columns.
+    late_column: the event-time column of `inputs[ROWS]`, if late rows are dropped.
+    output_time: the output's event-time column, if later operators have a watermark on it.
+    tells_time: whether the processor is told the time even without a time mode.
+    """
+
+    name: str
+    processor: Any
+    variables: Mapping[str, Variable]
+    form: RowForm
+    key: StructType
+    key_types: Sequence[pa.DataType]
+    inputs: Sequence[StructType]
+    output: StructType
+    schema: pa.Schema
+    time_mode: str
+    watermarks: Watermarks
+    late_column: int | None = None
+    output_time: int | None = None
+    tells_time: bool = False
+    fired_max: int = EVICTED_MAX
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        sides: dict[int, list[pa.RecordBatch]] = {}
+        for side, rows in inputs:
+            sides.setdefault(side, []).append(rows)
+        run = _Run(self, context)
+        if INITIAL in sides:
+            run.initial(pa.Table.from_batches(sides[INITIAL]))
+        if ROWS in sides:
+            table = pa.Table.from_batches(sides[ROWS])
+            if self.late_column is not None:
+                table = self.watermarks.on_time(table, len(self.key) + self.late_column, context)
+            yield from run.rows(table)
+        yield from run.timers()
+        run.finish()
+
+
+class _Run:
+    """One task in one batch."""
+
+    def __init__(self, spec: Process, context: TaskContext) -> None:
+        self._spec, self._context, self._wave = spec, context, Wave()
+        self._timers = None if spec.time_mode == NO_TIME else Timers(spec.name, context, self._wave)
+        self._handle = Handle(spec.variables, context, self._wave, self._timers)
+        self._watermark_ms = spec.watermarks.evict_us(context) // 1000
+        has_time = spec.tells_time or self._timers is not None
+        self._time = TimerValues(context.time.processing_ms, self._watermark_ms) if has_time else TimerValues()
+        self._has_more = False
+        self._started: Any = None
+
+    @property
+    def _processor(self) -> Any:
+        """A task without rows or timers does not start it."""
+        if self._started is None:
+            self._started = copy.copy(self._spec.processor)
+            with self._user_code("init"):
+                self._started.init(self._handle)
+        return self._started
+
+    def initial(self, table: pa.Table) -> None:
+        for calls in self._waves(table, INITIAL):
+            processor = self._processor
+            with self._user_code("handleInitialState"):
+                for self._wave.group, key, rows in calls:
+                    for each in rows:
+                        processor.handleInitialState(key, each, self._time)
+
+    def rows(self, table: pa.Table) -> Iterator[pa.RecordBatch]:
+        for calls in self._waves(table, ROWS):
+            handle, found = self._processor.handleInputRows, list[Any]()
+            with self._user_code(None):
+                for self._wave.group, key, rows in calls:
+                    found.extend(handle(key, rows, self._time))
+                results = self._results(found)
+            yield from results
+
+    def timers(self) -> Iterator[pa.RecordBatch]:
+        spec, timers = self._spec, self._timers
+        if timers is None:
+            return
+        now_ms = self._watermark_ms if spec.time_mode == EVENT_TIME else self._context.time.processing_ms
+        due, self._has_more = timers.due(now_ms, spec.fired_max)
+        for start in range(0, len(due), _WAVE):
+            some, processor, found = due[start : start + _WAVE], self._processor, list[Any]()
+            groups = [group for _, group in some]
+            self._wave.groups = list(dict.fromkeys(groups))
+            keys = self._keys(decode_rows(pa.array(groups, pa.binary()), spec.key_types))
+            with self._user_code("handleExpiredTimer"):
+                for (time_ms, self._wave.group), key in zip(some, keys, strict=True):
+                    if timers.is_set(time_ms):
+                        info = ExpiredTimerInfo(time_ms)
+                        found.extend(
+                            processor.handleExpiredTimer(key=key, timerValues=self._time, expiredTimerInfo=info)
+                        )
+                        timers.delete(time_ms)
+                results = self._results(found)
+            yield from results
+
+    def finish(self) -> None:
+        spec, timers = self._spec, self._timers
+        if self._started is not None:
+            with self._user_code("close"):
+                self._started.close()
+        expired_left = [state.flush(spec.fired_max) for state in self._handle.states.values()]
+        notes = {PENDING: int(self._has_more or any(expired_left))}
+        if timers is not None:
+            timers.flush()
+            if spec.time_mode == PROCESSING_TIME:
+                notes[DUE_MS] = -1 if timers.earliest_ms == NEVER else max(0, timers.earliest_ms)
+            else:
+                # A waiting timer may emit rows of any time that was not late when it fell due.
+                held = self._context.notes.get(spec.watermarks.held, -1)
+                held = held if held >= 0 else spec.watermarks.late_us(self._context) // 1000
+                notes[spec.watermarks.held] = held if self._has_more else -1
+        for name, value in notes.items():
+            if self._context.notes.get(name, 0 if name == PENDING else -1) != value:
+                self._context.notes[name] = value
+
+    def _waves(self, table: pa.Table, side: int) -> Iterator[Iterable[tuple[bytes, Any, Iterator[Any]]]]:
+        """Group, key and rows of each call. A key's rows keep their order."""
+        spec = self._spec
+        codes, groups = codes_of(flat(table.columns[-1]))
+        table, starts = table.take(np.argsort(codes, kind="stable")), np.cumsum([0, *np.bincount(codes)])
+        for first in range(0, len(groups), _WAVE):
+            bounds = starts[first : first + _WAVE + 1]
+            columns = table.slice(bounds[0], bounds[-1] - bounds[0]).columns
+            bounds = bounds - bounds[0]
+            keys = self._keys([column.take(bounds[:-1]) for column in columns[: len(spec.key)]])
+            slices = spec.form.slices(spec.form.typed(columns[len(spec.key) : -1], spec.inputs[side]))
+            self._wave.groups = groups[first : first + _WAVE].to_pylist()
+            yield zip(self._wave.groups, keys, map(slices, bounds[:-1].tolist(), bounds[1:].tolist()), strict=True)
+
+    def _keys(self, columns: Sequence[pa.Array]) -> list[tuple[Any, ...]]:
+        return self._spec.form.keys(self._spec.form.typed(columns, self._spec.key))
+
+    def _results(self, found: Sequence[Any]) -> list[pa.RecordBatch]:
+        spec, results = self._spec, []
+        for rows in spec.form.results(found, spec.output):
+            columns = [column.view(kind) for column, kind in zip(rows.columns, spec.schema.types, strict=True)]
+            if spec.output_time is not None and self._context.notes.get(spec.watermarks.held, -1) < 0:
+                late_us = spec.watermarks.late_us(self._context)
+                if pc.any(pc.less_equal(event_times(columns[spec.output_time]), late_us)).as_py():
+                    raise ValueError(f"an output row's event time is not after the watermark, {late_us // 1000} ms")
+            results.append(pa.record_batch(columns, schema=spec.schema))
+        return results
+
+    @contextmanager
+    def _user_code(self, method: str | None) -> Iterator[None]:
+        """Without a `method`, the code is working on records, and one of them may be to blame."""
+        try:
+            yield
+        except (MemoryError, ImportError):
+            raise
+        except Exception as error:
+            if self._wave.failure is not None:
+                raise self._wave.failure from None
+            if method is None:
+                raise UserCodeFailed(_summary(error)) from error
+            raise InvalidInput(f"the processor's {method} failed", error=_summary(error)) from error
+        finally:
+            self._wave.group = None
+        if self._wave.failure is not None:
+            raise self._wave.failure
+
+
+def _summary(error: Exception) -> str:
+    """One line, without source text."""
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).parent != _HERE]
+    places = [f"{Path(each.filename).name}:{each.lineno} in {each.name}" for each in frames if each.name != "__exit__"]
+    message = f"{type(error).__name__}: {error}".splitlines()[0][:240]
+    return f"{message} (traceback: {' > '.join(places[:4])})" if places else message
+
+
+_HERE = Path(__file__).parent

@@ -1,0 +1,220 @@
+"""The state variables and the handle that a `StatefulProcessor` gets. Their methods are PySpark's.
+
+Each variable is a store with one entry per value, list element or map entry. A stored value is the time at which it
+expires (8 bytes, 0 for never), then its canonical bytes. A list's elements are numbered by a counter of the task.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark.sql.types import StructType
+
+from pipelines.operators.base import TaskContext
+from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.processor.tables import Table, Wave
+from pipelines.operators.processor.timers import Timers
+from pipelines.operators.processor.values import TupleCodec
+
+VALUE, LIST, MAP = "value", "list", "map"
+_NUMBER = struct.Struct(">q")
+Values = tuple[Any, ...]
+
+
+@dataclass(frozen=True)
+class Variable:
+    """A state variable. `key` is a map's. `ttl_ms` is 0 for none."""
+
+    store: str
+    kind: str
+    value: StructType
+    key: StructType | None = None
+    ttl_ms: int = 0
+
+
+class _State:
+    def __init__(self, variable: Variable, context: TaskContext, wave: Wave) -> None:
+        self.variable = variable
+        self._table = Table(context.store(variable.store), wave, single=variable.kind == VALUE)
+        self._codec, self._context = TupleCodec(variable.value), context
+        self._now_ms = context.time.processing_ms
+        self._expiry = _NUMBER.pack(self._now_ms + variable.ttl_ms if variable.ttl_ms else 0)
+
+    def exists(self) -> bool:
+        return self._table.any(self._is_live)
+
+    def clear(self) -> None:
+        for element, _ in self._table.items():
+            self._table.put(element, None)
+
+    def _is_live(self, stored: bytes) -> bool:
+        return not 0 < _NUMBER.unpack_from(stored)[0] <= self._now_ms
+
+    def _read(self, element: bytes) -> Values | None:
+        stored = self._table.get(element)
+        return self._codec.decode(stored[8:]) if stored is not None and self._is_live(stored) else None
+
+    def _write(self, element: bytes, value: Values) -> None:
+        self._table.put(element, self._expiry + self._codec.encode(value))
+
+    def _live(self) -> Iterator[tuple[bytes, Values]]:
+        return ((at, self._codec.decode(stored[8:])) for at, stored in self._table.items() if self._is_live(stored))
+
+    def flush(self, most: int) -> bool:
+        """Delete up to `most` expired entries, then stage the writes. Gives whether more have expired."""
+        has_more = False
+        if self.variable.ttl_ms:
+            index, store = ExpiryIndex(self._context, expiry_store(self.variable)), self._table.store
+            _, keys, has_more = index.pop(self._now_ms + 1, most)
+            expired = [stored is not None and not self._is_live(stored) for stored in store.get(keys).to_pylist()]
+            store.delete(keys.filter(pa.array(expired, pa.bool_())))
+            written = [group + element for group, element, value in self._table.changes() if value is not None]
+            index.add(np.full(len(written), self._now_ms + self.variable.ttl_ms), pa.array(written, pa.binary()))
+        self._table.flush()
+        return has_more
+
+
+def expiry_store(variable: Variable) -> str:
+    """The index of a variable with a time to live."""
+    return f"{variable.store}/expiry"
+
+
+class ValueState(_State):
+    """One tuple per key."""
+
+    def exists(self) -> bool:
+        stored = self._table.get()
+        return stored is not None and self._is_live(stored)
+
+    def get(self) -> Values | None:
+        return self._read(b"")
+
+    def update(self, newValue: Values) -> None:
+        self._write(b"", newValue)
+
+
+class ListState(_State):
+    """Tuples in the order in which they were added. Appending reads nothing."""
+
+    def get(self) -> Iterator[Values]:
+        return (value for _, value in self._live())
+
+    def put(self, newState: Iterable[Values]) -> None:
+        values = list(newState)
+        self.clear()
+        self.appendList(values)
+
+    def appendValue(self, newState: Values) -> None:
+        notes, note = self._context.notes, f"{self.variable.store}.next"
+        notes[note] = number = notes.get(note, 0) + 1
+        self._write(_NUMBER.pack(number), newState)
+
+    def appendList(self, newState: Iterable[Values]) -> None:
+        for value in newState:
+            self.appendValue(value)
+
+
+class MapState(_State):
+    """Tuples by tuples."""
+
+    def __init__(self, variable: Variable, context: TaskContext, wave: Wave) -> None:
+        super().__init__(variable, context, wave)
+        assert variable.key is not None
+        self._keys = TupleCodec(variable.key)
+
+    def getValue(self, key: Values) -> Values | None:
+        return self._read(self._keys.encode(key))
+
+    def containsKey(self, key: Values) -> bool:
+        return self.getValue(key) is not None
+
+    def updateValue(self, key: Values, value: Values) -> None:
+        self._write(self._keys.encode(key), value)
+
+    def removeKey(self, key: Values) -> None:
+        self._table.put(self._keys.encode(key), None)
+
+    def iterator(self) -> Iterator[tuple[Values, Values]]:
+        return ((self._keys.decode(element), value) for element, value in self._live())
+
+    def keys(self) -> Iterator[Values]:
+        return (key for key, _ in self.iterator())
+
+    def values(self) -> Iterator[Values]:
+        return (value for _, value in self._live())
+
+
+class Handle:
+    """The handle of one task and batch. `timers` is None if the query has no time mode."""
+
+    def __init__(
+        self, variables: Mapping[str, Variable], context: TaskContext, wave: Wave, timers: Timers | None
+    ) -> None:
+        kinds = {VALUE: ValueState, LIST: ListState, MAP: MapState}
+        self.states = {name: kinds[each.kind](each, context, wave) for name, each in variables.items()}
+        self._timers = timers
+
+    def _state(self, stateName: str, *_schemas: Any, **_named: Any) -> Any:
+        if stateName not in self.states:
+            raise RuntimeError(f"the state {stateName!r} was not declared when the query started; declare it in init")
+        return self.states[stateName]
+
+    getValueState = getListState = getMapState = _state
+
+    def registerTimer(self, expiryTimestampMs: int) -> None:
+        self._with_time().register(expiryTimestampMs)
+
+    def deleteTimer(self, expiryTimestampMs: int) -> None:
+        self._with_time().delete(expiryTimestampMs)
+
+    def listTimers(self) -> Iterator[int]:
+        return iter(self._with_time().listed())
+
+    def deleteIfExists(self, stateName: str) -> None:
+        """Does nothing: a query whose variables have changed starts with empty stores."""
+
+    def _with_time(self) -> Timers:
+        if self._timers is None:
+            raise RuntimeError("timers need the time mode ProcessingTime or EventTime")
+        return self._timers
+
+
+class Declarations:
+    """The handle that a processor's `init` gets when its query starts. It collects the `variables`."""
+
+    def __init__(self, name: str, parse: Callable[[str], Any], *, allows_ttl: bool) -> None:
+        self.variables: dict[str, Variable] = {}
+        self._name, self._parse, self._allows_ttl = name, parse, allows_ttl
+
+    def getValueState(self, stateName: str, schema: StructType | str, ttlDurationMs: int | None = None) -> None:
+        self._declare(stateName, VALUE, schema, None, ttlDurationMs)
+
+    def getListState(self, stateName: str, schema: StructType | str, ttlDurationMs: int | None = None) -> None:
+        self._declare(stateName, LIST, schema, None, ttlDurationMs)
+
+    def getMapState(
+        self,
+        stateName: str,
+        userKeySchema: StructType | str,
+        valueSchema: StructType | str,
+        ttlDurationMs: int | None = None,
+    ) -> None:
+        self._declare(stateName, MAP, valueSchema, userKeySchema, ttlDurationMs)
+
+    def deleteIfExists(self, stateName: str) -> None:
+        """See `Handle`."""
+
+    def _declare(self, name: str, kind: str, value: Any, key: Any, ttl_ms: int | None) -> None:
+        if name in self.variables:
+            raise ValueError(f"the state {name!r} is declared twice")
+        if ttl_ms and (ttl_ms < 0 or not self._allows_ttl):
+            raise ValueError(f"the time to live of {name!r} must be positive, and needs the time mode ProcessingTime")
+        value, key = (self._parse(each) if isinstance(each, str) else each for each in (value, key))
+        for schema in filter(None, (value, key)):
+            TupleCodec(schema)
+        self.variables[name] = Variable(f"{self._name}.{name}", kind, value, key, int(ttl_ms or 0))
