@@ -62,6 +62,7 @@ def test_a_filter_moves_below_a_watermark_unless_it_reads_the_event_time(orders)
     ]
 
 
+@pytest.mark.full
 def test_columns_cross_to_the_wire_and_back_without_a_conversion(script_spark):
     values = (
         "timestamp'2026-01-01 10:00:00.000001'",
@@ -97,6 +98,7 @@ def test_a_segment_keeps_the_partitions_of_its_input(script_spark, orders):
     assert 3 == program.branches[0].segments[0].function(given, BatchTime())._jdf.rdd().getNumPartitions()
 
 
+@pytest.mark.full
 def test_a_segment_parses_once_and_reads_a_cached_table_from_its_cache(script_spark):
     def plan_of(frame):
         segment = compiled(frame, UPDATE).stages[0][1].branches[0].segments[0]
@@ -162,6 +164,7 @@ def test_a_query_that_stays_on_spark_says_why(script_spark, orders):
         "other than Kafka": outcome(rate.distinct()),
         "cluster other than": outcome(orders.distinct(), is_service_kafka=lambda _: False),
         "no micro-batches": outcome(orders, replace(APPEND, trigger={"continuous": "1 second"})),
+        "no Arrow type": outcome(orders.selectExpr("id", "make_interval(id)").dropDuplicates(["id"])),
         "collation": outcome(orders.select(F.expr("string(id) collate utf8_lcase")).distinct()),
     }
     for part, found in reasons.items():
@@ -204,6 +207,7 @@ def test_the_state_of_an_aggregate_reads_as_its_results(script_spark, name):
     assert [] == list(reader.find("7"))
 
 
+@pytest.mark.full
 def test_a_key_finds_its_open_windows(script_spark, orders):
     counts = orders.withWatermark("ts", "1 hour").groupBy(F.window("ts", "1 minute"), "id").agg(F.count("*").alias("n"))
     query = compiled(counts, APPEND)

@@ -46,6 +46,7 @@ def count(word, number, arguments=""):
     return {"word": word, "count": number, "hour": 9, "arguments": arguments}
 
 
+@pytest.mark.full
 def test_the_fixture_runs_chained_queries_batch_by_batch(streaming_script, folder):
     job = streaming_script(folder / "job.py", "--fast")
     assert {"loud": ["B", "A", "B"], "counts": []} == job.send("words", ["b", "a", "b"], timestamp_ms=1_000)
@@ -53,6 +54,7 @@ def test_the_fixture_runs_chained_queries_batch_by_batch(streaming_script, folde
     assert {"loud": ["C"], "counts": closed} == job.send("words", ["c"], timestamp_ms=61_000)
 
 
+@pytest.mark.full
 def test_a_script_without_a_query_is_rejected(streaming_script, tmp_path):
     (tmp_path / "empty.py").write_text("print('nothing')")
     with pytest.raises(InvalidInput, match="starts no streaming query"):

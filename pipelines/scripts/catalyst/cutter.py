@@ -16,7 +16,7 @@ from pipelines.scripts.catalyst.prepare import behind_barrier
 from pipelines.scripts.catalyst.segments import Physical, placeholder
 from pipelines.scripts.watermark_clock import USED, maximum_name, output_name
 
-_STATELESS = {"Project", "Filter", "Expand", "Generate", "Sample", "MapInPandas", "MapInArrow", "LateralJoin"}
+_STATELESS = {"Project", "Filter", "Expand", "Generate", "MapInPandas", "MapInArrow", "LateralJoin"}
 _REMOVED = {
     "Repartition",
     "RepartitionByExpression",

@@ -114,6 +114,9 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> S
     watermarks, time = cutter.next_operator(), jvm.event_time_column(list(call.columns))
     if call.time_mode == EVENT_TIME and time is None:
         raise Unsupported("its stateful processor uses event time, but has no watermark")
+    for columns in (call.columns, output):
+        # Raises `Unsupported` for a type that Python cannot be given.
+        wire.Typed.of([each.name() for each in columns], columns)
     name = f"processor-{watermarks.position}"
     declared = Declarations(name, cutter.session._parse_ddl, allows_ttl=call.time_mode == PROCESSING_TIME)
     try:

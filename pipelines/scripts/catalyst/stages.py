@@ -69,8 +69,7 @@ class Layout:
 
     def _is_stable(self, strand: Strand) -> bool:
         is_opaque = not self._request.deterministic and jvm.contains(strand.plan, *_OPAQUE)
-        # Which rows a sample keeps depends on how they are spread over partitions.
-        return not is_opaque and "Sample" not in strand.steps and is_deterministic(strand.plan)
+        return not is_opaque and is_deterministic(strand.plan)
 
     def _place(self, node: Node) -> None:
         strands = [(side, feed, strand) for side, feed in enumerate(node.feeds) for strand in feed.strands]
