@@ -129,6 +129,7 @@ def test_batch_log_1_shows_the_partly_committed_batch(name):
 
     found = log.driver_log()
     assert (1, 2) == (found.done, found.planned.batch)
+    assert found.planned.text_routing
     assert (ends(1), ends(2)) == ([r.start for r in found.planned.ranges], [r.end for r in found.planned.ranges])
     assert ([(1, 2)] if name == "padded" else []) == [(r.partition, r.offset) for r in found.planned.refused]
     assert found.planned.plan == plan_hash(query_from_json(found.plans[found.planned.plan]))
