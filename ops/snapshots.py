@@ -45,7 +45,10 @@ def repositories(row: PipelineDefinition, settings: Settings) -> dict[str, Repos
 
 def take_all(registry: Registry, pipeline: str, tell: Progress) -> list[dict[str, Any]]:
     """Snapshot every task that has committed something; raises `Unavailable` when no driver runs."""
-    registry.pipeline(pipeline)
+    row = registry.pipeline(pipeline)
+    if row.script is not None and not row.queries:
+        # All its queries run on Spark.
+        return []
     driver = registry.driver(pipeline)
     servers = [] if driver is None else [s for s in driver.servers if may_listen(s["socket"])]
     if not servers:
