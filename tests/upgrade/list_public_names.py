@@ -105,7 +105,9 @@ def class_names(path, kind):
 def python_names():
     for module in map(importlib.import_module, MODULES):
         source = inspect.getsource(module)
-        for name, thing in vars(module).items():
+        # A name in `__all__` may be imported on first use.
+        exported = {name: getattr(module, name) for name in getattr(module, "__all__", ())}
+        for name, thing in (vars(module) | exported).items():
             defined = getattr(thing, "__module__", None) == module.__name__ or f"\n{name} = " in source
             own = (defined and name != "log" and len(name) > 1) or name in getattr(module, "__all__", ())
             if name.startswith("_") or (OWN_ONLY and not own):
