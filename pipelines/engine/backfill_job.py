@@ -80,7 +80,7 @@ def run_backfill(
     """Stage what differs, or in a dry run only compare. Raises what Spark raises; then nothing may be committed."""
     from pyspark.accumulators import AddingAccumulatorParam
 
-    appending: Any = AddingAccumulatorParam([])  # type: ignore[type-var]
+    appending: Any = AddingAccumulatorParam([])
     reported: Any = session.sparkContext.accumulator([], appending)
     program = backfill_program(stage, period, lambda task, compared: reported.add([(task, compared)]))
     attempts = replace(attempts, trial=attempts.trial or period.dry_run)

@@ -37,7 +37,8 @@ def varints(numbers: Ints) -> pa.BinaryArray:
     sizes = np.searchsorted(_VARINT_LIMITS, unsigned, "right")[:, None] + 1
     places = np.arange(sizes.max(initial=1))
     groups = (unsigned[:, None] >> (7 * places).astype(np.uint64)).astype(np.uint8) & 0x7F
-    return _rows_of(groups | (places < sizes - 1).astype(np.uint8) << 7, places < sizes)
+    continued = groups | (places < sizes - 1).astype(np.uint8) << 7
+    return _rows_of(continued.astype(np.uint8, copy=False), places < sizes)
 
 
 def double_bytes(column: pa.DoubleArray) -> pa.BinaryArray:

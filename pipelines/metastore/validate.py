@@ -163,10 +163,11 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
     if left is not None:
         # A drop that was killed behind its commit: the new pipeline must not begin with that state.
         world.remove(left["topics"], left["groups"])
+    plans: list[Query | Stage] = [*parsed.queries, *parsed.sinks]
     body = {
         "sql": statement.text,
         "sources": [{"name": source.name, "topic": source.topic} for source in parsed.sources],
-        "queries": [world.create_topics(parsed.name, query) for query in (*parsed.queries, *parsed.sinks)],
+        "queries": [world.create_topics(parsed.name, query) for query in plans],
         "deployed_at": time.time(),
     }
     if statement.origin:

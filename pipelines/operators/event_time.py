@@ -83,7 +83,7 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
     cursor = f"evicted.{watermarks.position}"
     # The cursor spares the scan the tombstones of earlier evictions.
     lower, upper = context.notes.get(cursor, 0), watermarks.evict_us(context) + 1
-    found = store.scan(*(sortable(np.array([time])) for time in (min(lower, upper), upper)), most + 1)
+    found = store.scan(sortable(np.array([min(lower, upper)])), sortable(np.array([upper])), most + 1)
     keys, values = (found.column(name).combine_chunks() for name in ("key", "value"))
     if len(keys) > most:
         next_us = int(number_at(pc.binary_slice(keys[most:], 0, TIME_BYTES), TIME_BYTES)[0])

@@ -28,7 +28,8 @@ def number_at(keys: pa.BinaryArray, from_end: int) -> Ints:
     _, ends, data = keys.buffers()
     starts = np.frombuffer(ends, np.int32)[keys.offset + 1 : keys.offset + len(keys) + 1] - from_end
     raw = np.frombuffer(data, np.uint8)[starts[:, None] + np.arange(8)]
-    return (raw.view(">u8").ravel().astype(np.uint64) ^ _SIGN).view(np.int64)
+    numbers: Ints = (raw.view(">u8").ravel().astype(np.uint64) ^ _SIGN).view(np.int64)
+    return numbers
 
 
 def delimited(keys: pa.BinaryArray) -> pa.BinaryArray:

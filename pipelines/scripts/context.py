@@ -70,7 +70,7 @@ class ScriptContext:
         for notice in wanted.notices:
             self._notice(notice)
         self.packages = wanted.packages
-        jars = [*self._jars(wanted.packages), *wanted.jars]
+        jars: list[Path | str] = [*self._jars(wanted.packages), *wanted.jars]
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
         options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}
         if jvm.JAVA_OPTIONS not in options.get(_APPENDED, jvm.JAVA_OPTIONS):

@@ -17,8 +17,8 @@ from statestore.errors import RollforwardError
 class _ScriptThread(threading.Thread):
     """A daemon thread, so that it never keeps the driver alive. Its children are not, like those of a main thread."""
 
-    @property  # type: ignore[override]
-    def daemon(self) -> bool:
+    @property
+    def daemon(self) -> bool:  # type: ignore[override]
         return not self.is_alive()
 
 

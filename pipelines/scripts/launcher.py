@@ -145,7 +145,7 @@ class Launcher:
                 writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
             )
         query = SparkQuery(self._queries, planned.record, started, self._secrets)
-        query.run(self._on_batch, lambda: callback and callback.close())
+        query.run(self._on_batch, callback.close if callback else lambda: None)
         return query
 
     def _guarding(self, query: str) -> dict[str, Any]:

@@ -83,8 +83,11 @@ class EveryTopic:
         """Its name will do."""
         return topic
 
-    def create_topics(self, pipeline: str, query: Query) -> dict[str, str]:
+    def create_topics(self, pipeline: str, query: Query | Stage) -> dict[str, str]:
         """The plan with one task."""
+        if isinstance(query, Stage):
+            ids = (names.batches_topic(pipeline, query.name), names.changelog_topic(pipeline, query.name))
+            return {"plan": replace(query, tasks=TASKS).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
         resolved = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
         ids = (names.batches_topic(pipeline, query.name), names.changelog_topic(pipeline, query.store))
         return {"plan": query_to_json(resolved), "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}

@@ -127,6 +127,10 @@ def _as_main(session: SparkSession, script: Path, arguments: Sequence[str]) -> I
     """The script gets `session` however it asks for one, and cannot stop it."""
     context, folder, modules = session.sparkContext, script.parent, set(sys.modules)
     workers_path = os.pathsep.join(filter(None, [str(folder), context.environment.get("PYTHONPATH")]))
+
+    def share_context(new: object, *_arguments: Any, **_keywords: Any) -> None:
+        vars(new).update(vars(context))
+
     replacements = (
         (sys, "argv", [str(script), *arguments]),
         (sys, "path", [str(folder), *sys.path]),
@@ -134,7 +138,7 @@ def _as_main(session: SparkSession, script: Path, arguments: Sequence[str]) -> I
         (SparkSession, "_activeSession", session),
         (SparkSession, "stop", lambda _session: None),
         (SparkContext, "stop", lambda _context: None),
-        (SparkContext, "__init__", lambda new, *_arguments, **_keywords: vars(new).update(vars(context))),
+        (SparkContext, "__init__", share_context),
     )
     with ExitStack() as stack:
         for owner, name, replacement in replacements:

@@ -252,7 +252,7 @@ def _refresh_token(provider: oauth.Provider, handle: int, config: bytes | None, 
     error = ctypes.create_string_buffer(_ERROR_BYTES)
     try:
         token, expiry_s, *rest = provider(None if config is None else config.decode())
-        principal, extensions = (*rest, *("", {})[len(rest) :])
+        principal, extensions = rest[0] if rest else "", rest[1] if len(rest) > 1 else {}
         pairs = [text.encode() for pair in extensions.items() for text in pair]
         about = (token.encode(), int(expiry_s * 1000), principal.encode(), (_TEXT * len(pairs))(*pairs), len(pairs))
         if _set_token(handle, *about, error, _ERROR_BYTES):

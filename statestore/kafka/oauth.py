@@ -35,7 +35,7 @@ def with_provider(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def _imported(name: str) -> Provider:
     try:
-        provider: Provider = pkgutil.resolve_name(name)
+        provider: object = pkgutil.resolve_name(name)
         if callable(provider):
             return provider
         problem = "it is not a function"

@@ -134,7 +134,8 @@ class SchemaRegistry:
             before_sleep=lambda _: log.warning("waiting for the Schema Registry", url=self._shown),
             reraise=True,
         )
-        return retrying(self._once, request, fields)
+        answer: T = retrying(self._once, request, fields)
+        return answer
 
     def _once(self, request: Callable[[Any], T], fields: dict[str, Any]) -> T:
         from confluent_kafka.schema_registry.error import SchemaRegistryError

@@ -193,7 +193,8 @@ class TaskStore:
         if written.digest is not None:
             # In the order of arrival, which is mostly the order in which the keys were read.
             last = None if order is None or len(order) == len(keys) else pa.array(np.sort(order))
-            self._hash(*(c if last is None else c.take(last) for c in (keys, states)), written, is_first=is_first)
+            last_keys, last_states = (keys, states) if last is None else (keys.take(last), states.take(last))
+            self._hash(last_keys, last_states, written, is_first=is_first)
         if order is not None:
             keys, states = keys.take(pa.array(order)), states.take(pa.array(order))
         for space, (its_keys, its_states) in self._placement.placed_arrays(keys, states).items():

@@ -120,7 +120,8 @@ class SqlSinkRunner(SinkRunner):
                 if not opened.is_committed:
                     context.reject(batch.topics[0], *zip(*rejected, strict=True))
                 result = context.close()
-        return StagedBatch(sizes[0], len(rejected), (result,) if result else (), *sizes, by_spark=False)
+        records, read_bytes = sizes
+        return StagedBatch(records, len(rejected), (result,) if result else (), records, read_bytes, by_spark=False)
 
     def _write(self, changes: Changes) -> list[Rejected]:
         try:

@@ -143,7 +143,9 @@ def _config(write: Write, service: KafkaConfig | None) -> KafkaConfig | None:
         return service
     if any(name.startswith(("ssl.keystore", "ssl.truststore")) for name in java):
         return None
-    client = {name: java[name] for name in ("security.protocol", "sasl.mechanism", "client.id") if name in java}
+    client: dict[str, str] = {
+        name: java[name] for name in ("security.protocol", "sasl.mechanism", "client.id") if name in java
+    }
     if "ssl.endpoint.identification.algorithm" in java:
         client["ssl.endpoint.identification.algorithm"] = (
             java["ssl.endpoint.identification.algorithm"].lower() or "none"

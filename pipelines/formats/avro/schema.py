@@ -53,7 +53,7 @@ for _name, (_, _ticks) in TIMES.items():
     if _ticks > 1:
         LOGICAL_READERS[f"long-{_name}"] = lambda value, *_, ticks=_ticks: FineTime.of(value, ticks)
 for _name in ("bytes", "fixed"):
-    LOGICAL_READERS[f"{_name}-{DECIMAL}"] = lambda value, schema, _: decimal_of(value, schema.get("scale", 0))
+    LOGICAL_READERS[f"{_name}-{DECIMAL}"] = lambda value, schema, _: decimal_of(value, (schema or {}).get("scale", 0))
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,7 @@ def after_wide(data: Bytes, at: int, end: int) -> int:
     highest = 0x9F if first == 0xED else 0x8F if first == 0xF4 else 0xBF
     if not (0xC2 <= first <= 0xF4 and lowest <= second <= highest):
         return -1
-    stop = at + 2 + (first >= 0xE0) + (first >= 0xF0)
+    stop: int = at + 2 + (first >= 0xE0) + (first >= 0xF0)
     for place in range(at + 2, stop):
         if _byte(data, place, end) & 0xC0 != 0x80:
             return -1

@@ -134,7 +134,7 @@ def _type_of(schema: Any, document: Any, documents: dict[str, Any], open_: tuple
         parameters = schema.get("connect.parameters", {})
         precision = min(t.PRECISION_MAX, int(parameters.get(_PRECISION, t.PRECISION_MAX)))
         return SqlType("decimal", precision, int(parameters.get("scale", 0)))
-    marked = _TITLES.get(schema.get("title")) or _CONNECT_TYPES.get(schema.get("connect.type", ""))
+    marked = _TITLES.get(schema.get("title", "")) or _CONNECT_TYPES.get(schema.get("connect.type", ""))
     return marked or _PLAIN.get(kind, t.STRING)
 
 

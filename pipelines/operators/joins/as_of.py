@@ -75,7 +75,8 @@ def _newest_of_each_time(codes: Ints, times: Ints) -> Ints:
     """Positions sorted by key and time; of equal ones only the last."""
     order = np.lexsort((times, codes))
     differs = (np.diff(codes[order]) != 0) | (np.diff(times[order]) != 0)
-    return order[np.append(differs, True)[: len(order)]]
+    newest: Ints = order[np.append(differs, True)[: len(order)]]
+    return newest
 
 
 def _valid_at(codes: Ints, times: Ints, asked_codes: Ints, asked_times: Ints) -> Ints:
