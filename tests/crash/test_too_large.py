@@ -10,7 +10,6 @@ from pathlib import Path
 import confluent_kafka as ck
 import pytest
 
-from pipelines.driver import EXIT_FAILED
 from pipelines.settings import Settings
 from statestore.failpoints import arm
 from tests.crash.conftest import DRIVERS, Start
@@ -63,19 +62,15 @@ def papers(settings: Settings, kafka: str, unique: str) -> Iterator[PipelineUnde
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("keys", "size", "exits"),
-    [(15_000, 10_000, [0]), (1_000, 150_000, [EXIT_FAILED, EXIT_FAILED, 0])],
-    ids=["a first batch fits", "not even that"],
-)
+@pytest.mark.parametrize(("keys", "size"), [(15_000, 10_000), (1_000, 150_000)])
 def test_small_records_whose_states_are_more_than_the_jvm_holds_count_once(
-    papers: PipelineUnderTest, kafka: str, keys: int, size: int, exits: list[int]
+    papers: PipelineUnderTest, kafka: str, keys: int, size: int
 ) -> None:
     producer = ck.Producer({"bootstrap.servers": kafka, "compression.type": "lz4"})
-    for text, expected in (("x" * size, [0]), (None, exits)):
+    for text in ("x" * size, None):
         for key in range(keys):
             producer.produce(papers.name, json.dumps({"id": key, "text": text}))
         assert 0 == producer.flush(60)
-        assert expected == [papers.run_until_end() for _ in expected], papers.tail()
+        assert 0 == papers.run_until_end(), papers.tail()
     found = {m.key(): json.loads(present(m.value())) for m in read_topic(kafka, f"{papers.name}-seen")}
     assert [{"N": 2, "SIZE": size}] * keys == list(found.values())

@@ -10,7 +10,7 @@ import pytest
 
 from pipelines.settings import Settings
 from statestore.failpoints import DRIVER_POINTS, SERVER_POINTS, STORE_POINTS, arm, is_armed
-from tests.crash.conftest import SMALL_BATCHES
+from tests.crash.conftest import SMALL_BATCHES, SPARKS
 from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.windows import SQL, WindowFeed
@@ -42,6 +42,9 @@ _LONG = tuple(p for p in (*SERVER_POINTS, *STORE_POINTS, *DRIVER_POINTS) if p.pa
 def test_killed_at_a_step_windows_and_running_results_stay_what_they_are(
     pipeline: PipelineUnderTest, kafka: str, points: Path, killed_at: tuple[str, ...]
 ) -> None:
+    if "driver.ahead" in killed_at:
+        # A driver that computes batches itself prefetches none until Spark is warm.
+        pipeline.settings = pipeline.settings.model_copy(update=SPARKS)
     feed = WindowFeed(kafka, pipeline, seed=11)
     feed.send(300)
     pipeline.start()
