@@ -45,7 +45,7 @@ _RESTARTS_MAX = 1
 class Stager:
     """Stages batches of one stage. `epoch` is the driver's, once it owns the stage.
 
-    `compared` is what the newest backfill differed in. `results` is how large a result may be.
+    `compared` is what the newest backfill differed in. `results` and `states` are how large a result and a stored entry may be.
     """
 
     def __init__(self, deployed: DeployedQuery, runner: Runner, sources: StageSources, services: Services) -> None:
@@ -53,6 +53,7 @@ class Stager:
         self.epoch = -1
         self.compared = Compared()
         self.results: ResultLimit = ANY
+        self.states: ResultLimit = ANY
         self._deployed, self._stage = deployed, deployed.stage
         self._effective = replace(self._stage, on_error=self._stage.on_error or services.settings.on_error)
         self._kafka = services.settings.kafka_config()
@@ -244,4 +245,5 @@ class Stager:
     def _exchange(self, planned: Planned, after: tuple[int, ...] = ()) -> Exchange:
         name = self._stage.name
         sockets = self._servers.sockets(name)
-        return Exchange(name, self.epoch, planned.batch, sockets, after, self.results, self._servers.pipeline)
+        pipeline = self._servers.pipeline
+        return Exchange(name, self.epoch, planned.batch, sockets, after, self.results, pipeline, self.states)

@@ -23,6 +23,7 @@ import structlog
 
 from pipelines.driver.user_errors import user_error, user_frames
 from pipelines.engine.record_size import ResultTooLarge
+from pipelines.operators.aggregate.failures import KeysFailed
 from pipelines.operators.base import UserCodeFailed
 from statestore.errors import InvalidInput, RollforwardError, text_of
 from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slot_label
@@ -46,7 +47,7 @@ _JAVA = (
 _PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
 # How Spark wraps what a function in the JVM raises, such as an ML model's.
 _JVM_FUNCTION = "[FAILED_EXECUTE_UDF]"
-_TOO_LARGE = f"{ResultTooLarge.__module__}.{ResultTooLarge.__qualname__}: "
+_TOO_LARGE = tuple(f"{kind.__module__}.{kind.__qualname__}: " for kind in (ResultTooLarge, KeysFailed))
 _USER_CODE = f"{UserCodeFailed.__module__}.{UserCodeFailed.__qualname__}: "
 _PYTHON = ("pyarrow.lib.Arrow", "ValueError", "TypeError", "KeyError", "OverflowError", "ArithmeticError", "decimal.")
 # What a worker fails of that has no memory left, or is to end.
@@ -77,7 +78,7 @@ def _python_error(traceback: str) -> str | None:
     if last.startswith(_USER_CODE):
         return f"user code failed: {last.removeprefix(_USER_CODE)}"
     if last.startswith(_TOO_LARGE):
-        return last.removeprefix(_TOO_LARGE)
+        return last.partition(": ")[2]
     of_data = last.startswith((*_PYTHON, *_PYTHON_MORE)) and not last.startswith(_PYTHON_NOT_DATA)
     return f"{_FAILED}{last[:300]}" if of_data else None
 

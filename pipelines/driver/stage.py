@@ -332,7 +332,8 @@ class StageDriver:
         return tuple(ends[task] for task in range(self.stage.tasks))
 
     def _look_at_results(self) -> None:
-        """Learn how large a record the output topic takes now."""
+        """Learn how large a record the changelog and the output topic take now."""
+        self.stager.states = ResultLimit.of(self.deployed.changelog_topic, self._admin, self._kafka)
         if self.stage.output.topic:
             self.stager.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)
 

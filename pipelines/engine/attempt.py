@@ -113,6 +113,8 @@ class _Served:
 
     def stage(self, rows: pa.RecordBatch) -> None:
         self.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
+        if rows.column("state").null_count < len(rows):
+            self._exchange.states.require(rows.column("key"), rows.column("state"))
         if not self._trial:
             at = rows.schema.get_field_index("time_ms")
             self._stream().add(rows.set_column(at, "time_ms", record_times(rows.column(at))))

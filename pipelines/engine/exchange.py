@@ -14,7 +14,7 @@ class Exchange:
 
     `epoch` is the driver's: a server refuses the Spark tasks of a driver that another has replaced. `after[n]` is the
     batch that task n has to commit before it is read, -1 for none; where it is empty none has to. `results` is how large
-    a result may be. `pipeline` is empty only in tests.
+    a result may be, and `states` a stored entry. `pipeline` is empty only in tests.
     """
 
     query: str
@@ -24,6 +24,7 @@ class Exchange:
     after: tuple[int, ...] = ()
     results: ResultLimit = ANY
     pipeline: str = ""
+    states: ResultLimit = ANY
 
     def client(self, task: int) -> StoreClient:
         """A connection to the task's server."""

@@ -305,7 +305,7 @@ def _announced(kafka: KafkaConfig) -> tuple[Batch, ServedAttempts]:
     fields = json.loads(text)
     exchange = fields["exchange"]
     exchange |= {name: tuple(exchange[name]) for name in ("sockets", "after")}
-    exchange["results"] = ResultLimit(**exchange["results"])
+    exchange |= {name: ResultLimit(**exchange[name]) for name in ("results", "states")}
     parts = tuple(
         SourcePart(number, at["partition"], KafkaPart(kafka, Range(**at), headers))
         for number, at, headers in fields["parts"]
