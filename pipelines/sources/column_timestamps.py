@@ -19,6 +19,7 @@ from pipelines.formats.decode import decoder
 from pipelines.formats.records import Records
 from pipelines.plan import Source
 from pipelines.sources.topic import SourceTopic
+from statestore.errors import RollforwardError
 
 log = structlog.get_logger()
 _Ints = npt.NDArray[np.int64]
@@ -115,6 +116,9 @@ class ColumnTimes:
         """The offsets and times of the block's records that have a time."""
         try:
             (rows,) = self._decode([block])
+        except RollforwardError:
+            # No record is to blame, as when the Schema Registry is down. A batch cut without these times makes records late.
+            raise
         except Exception as error:
             # The batch fails the same way, and its search for poison records must get the chance to find the cause.
             log.warning("cannot read event times ahead", partition=block.partition, error=type(error).__name__)

@@ -18,6 +18,7 @@ from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
+from statestore.errors import Unavailable
 from statestore.log.batch_log import Planned, Range, count_offsets
 from statestore.runtime.clock import now_ms
 from tests.support.feed import create_topic, read_topic
@@ -133,3 +134,12 @@ def test_one_time_far_ahead_does_not_hold_its_partition_back(outlier):
 def test_records_after_the_batch_do_not_change_where_it_is_cut():
     first, second = shortened([[BEGIN_MS + n * 1_000 for n in range(40_000)]] * 2, 12_500, 13_000)
     assert first == second >= 5_200
+
+
+def test_no_batch_is_cut_while_times_cannot_be_decoded_for_an_outage(monkeypatch):
+    def unavailable(_blocks):
+        raise Unavailable("the Schema Registry does not answer")
+
+    monkeypatch.setattr("pipelines.sources.column_timestamps.decoder", lambda *_, **__: unavailable)
+    with pytest.raises(Unavailable):
+        shortened([range(100), range(0, 1_000, 10)], 100, 50)
