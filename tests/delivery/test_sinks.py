@@ -82,6 +82,7 @@ def test_delta_and_tables_take_a_replay_once_and_a_new_identity_always(session, 
     assert [1, 2, 3, 4] == numbers(found)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("mode", "expected"), [("append", [1, 2, 3]), ("update", [1, 2, 3]), ("complete", [3])])
 def test_a_memory_table_appears_in_the_scripts_session(session, unique, mode, expected):
     with closing(sink_of(session, NUMBERS, Writer("memory", output_mode=mode, query_name=unique), owner="p/q")) as sink:
@@ -92,6 +93,7 @@ def test_a_memory_table_appears_in_the_scripts_session(session, unique, mode, ex
     assert expected == numbers(session.table(unique))
 
 
+@pytest.mark.full
 def test_a_failing_foreach_writer_gets_the_same_batch_again(session, tmp_path):
     class Appender:
         def open(self, _partition, epoch):
@@ -112,12 +114,14 @@ def test_a_failing_foreach_writer_gets_the_same_batch_again(session, tmp_path):
     assert ["1-7.row", "2-8.row"] == sorted(found.name for found in tmp_path.glob("*.row"))
 
 
+@pytest.mark.full
 def test_the_console_takes_complete_mode_and_an_unknown_format_fails_at_the_start(session):
     assert [2, 0] == deliver(session, Writer("console", output_mode="complete"), delivery(0, [1, 2]), delivery(1))
     with pytest.raises(Exception, match="DATA_SOURCE_NOT_FOUND"):
         sink_of(session, NUMBERS, Writer("nonesuch"), owner="p/q").open()
 
 
+@pytest.mark.full
 def test_rows_reach_a_file_sink_once_wherever_the_chain_is_killed(session, settings, unique, monkeypatch, tmp_path):
     with closing(ChainWorld(settings, unique, monkeypatch)) as world:
         world.services = replace(world.services, spark=SparkStart(lambda: session))

@@ -92,6 +92,7 @@ def test_a_table_is_upserted_and_tombstones_delete_wherever_the_sink_is_killed(w
     assert ["key column k is null"] == world.dead_letters()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("sink", KINDS)
 def test_a_stream_of_every_type_is_appended_once(world, sink):
     columns = (
@@ -174,6 +175,7 @@ def test_an_existing_postgres_table_must_fit(postgres, unique, existing, problem
     assert problem == found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("sink", ["delta", "parquet"])
 def test_existing_files_must_fit_and_a_table_name_stays_below_the_sinks_folder(world, sink):
     world.deploy_sink(sink, "STREAM", "n BIGINT")

@@ -86,6 +86,7 @@ def test_jdbc_appends_once(run, kill_at, database, unique):
     assert [] == staging_tables(database)
 
 
+@pytest.mark.full
 def test_jdbc_keeps_the_tables_defaults_and_constraints_and_commits_all_rows_or_none(run, database, unique):
     columns = "id serial PRIMARY KEY, N bigint NOT NULL, note varchar(9) DEFAULT 'none', CHECK (n <> 13)"
     database.sql(f"CREATE TABLE {unique} ({columns})")
@@ -108,6 +109,7 @@ def test_jdbc_appends_again_if_the_callback_deletes_the_batchs_rows_first(run, d
     assert rows_of(0, 1, 2) == stored(database, unique)
 
 
+@pytest.mark.full
 def test_jdbc_without_the_right_to_create_tables_is_at_least_once(run, database, unique):
     login = "PASSWORD" if "postgresql" in database.jdbc["url"] else "IDENTIFIED BY"
     database.sql(f"CREATE TABLE {unique} (n bigint)")
@@ -118,6 +120,7 @@ def test_jdbc_without_the_right_to_create_tables_is_at_least_once(run, database,
     assert rows_of(0, 0) == stored(database, unique)
 
 
+@pytest.mark.full
 def test_jdbc_quotes_names_and_prunes_only_its_own_old_ledger_entries(run, postgres):
     table = '"my.schema"."it\'s; x?"'
     postgres.sql('CREATE SCHEMA "my.schema"')
@@ -215,6 +218,7 @@ def test_a_sqlalchemy_transaction_runs_once_per_batch(run, kill_at, postgres, un
     engine.dispose()
 
 
+@pytest.mark.full
 def test_writes_that_are_left_to_spark_say_why(run, session, tmp_path):
     def function(frame, _batch_id):
         frame.write.json(str(tmp_path / "replaced"), mode="overwrite")
@@ -231,6 +235,7 @@ def test_writes_that_are_left_to_spark_say_why(run, session, tmp_path):
     assert [] == list(tmp_path.rglob("_rollforward"))
 
 
+@pytest.mark.full
 def test_a_stateful_query_that_spark_runs_replays_without_duplicates(session, tmp_path):
     source, out, checkpoint = (str(tmp_path / name) for name in ("in", "out", "checkpoint"))
     session.range(3).toDF("n").write.parquet(source)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import zlib
 from contextlib import suppress
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -47,6 +49,10 @@ class ParquetTarget(Target):
         return self._opened
 
     def prepare(self) -> None:
+        url = urlsplit(self._config.url)
+        if url.scheme == "file":
+            # The object store would create it for its own user alone.
+            Path(unquote(url.path)).mkdir(parents=True, exist_ok=True)
         files = [each for each in self._objects.list("") if each.key.endswith(".parquet")]
         if not files:
             return
