@@ -178,6 +178,12 @@ def _explain(node: t.Explain) -> str:
     return f"EXPLAIN {print_tree(node.statement) if node.statement else written_name(node.query or '')}"
 
 
+def _print(node: t.Print) -> str:
+    numbers = (("INTERVAL", node.interval), ("LIMIT", node.limit))
+    options = "".join(f" {word} {number}" for word, number in numbers if number is not None)
+    return f"PRINT {_text(node.topic)}{' FROM BEGINNING' if node.from_beginning else ''}{options}"
+
+
 def _set(node: t.SetProperty) -> str:
     return f"UNSET {_text(node.name)}" if node.value is None else f"SET {_text(node.name)} = {_text(node.value)}"
 
@@ -242,6 +248,7 @@ _PRINTERS: dict[type[Node], Callable[..., str]] = {
     t.Describe: _describe,
     t.Explain: _explain,
     t.Query: lambda node: _select(node.select),
+    t.Print: _print,
     t.SetProperty: _set,
     t.Define: _define,
 }

@@ -116,7 +116,7 @@ def _from(cursor: Cursor) -> From:
         raise reject(
             Code.UNSUPPORTED_FEATURE, at, "subqueries are not supported", "create a stream or table for the inner query"
         )
-    name = cursor.name("a stream")
+    name = cursor.relation("a stream")
     alias = _alias(cursor, "GROUP", "EMIT")
     if cursor.is_type(TokenType.COMMA):
         raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "joins are not supported", "name one source in FROM")

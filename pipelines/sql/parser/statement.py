@@ -22,16 +22,17 @@ from pipelines.sql.parser.tree import (
     Explain,
     InsertSelect,
     InsertValues,
+    Print,
     Query,
     SetProperty,
     Show,
     Statement,
 )
+from pipelines.sql.parser.types import whole_number
 
 SHOWN = ("STREAMS", "TABLES", "QUERIES", "TOPICS", "PROPERTIES", "FUNCTIONS", "TYPES", "VARIABLES")
 NOT_YET = {
     "ASSERT": ("ASSERT is not supported", "check results with `rollforward test`"),
-    "PRINT": ("PRINT is not supported", "read the topic with a Kafka consumer"),
     "RUN": ("RUN SCRIPT is not supported", "run the file with `rollforward sql -f`"),
     "WITH": ("subqueries are not supported", "create a stream or table for the inner query"),
 }
@@ -113,7 +114,7 @@ def _describe(cursor: Cursor, at: int) -> Statement:
         kind = cursor.word()
         cursor.index += 1
         return Show(kind, cursor.accept("EXTENDED"), at=at)
-    name = cursor.name("a stream or table")
+    name = cursor.relation("a stream or table")
     return Describe(name, cursor.accept("EXTENDED"), at=at)
 
 
@@ -128,6 +129,22 @@ def _explain(cursor: Cursor, at: int) -> Statement:
 def _select(cursor: Cursor, at: int) -> Statement:
     cursor.index -= 1
     return Query(read_select(cursor), at=at)
+
+
+def _print(cursor: Cursor, at: int) -> Statement:
+    quoted = cursor.accept_type(TokenType.STRING)
+    topic = quoted.text if quoted is not None else cursor.name("a topic in single quotes").written
+    if cursor.is_type(TokenType.DASH) or cursor.is_type(TokenType.DOT):
+        raise cursor.unexpected("a semicolon", "put the topic's name in single quotes")
+    from_beginning = cursor.accept("FROM", "BEGINNING")
+    return Print(topic, from_beginning, _number_after(cursor, "INTERVAL"), _number_after(cursor, "LIMIT"), at=at)
+
+
+def _number_after(cursor: Cursor, word: str) -> int | None:
+    if not cursor.accept(word):
+        return None
+    at = cursor.at
+    return whole_number(cursor.expect_type(TokenType.NUMBER, "a number").text, at)
 
 
 def _set(cursor: Cursor, at: int) -> Statement:
@@ -160,6 +177,7 @@ READERS: dict[str, Callable[[Cursor, int], Statement]] = {
     "INSERT": _insert,
     "LIST": _show,
     "PAUSE": _control("PAUSE"),
+    "PRINT": _print,
     "RESUME": _control("RESUME"),
     "SELECT": _select,
     "SET": _set,

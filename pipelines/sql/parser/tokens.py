@@ -153,6 +153,14 @@ class Cursor:
         self.index += 1
         return read_name(token.text, quoted=token.token_type == TokenType.IDENTIFIER, at=token.start)
 
+    def relation(self, what: str) -> Name:
+        """As `name`, for a stream or table that may have its pipeline's name and a dot before it."""
+        first = self.name(what)
+        if self.accept_type(TokenType.DOT) is None:
+            return first
+        second = self.name(what)
+        return read_name(f"{first.text.upper()}.{second.text}", quoted=True, at=first.at)
+
 
 def word_of(token: Token) -> str:
     """An unquoted word in upper case, empty for every other token."""

@@ -254,6 +254,16 @@ class Query(Statement):
 
 
 @dataclass(frozen=True)
+class Print(Statement):
+    """PRINT topic [FROM BEGINNING] [INTERVAL n] [LIMIT n]."""
+
+    topic: str
+    from_beginning: bool = False
+    interval: int | None = None
+    limit: int | None = None
+
+
+@dataclass(frozen=True)
 class SetProperty(Statement):
     """SET 'name' = 'value'; UNSET has no value."""
 
