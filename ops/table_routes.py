@@ -27,7 +27,7 @@ def table_routes(settings: Settings) -> APIRouter:
     def tables(name: str, request: Request) -> list[dict[str, Any]]:
         from pipelines.reads.result_table import result_tables
 
-        row = _registry(request, settings).pipeline(name)
+        row = registry_of(request, settings).pipeline(name)
         with request.app.state.service.metastore.projection.snapshot() as definitions:
             found = result_tables(row, definitions).values()
         return [
@@ -53,7 +53,7 @@ def table_routes(settings: Settings) -> APIRouter:
         """The `Rollforward-Batch` header has the batch's number."""
         from pipelines.reads.result_table import TableRead, find_table
 
-        row = _registry(request, settings).pipeline(name)
+        row = registry_of(request, settings).pipeline(name)
         with request.app.state.service.metastore.projection.snapshot() as definitions:
             found = find_table(row, definitions, table)
         read = TableRead(found, settings.kafka_config(), timeout_s=timeout_s)
@@ -63,7 +63,8 @@ def table_routes(settings: Settings) -> APIRouter:
     return routes
 
 
-def _registry(request: Request, settings: Settings) -> Registry:
+def registry_of(request: Request, settings: Settings) -> Registry:
+    """The server's registry, opened at the first request that needs it."""
     state = request.app.state
     if not hasattr(state, "registry"):
         state.registry = Registry(settings.metastore)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     import pyarrow as pa
+    from pyspark.sql import SparkSession
 
     from pipelines.deploy import DeployedQuery
     from pipelines.reads.as_of import PastVersion
@@ -89,6 +90,8 @@ def query(
         else:
             low, high = (text if text is None else range_bound(deployed.query, text) for text in (lower, upper))
             rows = _reader(deployed, settings, registry, past).scan(low, high, isolation)
+        if deployed.sql is not None:
+            rows = _with_computed(deployed, islice(rows, limit))
         if json:
             for row in islice(rows, limit):
                 answer(row.to_json())
@@ -121,10 +124,21 @@ def _reader(deployed: DeployedQuery, settings: Settings, registry: Registry, pas
     return StoreReader(deployed, settings, registry) if past is None else PastReader(past, settings)
 
 
+def _with_computed(deployed: DeployedQuery, rows: Iterator[Row]) -> Iterator[Row]:
+    from pipelines.reads.stored_table import with_computed
+
+    return with_computed(deployed.query, rows, _session)
+
+
+def _session() -> SparkSession:
+    from ops.testing import session
+
+    return session()
+
+
 def _aggregate_reader(
     deployed: DeployedQuery, settings: Settings, registry: Registry, past: PastVersion | None, isolation: Isolation
 ) -> AggregateReader:
-    from ops.testing import session
     from pipelines.reads.script_store import AggregateReader
     from pipelines.reads.store_names import aggregate_of
     from pipelines.reads.store_reader import StoredEntries, entries_of
@@ -136,7 +150,7 @@ def _aggregate_reader(
             return StoredEntries(settings, registry).entries(specs[task], isolation, **bounds)
         return entries_of(past.task(specs[task]), specs[task].store, **bounds)
 
-    return AggregateReader(aggregate_of(deployed) or {}, len(specs), entries, session)
+    return AggregateReader(aggregate_of(deployed) or {}, len(specs), entries, _session)
 
 
 def _show(rows: Iterator[Row], limit: int | None) -> None:
@@ -147,10 +161,16 @@ def _show(rows: Iterator[Row], limit: int | None) -> None:
         say("No rows.")
         return
     keys, values = list(shown[0].key), list(shown[0].value)
+    having = shown[0].passes_having is not None
     table(
-        [*keys, *values, "time"],
+        [*keys, *values, "time", *["passes HAVING"] * having],
         [
-            [*(row.key.get(k) for k in keys), *(row.value.get(v) for v in values), timestamp(row.time_ms)]
+            [
+                *(row.key.get(k) for k in keys),
+                *(row.value.get(v) for v in values),
+                timestamp(row.time_ms),
+                *[row.passes_having] * having,
+            ]
             for row in shown
         ],
         thousands=False,

@@ -45,13 +45,14 @@ def serve(
     import uvicorn
 
     from ops.alerts.webhook import alert_routes
+    from ops.query_routes import query_routes
     from ops.table_routes import table_routes
     from pipelines.metastore.api import create_app
 
     settings = settings_of_here()
     settings.kafka_config()
     token, where = api_token(settings)
-    app = create_app(settings, token, alert_routes(settings), table_routes(settings))
+    app = create_app(settings, token, alert_routes(settings), table_routes(settings), query_routes(settings))
     with _listening(host, port) as listening:
         say(f"Metastore  {_url(listening)}  (docs at /docs, token in {where})")
         # A statement that is under way is answered, unless Kafka keeps it waiting: then its key tells.

@@ -50,7 +50,8 @@ def sql(
     terminal. With --json, each statement prints one line.
 
     Statements: CREATE STREAM, CREATE TABLE, CREATE … AS SELECT, INSERT INTO, DROP, TERMINATE, PAUSE, RESUME, SHOW,
-    DESCRIBE, EXPLAIN, SET, DEFINE, and SELECT from a table by key or range.
+    DESCRIBE, EXPLAIN, SET, DEFINE, SELECT and PRINT. A push query (EMIT CHANGES) or PRINT prints a line per row
+    until its LIMIT or Ctrl-C.
     """
     if statements is not None and file is not None:
         raise typer.BadParameter("use -e or -f, not both")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Any
 
 from ops.cli.output import answer, out, say, table
 from pipelines.console.result import Result
 from pipelines.console.session import Session
+from pipelines.formats.json.row_writer import dump
 from pipelines.sql import Parsed
 
 PAGE_ROWS = 1_000
@@ -23,10 +23,18 @@ def run_script(session: Session, text: str, *, as_json: bool) -> None:
 
 
 def show_json(parsed: Parsed, result: Result) -> None:
-    """One object on one line: the statement, its message, and its rows as objects."""
+    """One object on one line: the statement, its message, and its rows as objects.
+
+    A push query has `columns` instead of `rows`, and a line for each row follows.
+    """
     told: dict[str, Any] = {"statement": parsed.text}
     if result.message:
         told["message"] = result.message
+    if result.chunks is not None:
+        answer(told | {"columns": result.columns})
+        for row in result.rows:
+            answer({"row": dict(zip(result.columns, row, strict=True))})
+        return
     if result.columns:
         told["rows"] = [dict(zip(result.columns, row, strict=True)) for row in result.rows]
     answer(told)
@@ -38,9 +46,18 @@ def show(result: Result, *, paged: bool = False) -> None:
         say(result.message)
     if not result.columns:
         return
-    rows = iter(result.rows)
     count = 0
-    while page := list(islice(rows, PAGE_ROWS)):
+    if result.chunks is not None:
+        say(" | ".join(result.columns))
+    for page in result.in_chunks(PAGE_ROWS):
         count += len(page)
-        table(result.columns, page, thousands=False, paged=paged and len(page) >= out().height - 4)
+        if result.chunks is None:
+            table(result.columns, page, thousands=False, paged=paged and len(page) >= out().height - 4)
+        elif page:
+            # The widths of later rows are not known, so these are not aligned.
+            say("\n".join(" | ".join(map(_one_line, row)) for row in page))
     say(f"{count} {'row' if count == 1 else 'rows'}")
+
+
+def _one_line(value: object) -> str:
+    return value.replace("\n", "\\n") if isinstance(value, str) else dump(value)

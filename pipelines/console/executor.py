@@ -11,8 +11,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from pipelines.console import describe
-from pipelines.console.pull import plan_pull
+from pipelines.console.catalog import WholeCatalogue
 from pipelines.console.result import Result
+from pipelines.console.select import Selects
 from pipelines.console.values import insertable, record_of
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats import schemas
@@ -24,7 +25,6 @@ from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
 from pipelines.plan.sink import SQL_SINK
-from pipelines.reads.store_reader import StoreReader
 from pipelines.registry import RUNNING, STOPPED, Registry
 from pipelines.settings import Settings
 from pipelines.sql import Parsed
@@ -32,19 +32,19 @@ from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, invalid_input, locate, reject
 from pipelines.sql.names import Name
 from pipelines.sql.parser import tree as t
-from pipelines.sql.planner.catalog import Relation, require
+from pipelines.sql.planner.catalog import require
 from pipelines.sql.planner.defaults import with_defaults
 from pipelines.sql.planner.named_types import with_types
 from pipelines.sql.planner.query import plan_create, plan_insert
+from pipelines.sql.planner.session_settings import apply_setting
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
-from statestore.store import Isolation
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 
 class MetastoreExecutor:
-    """One statement at a time. `spark` gives a session where EXPLAIN needs one.
+    """One statement at a time. `spark` gives a session where EXPLAIN or an expression needs one.
 
     `end` waits until the driver of a pipeline that is no longer to run has ended, and removes its local state.
     """
@@ -62,24 +62,22 @@ class MetastoreExecutor:
         self._registry = registry
         self._end = end
         self._spark = spark
+        self._selects = Selects(settings, registry, spark)
 
     @contextmanager
-    def _catalogue(self) -> Iterator[SnapshotCatalogue]:
+    def _catalogue(self, kind: type[SnapshotCatalogue] = SnapshotCatalogue) -> Iterator[SnapshotCatalogue]:
         with self._registry.engine.connect() as connection:
-            yield SnapshotCatalogue(Snapshot(connection))
+            yield kind(Snapshot(connection))
 
     def names(self) -> tuple[str, ...]:
         """Streams, tables and query ids."""
-        with self._catalogue() as catalogue:
+        with self._catalogue(WholeCatalogue) as catalogue:
             return (*catalogue.names(), *(query_id for query_id, _, _ in catalogue.queries()))
 
     def execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:
         """Execute one statement. Raises `SqlError` for it, `RollforwardError` for what is outside."""
-        try:
+        with _located(parsed):
             return self._execute(parsed, properties)
-        except Refusal as refusal:
-            error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
-        raise error
 
     def _execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:
         statement = parsed.statement
@@ -107,10 +105,11 @@ class MetastoreExecutor:
             case t.Control():
                 return self._control(statement)
         refresh(self._settings)
-        with self._catalogue() as catalogue:
-            return self._look(statement, properties, catalogue)
+        with self._catalogue(WholeCatalogue) as catalogue:
+            return self.look(statement, properties, catalogue)
 
-    def _look(self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
+    def look(self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
+        """Answer a statement that changes nothing."""
         match statement:
             case t.Show():
                 desired = {row.name: row.desired for row in self._registry.pipelines()}
@@ -124,7 +123,9 @@ class MetastoreExecutor:
             case t.Explain():
                 return self._explain(statement, catalogue)
             case t.Query():
-                return self._pull(statement.select, properties, catalogue)
+                return self._selects.select(statement.select, properties, catalogue)
+            case t.Print():
+                return self._selects.print(statement)
         raise reject(
             Code.STATEMENT_NOT_ALLOWED, statement.at, "the statement needs a session", "run it in `rollforward sql`"
         )
@@ -266,35 +267,25 @@ class MetastoreExecutor:
             "give it CREATE ... AS SELECT, INSERT INTO ... SELECT or a query id",
         )
 
-    def _pull(self, select: t.Select, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
-        if select.emit is not None:
-            raise reject(
-                Code.UNSUPPORTED_FEATURE,
-                select.emit_at,
-                "push queries are not supported",
-                "remove EMIT to read a table's current rows",
-            )
-        relation = require(catalogue, select.source.name, "table")
-        deployed = self._filled(relation, select)
-        pull = plan_pull(select, relation, deployed.query)
-        isolation = Isolation(properties.get("isolation.level", "read_committed"))
-        store = StoreReader(deployed, self._settings, self._registry)
-        return Result(columns=pull.names, rows=pull.rows(store, isolation))
 
-    def _filled(self, relation: Relation, select: t.Select) -> DeployedQuery:
-        if relation.kind != t.TABLE or not relation.query:
-            raise reject(
-                Code.NOT_QUERYABLE,
-                select.source.name.at,
-                f"{relation.name} has no state store to query",
-                "query a table that a GROUP BY query maintains, or consume the topic",
-            )
-        deployed = self._query(relation.query)
-        if deployed.query.stateless:
-            raise reject(
-                Code.NOT_QUERYABLE,
-                select.source.name.at,
-                f"{relation.name} has no state store because its query is stateless",
-                "query a table that a GROUP BY query maintains, or consume the topic",
-            )
-        return deployed
+def read_only(
+    parsed: Parsed, given: dict[str, str], settings: Settings, registry: Registry, spark: Callable[[], SparkSession]
+) -> Result:
+    """Answer a statement that only reads, from the definitions that the registry has now. `given` are as for SET."""
+    statement, properties = parsed.statement, dict[str, str]()
+    with _located(parsed), registry.engine.connect() as connection:
+        if not isinstance(statement, t.Query | t.Print | t.Show | t.Describe):
+            message = "only SELECT, PRINT, SHOW and DESCRIBE are allowed here"
+            raise reject(Code.STATEMENT_NOT_ALLOWED, statement.at, message, "send it to POST /statements")
+        for name, value in given.items():
+            apply_setting(t.SetProperty(name, value, at=statement.at), properties)
+        executor = MetastoreExecutor(settings, registry, end=lambda _: None, spark=spark)
+        return executor.look(statement, properties, WholeCatalogue(Snapshot(connection)))
+
+
+@contextmanager
+def _located(parsed: Parsed) -> Iterator[None]:
+    try:
+        yield
+    except Refusal as refusal:
+        raise locate(parsed.text, refusal.moved(refusal.at - parsed.start)) from None

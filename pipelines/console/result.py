@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Protocol
 
 from pipelines.sql import Parsed
@@ -13,13 +14,24 @@ from pipelines.sql import Parsed
 class Result:
     """A message, a table, a text, or some of them. `rows` may be read once, and are made while they are read.
 
-    `text` is for people alone (a plan of Spark); everything else is for machines too.
+    `text` is for people alone (a plan of Spark); everything else is for machines too. A push query also has
+    `chunks`: the same rows as they arrive, with an empty chunk whenever it waits.
     """
 
     message: str = ""
     columns: tuple[str, ...] = ()
     rows: Iterable[tuple[Any, ...]] = field(default=(), compare=False)
     text: str = ""
+    chunks: Iterator[list[tuple[Any, ...]]] | None = field(default=None, compare=False)
+
+    def in_chunks(self, size: int = 1_000) -> Iterator[list[tuple[Any, ...]]]:
+        """The rows as they arrive for a push query, and otherwise `size` at a time."""
+        if self.chunks is not None:
+            yield from self.chunks
+            return
+        rows = iter(self.rows)
+        while chunk := list(islice(rows, size)):
+            yield chunk
 
 
 class Executor(Protocol):

@@ -7,8 +7,10 @@ the topic is known to lie between two batches.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -16,6 +18,7 @@ import pyarrow as pa
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import bounds_of, decoder
+from pipelines.formats.encode import source_keys
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.validate import Definitions
@@ -97,6 +100,26 @@ class _Newest:
         return list(last.filter(last.column("values").is_valid()).to_batches(_CHUNK_ROWS))
 
 
+def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Records]:
+    """The newest record of each key of a table that others write, without deleted keys and records that have none."""
+    identify = source_keys(source)
+    newest: dict[tuple[int, bytes], tuple[Any, ...]] = {}
+    for block in blocks:
+        columns = (getattr(block, name).to_pylist() for name in _COLUMNS)
+        records = zip(*columns, block.record_headers or [()] * len(block), strict=True)
+        for key, record in zip(identify(block.keys).to_pylist(), records, strict=True):
+            if key is None or record[1] is None:
+                newest.pop((block.partition, key), None)
+            else:
+                newest[block.partition, key] = record
+    for partition in sorted({partition for partition, _ in newest}):
+        rest = (record for (number, _), record in newest.items() if number == partition)
+        while chunk := list(islice(rest, _CHUNK_ROWS)):
+            keys, values, offsets, times, headers = zip(*chunk, strict=True)
+            raw = (pa.array(keys, pa.binary()), pa.array(values, pa.binary()))
+            yield GivenRecords(partition, *raw, pa.array(offsets, pa.int64()), pa.array(times, pa.int64()), headers)
+
+
 class TableRead:
     """One read of a table. `batch` is the committed batch that its rows are of, -1 before the first."""
 
@@ -138,6 +161,11 @@ class TableRead:
                 hint = "if the pipeline is down, start it so that it finishes the batch"
                 raise Unavailable("table has a partly committed batch", table=self._table.name, hint=hint)
             time.sleep(_PAUSE_S)
+
+    def records(self) -> Iterator[Records]:
+        """The newest record of each key, undecoded."""
+        for number, newest in enumerate(self._partitions):
+            yield from (GivenRecords(number, *raw.columns) for raw in newest.rows())
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """The rows. Raises `DataCorrupted` for a record that does not decode, as one from another producer."""

@@ -7,7 +7,7 @@ the committed position; otherwise the reader is told to recover first.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pyarrow as pa
@@ -42,16 +42,20 @@ from statestore.windows import MAX_TIME_MS, window_end
 class Row:
     """One entry of a store: the group keys, the aggregates, and the time of its newest record in ms.
 
-    In a windowed store the window's bounds are among the keys.
+    In a windowed store the window's bounds are among the keys. `aggregates` are in the order of the plan.
+    `passes_having` is None unless the query's HAVING was evaluated.
     """
 
     key: dict[str, Any]
     value: dict[str, Any]
     time_ms: int
+    aggregates: tuple[Any, ...] = field(default=(), compare=False, repr=False)
+    passes_having: bool | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Plain values."""
-        return {"key": self.key, "value": self.value, "time_ms": self.time_ms}
+        having = {} if self.passes_having is None else {"passes_having": self.passes_having}
+        return {"key": self.key, "value": self.value, "time_ms": self.time_ms, **having}
 
 
 def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tuple[PipelineDefinition, DeployedQuery]:
@@ -203,7 +207,7 @@ class StoreReader:
         times, states = self._aggregation.decode(chunk.column(1))
         values = map(python_values, self._aggregation.results(states).values())
         for key, time_ms, *found in zip(chunk.column(0).to_pylist(), times.to_pylist(), *values, strict=True):
-            yield Row(decode_key(self._query, key), dict(zip(self._names, found, strict=True)), time_ms)
+            yield Row(decode_key(self._query, key), dict(zip(self._names, found, strict=True)), time_ms, tuple(found))
 
 
 def entries_of(

@@ -157,12 +157,9 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
     assert [] == sql("SELECT * FROM @totals WHERE shop = 'other';")
     found = sql("SET 'isolation.level' = 'read_uncommitted'; SELECT * FROM @totals WHERE shop >= 's1';")
     assert [("s1", 5), ("s2", 7)] == sorted((row["SHOP"], row["PIECES"]) for row in found)
-    with pytest.raises(SqlError, match="computed from aggregates"):
-        sql("SELECT twice FROM @totals;")
-    with pytest.raises(SqlError, match="push queries"):
-        sql("SELECT * FROM @totals EMIT CHANGES;")
-    with pytest.raises(SqlError, match="NOT_QUERYABLE"):
-        sql("SELECT * FROM @in;")
+    assert [{"TWICE": 10}] == sql("SELECT twice FROM @totals WHERE shop = 's1';")
+    assert [{"P": 1}] == sql("SELECT ARRAY_LENGTH(SPLIT(shop, '-')) AS p FROM @totals WHERE shop = 's1';")
+    assert 6 == len(sql("SELECT * FROM @in;"))
 
     plan = {row["property"]: row["value"] for row in sql("EXPLAIN ctas_@totals;")}
     assert f"ctas_{unique}totals-{unique}totals-changelog" == plan["changelog"]

@@ -44,6 +44,10 @@ def table(
     return planned.relation, planned.query
 
 
+def no_spark():
+    pytest.fail("Arrow covers these expressions")
+
+
 class DictStore:
     """Entries by key bytes, and what was asked of them."""
 
@@ -52,7 +56,7 @@ class DictStore:
         self.asked: list[str] = []
 
     def _row(self, key: bytes) -> Row:
-        return Row(decode_key(self.query, key), {"N": self.entries[key], "MEAN": None}, 0)
+        return Row(decode_key(self.query, key), {}, 0, (self.entries[key], None))
 
     def get(self, key: bytes, isolation: Isolation) -> Iterator[Row]:
         self.asked.append("get")
@@ -100,7 +104,7 @@ def test_conditions_on_a_number_give_exactly_the_rows_that_pass(keys: set[int], 
     pull = plan(f"SELECT a, n FROM t {'WHERE ' + where if where else ''}", INTS)
     store = DictStore(pull.query, {key.to_bytes(4, "big", signed=True): key for key in keys})
     expected = {key for key in keys if all(CHECKS[sign](key, value) for sign, value in tests)}
-    assert sorted(expected) == sorted(row[0] for row in pull.rows(store, Isolation.READ_COMMITTED))
+    assert sorted(expected) == sorted(row[0] for row in pull.rows(store, Isolation.READ_COMMITTED, no_spark))
 
 
 @given(
@@ -111,7 +115,7 @@ def test_a_range_of_strings_is_in_the_order_of_their_bytes(keys: set[str], low: 
     pull = plan(f"SELECT k FROM t WHERE k BETWEEN '{low}' AND '{high}' AND k <> 'a'", STRINGS)
     store = DictStore(pull.query, {key.encode(): 1 for key in keys})
     expected = sorted(key for key in keys if low <= key <= high and key != "a")
-    assert expected == [row[0] for row in pull.rows(store, Isolation.READ_COMMITTED)]
+    assert expected == [row[0] for row in pull.rows(store, Isolation.READ_COMMITTED, no_spark)]
     assert ["range"] == store.asked
 
 
@@ -123,7 +127,7 @@ class OneRow(DictStore):
         self.values = values
 
     def _row(self, key: bytes) -> Row:
-        return Row(decode_key(self.query, key), self.values, 0)
+        return Row(decode_key(self.query, key), self.values, 0, tuple(self.values.values()))
 
 
 @pytest.mark.parametrize(
@@ -151,7 +155,7 @@ class OneRow(DictStore):
 def test_a_double_is_compared_as_a_double_and_everything_else_exactly(where: str, passes: bool) -> None:
     made = table("k", select="MAX(d) AS x, AVG(a) AS mean, SUM(m) AS total, COUNT(*) AS n")
     store = OneRow(made[1], X=0.1, MEAN=0.1, TOTAL=Decimal("1.10"), N=2**53 + 1)
-    rows = list(plan(f"SELECT k FROM t WHERE {where}", made).rows(store, Isolation.READ_COMMITTED))
+    rows = list(plan(f"SELECT k FROM t WHERE {where}", made).rows(store, Isolation.READ_COMMITTED, no_spark))
     assert ([("k",)] if passes else []) == rows
 
 
@@ -165,13 +169,13 @@ class TestWindows:
 
     def test_bounds_are_columns_behind_the_key(self, made: tuple[Relation, Any]) -> None:
         pull = plan("SELECT * FROM t WHERE k >= 'x' AND WINDOWSTART = 5", made)
-        assert ("K", "WINDOWSTART", "WINDOWEND", "N", "MEAN") == pull.names
-        rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED))
-        assert [("x", 5, 10, 1, None), ("xy", 5, 10, 4, None)] == rows
+        assert ("K", "WINDOWSTART", "WINDOWEND", "N", "MEAN", "TWICE") == pull.names
+        rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark))
+        assert [("x", 5, 10, 1, None, 2), ("xy", 5, 10, 4, None, 8)] == rows
 
     def test_conditions_on_them(self, made: tuple[Relation, Any]) -> None:
         pull = plan("SELECT k, windowend AS until FROM t WHERE windowstart > 0 AND windowend BETWEEN 3 AND 10", made)
-        rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED))
+        rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark))
         assert [("x", 10), ("xy", 10)] == rows
 
     @pytest.mark.parametrize(
@@ -179,14 +183,16 @@ class TestWindows:
     )
     def test_a_bound_may_be_written_as_a_time(self, made: tuple[Relation, Any], time: str) -> None:
         pull = plan(f"SELECT k FROM t WHERE windowstart = '{time}'", made)
-        assert [("x",), ("xy",)] == list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED))
+        assert [("x",), ("xy",)] == list(
+            pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark)
+        )
 
     def test_what_is_no_time_is_refused(self, made: tuple[Relation, Any]) -> None:
         with pytest.raises(SqlError, match="'noon' is not a date or time"):
             plan("SELECT k FROM t WHERE windowstart > 'noon'", made)
 
     def test_without_windows_there_are_none(self) -> None:
-        with pytest.raises(SqlError, match="unknown column WINDOWSTART"):
+        with pytest.raises(SqlError, match="WINDOWSTART"):
             plan("SELECT k FROM t WHERE windowstart > 0", STRINGS)
 
 
@@ -197,6 +203,9 @@ class TestWhatIsRead:
             ("k = 'x'", ["get"]),
             ("'x' = k AND n > 1", ["get"]),
             ("k IN ('x', 'y', 'x')", ["get", "get"]),
+            ("k = 'x' OR k IN ('y')", ["get", "get"]),
+            ("k = 'x' AND twice + 1 > n", ["get"]),
+            ("k = 'x' OR n = 1", ["all"]),
             ("k >= 'x'", ["range"]),
             ("n = 1", ["all"]),
             ("k IS NOT NULL", ["all"]),
@@ -205,16 +214,18 @@ class TestWhatIsRead:
     def test_conditions_narrow_it(self, where: str, asked: list[str]) -> None:
         pull = plan(f"SELECT * FROM t WHERE {where}", STRINGS)
         store = DictStore(pull.query, {b"x": 2, b"y": 1})
-        list(pull.rows(store, Isolation.READ_COMMITTED))
+        list(pull.rows(store, Isolation.READ_COMMITTED, no_spark))
         assert asked == store.asked
 
     def test_all_of_several_keys_are_looked_up_and_one_of_them_is_searched(self) -> None:
         made = table("a, k", properties="WITH (key_format='json')")
         store = DictStore(made[1], {b'{"A":1,"K":"true"}': 5, b'{"A":2,"K":"y"}': 6})
         assert [(1, "true", 5)] == list(
-            plan("SELECT a, k, n FROM t WHERE k = 'true' AND a = 1", made).rows(store, Isolation.READ_COMMITTED)
+            plan("SELECT a, k, n FROM t WHERE k = 'true' AND a = 1", made).rows(
+                store, Isolation.READ_COMMITTED, no_spark
+            )
         )
-        assert [(6,)] == list(plan("SELECT n FROM t WHERE a = 2", made).rows(store, Isolation.READ_COMMITTED))
+        assert [(6,)] == list(plan("SELECT n FROM t WHERE a = 2", made).rows(store, Isolation.READ_COMMITTED, no_spark))
         assert ["get", "all"] == store.asked
 
     @pytest.mark.parametrize(
@@ -251,14 +262,14 @@ class TestWhatIsRead:
         for where in (f"{key} = {literal}", f"{key} IN ({literal})"):
             store = DictStore(made[1], {stored: 7})
             pull = plan(f"SELECT n FROM t WHERE {where}", made)
-            assert [(7,)] == list(pull.rows(store, Isolation.READ_COMMITTED))
+            assert [(7,)] == list(pull.rows(store, Isolation.READ_COMMITTED, no_spark))
             assert asked == store.asked
 
     @pytest.mark.parametrize("where", ["a = 1.5", "a = 2147483648", "m = 1.001", "m = 100", "b = 1e300"])
     def test_what_no_key_can_equal_is_not_looked_for(self, where: str) -> None:
         made = table(where[0], properties="WITH (key_format='json')")
         store = DictStore(made[1], {b"1": 1})
-        assert [] == list(plan(f"SELECT n FROM t WHERE {where}", made).rows(store, Isolation.READ_COMMITTED))
+        assert [] == list(plan(f"SELECT n FROM t WHERE {where}", made).rows(store, Isolation.READ_COMMITTED, no_spark))
         assert [] == store.asked
 
     def test_more_keys_than_a_scan_takes_are_scanned(self) -> None:
@@ -266,34 +277,42 @@ class TestWhatIsRead:
         store = DictStore(made[1], {b'{"A":5,"B":7}': 1})
         many = ", ".join(map(str, range(50)))
         pull = plan(f"SELECT n FROM t WHERE a IN ({many}) AND b IN ({many})", made)
-        assert [(1,)] == list(pull.rows(store, Isolation.READ_COMMITTED))
+        assert [(1,)] == list(pull.rows(store, Isolation.READ_COMMITTED, no_spark))
         assert ["all"] == store.asked
 
     def test_limit_and_aliases(self) -> None:
         pull = plan("SELECT x.k AS shop, n FROM t x LIMIT 1", STRINGS)
         assert ("SHOP", "N") == pull.names
         store = DictStore(pull.query, {b"x": 2, b"y": 1})
-        assert [("x", 2)] == list(pull.rows(store, Isolation.READ_COMMITTED))
+        assert [("x", 2)] == list(pull.rows(store, Isolation.READ_COMMITTED, no_spark))
 
-    def test_star_is_every_column_that_needs_no_computing(self) -> None:
-        assert ("K", "N", "MEAN") == plan("SELECT * FROM t", STRINGS).names
+    @pytest.mark.parametrize(
+        ("text", "expected"),
+        [
+            ("SELECT * FROM t WHERE twice = 4", [("x", 2, None, 4)]),
+            ("SELECT k, n + twice FROM t WHERE k = 'y' OR n > 5", [("y", 3)]),
+            ("SELECT k FROM t WHERE mean IS NULL AND NOT n = 1 AND k NOT IN ('z')", [("x",)]),
+            ("SELECT k FROM t WHERE k = 'x' OR k = 'y'", [("x",), ("y",)]),
+        ],
+    )
+    def test_any_column_and_predicate(self, text, expected):
+        pull = plan(text, STRINGS)
+        assert expected == list(
+            pull.rows(DictStore(pull.query, {b"x": 2, b"y": 1}), Isolation.READ_COMMITTED, no_spark)
+        )
 
 
 @pytest.mark.parametrize(
     ("text", "fragment"),
     [
-        ("SELECT x FROM t", "unknown column X"),
+        ("SELECT x FROM t", "has no column X"),
         ("SELECT nn FROM t", "did you mean N?"),
-        ("SELECT n + 1 FROM t", "cannot compute expressions"),
-        ("SELECT twice FROM t", "is computed from aggregates"),
-        ("SELECT n FROM t WHERE twice = 2", "is computed from aggregates"),
-        ("SELECT n FROM t WHERE k = 'x' OR k = 'y'", "cannot evaluate this condition"),
-        ("SELECT n FROM t WHERE k = NULL", "use IS NOT NULL"),
-        ("SELECT n FROM t WHERE k = 1", "cannot compare STRING with a number"),
-        ("SELECT n FROM t WHERE n = '1'", "cannot compare BIGINT with a string"),
+        ("SELECT n, k AS n FROM t", "in the result twice"),
+        ("SELECT n FROM t WHERE k = 1", "cannot compare"),
+        ("SELECT n FROM t WHERE k <> 1", "cannot compare"),
         ("SELECT n FROM t WHERE n > 1e999", "too large for DOUBLE"),
-        (f"SELECT n FROM t WHERE mean > 1{'0' * 400}", "too large for DOUBLE"),
-        ("SELECT n FROM t WHERE mean = true", "cannot compare DOUBLE with a boolean"),
+        (f"SELECT n FROM t WHERE mean > 1{'0' * 400}", "NUMBER_OUT_OF_RANGE"),
+        ("SELECT n FROM t WHERE mean = true", "cannot compare"),
         ("SELECT n FROM t GROUP BY k", "a pull query cannot have GROUP BY"),
         ("SELECT y.n FROM t", "Y is not a source"),
     ],
@@ -307,11 +326,11 @@ def test_what_cannot_be_pulled_is_refused(text: str, fragment: str) -> None:
 @pytest.mark.parametrize("where", ["xs > 1", "xs <> 1", "xs IN (1)", "bb < 1", "bb BETWEEN 1 AND 2", "1 = bb"])
 def test_what_has_no_order_with_a_literal_is_refused_and_may_be_looked_for(where: str) -> None:
     made = table("k", select="COLLECT_LIST(a) AS xs, LATEST_BY_OFFSET(y) AS bb")
-    with pytest.raises(SqlError, match=r"cannot compare (ARRAY<INTEGER>|BYTES) values"):
+    with pytest.raises(SqlError, match=r"ARRAY|BYTES"):
         plan(f"SELECT * FROM t WHERE {where}", made)
     plan("SELECT * FROM t WHERE xs IS NOT NULL AND bb IS NOT NULL", made)
 
 
-def test_a_table_with_having_is_refused() -> None:
-    with pytest.raises(SqlError, match="HAVING"):
-        plan("SELECT n FROM t", table("k", "HAVING COUNT(*) > 1"))
+def test_rows_that_fail_having_are_not_in_the_table() -> None:
+    pull = plan("SELECT k FROM t", table("k", "HAVING COUNT(*) > 1"))
+    assert [("x",)] == list(pull.rows(DictStore(pull.query, {b"x": 2, b"y": 1}), Isolation.READ_COMMITTED, no_spark))

@@ -1,0 +1,103 @@
+"""HTTP routes for pull queries, push queries, PRINT and key look-ups."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+from fastapi import APIRouter, Query, Request, Response
+from fastapi.responses import StreamingResponse
+from pydantic import BaseModel, Field
+
+from ops.table_routes import registry_of
+from pipelines.formats.json.row_writer import dump
+from pipelines.settings import Settings
+from pipelines.sql import parse_statement
+from statestore.errors import InvalidInput, RollforwardError
+from statestore.store import Isolation
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+    from pipelines.console.result import Result
+
+_KEEPALIVE_S = 5.0
+
+
+class QueryIn(BaseModel):
+    """A statement that only reads."""
+
+    statement: str = Field(description="One SELECT, PRINT, SHOW or DESCRIBE statement.")
+    properties: dict[str, str] = Field({}, description="What SET would set, such as `auto.offset.reset`.")
+
+
+def query_routes(settings: Settings) -> APIRouter:
+    """The routes. They import the engine when they are first used."""
+    routes = APIRouter(tags=["queries"])
+
+    @routes.post("/query", summary="Run a pull query, a push query or PRINT", response_class=StreamingResponse)
+    def query(body: QueryIn, request: Request) -> StreamingResponse:
+        """Answers in JSON Lines: `{"columns": [...]}`, then `{"row": {...}}` for each row, then `{"rows": N}`.
+
+        If the query fails on the way, the last line is `{"error": {...}}`. Empty lines keep an idle connection open.
+        """
+        from pipelines.console.executor import read_only
+
+        parsed = parse_statement(body.statement)
+        result = read_only(parsed, body.properties, settings, registry_of(request, settings), _spark)
+        return StreamingResponse(_lines(result), media_type="application/x-ndjson")
+
+    @routes.get("/pipelines/{name}/tables/{table}/row", summary="Look up a key in a table's store")
+    def look_up(
+        name: str,
+        table: str,
+        request: Request,
+        key: Annotated[str, Query(description="The key's value, or a JSON list for a key of several columns.")],
+        isolation: Isolation = Isolation.READ_COMMITTED,
+    ) -> Response:
+        """A list of the key's rows: none or one, or one for each window."""
+        from pipelines.deploy import sql_queries
+        from pipelines.reads.keys import typed_key
+        from pipelines.reads.store_reader import StoreReader
+        from pipelines.reads.stored_table import with_computed
+
+        registry = registry_of(request, settings)
+        stores = {each.query.name: each for each in sql_queries(registry.pipeline(name)) if not each.query.stateless}
+        if table.lower() not in stores:
+            hint = "read other tables with a SELECT at POST /query"
+            raise InvalidInput("pipeline has no such store", table=table, stores=", ".join(stores) or "none", hint=hint)
+        deployed = stores[table.lower()]
+        plan = deployed.query
+        entries = StoreReader(deployed, settings, registry).find(typed_key(plan, key), isolation)
+        rows = [
+            row.key | {each.name: row.value[each.name] for each in plan.outputs}
+            for row in with_computed(plan, entries, _spark)
+            if row.passes_having is not False
+        ]
+        return Response(dump(rows), media_type="application/json")
+
+    return routes
+
+
+def _spark() -> SparkSession:
+    from ops.testing import session
+
+    return session()
+
+
+def _lines(result: Result) -> Iterator[str]:
+    yield dump({"columns": result.columns}) + "\n"
+    count, sent_at = 0, time.monotonic()
+    try:
+        for chunk in result.in_chunks():
+            count += len(chunk)
+            text = "".join(dump({"row": dict(zip(result.columns, row, strict=True))}) + "\n" for row in chunk)
+            if text or time.monotonic() > sent_at + _KEEPALIVE_S:
+                text, sent_at = text or "\n", time.monotonic()
+            # Even with nothing to send: only between two chunks can the server end the query of a client that left.
+            yield text
+    except RollforwardError as error:
+        yield dump({"error": {"kind": type(error).__name__, "message": str(error)}}) + "\n"
+    else:
+        yield dump({"rows": count}) + "\n"

@@ -1,0 +1,82 @@
+"""The catalog that SHOW, DESCRIBE and SELECT see: what statements have defined, and what deployed files define.
+
+A file's stream or table is called `PIPELINE.NAME`. The name alone is enough where nothing else has it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property, lru_cache
+
+import structlog
+
+from pipelines.metastore.relations import SnapshotCatalogue
+from pipelines.metastore.validate import PIPELINE
+from pipelines.sql import SqlError, parse_pipeline
+from pipelines.sql.codes import Code
+from pipelines.sql.error import invalid_input
+from pipelines.sql.planner.catalog import Relation
+
+log = structlog.get_logger()
+
+
+class WholeCatalogue(SnapshotCatalogue):
+    """For reading only: a file's relations change when the file is deployed, never by a statement."""
+
+    @cached_property
+    def _of_files(self) -> dict[str, Relation]:
+        own = super().all()
+        of_statements = {relation.query.lower() for relation in own}
+        # The text of an INSERT INTO query repeats the definitions that it uses.
+        defined = {(relation.name, relation.source.topic) for relation in own}
+        found: dict[str, Relation] = {}
+        for pipeline, body in self.snapshot.all(PIPELINE).items():
+            if pipeline in of_statements or body.get("script"):
+                continue
+            try:
+                relations = file_relations(pipeline, body["sql"])
+            except SqlError as error:
+                log.warning("cannot list a pipeline's streams and tables", pipeline=pipeline, error=str(error))
+                continue
+            if not all((each.source.name, each.source.topic) in defined for each in relations):
+                found |= {each.name: each for each in relations}
+        return found
+
+    def find(self, name: str) -> Relation | None:
+        """Raises `InvalidInput` for a name without a pipeline that several files define."""
+        if found := super().find(name) or self._of_files.get(name):
+            return found
+        matches = [each for each in self._of_files.values() if each.source.name == name]
+        if len(matches) > 1:
+            hint = f"write {' or '.join(each.name for each in matches)}"
+            raise invalid_input(Code.UNKNOWN_SOURCE, "several pipelines define this name", name=name, hint=hint)
+        return matches[0] if matches else None
+
+    def names(self) -> list[str]:
+        """Those of statements, then those of files."""
+        return [*super().names(), *self._of_files]
+
+    def all(self) -> list[Relation]:
+        """In the order of `names`."""
+        return [*super().all(), *self._of_files.values()]
+
+    def users(self, relation: Relation) -> list[str]:
+        """Ids of the queries that read the relation or write to its topic, without the one that fills it."""
+        if relation.name not in self._of_files:
+            return super().users(relation)
+        return [
+            query_id
+            for query_id, _, query in self.queries()
+            if query_id != relation.query and relation.source.topic in (query.source.topic, query.output_topic)
+        ]
+
+
+@lru_cache(maxsize=256)
+def file_relations(pipeline: str, sql: str) -> tuple[Relation, ...]:
+    """A file's relations, with their names and query ids scoped by the pipeline."""
+    parsed, scope = parse_pipeline(sql, pipeline=pipeline), pipeline.upper()
+
+    def query_id(query: str) -> str:
+        return query and (scope if len(parsed.queries) == 1 else f"{scope}.{query.upper()}")
+
+    return tuple(replace(each, name=f"{scope}.{each.name}", query=query_id(each.query)) for each in parsed.relations)

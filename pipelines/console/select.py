@@ -1,0 +1,109 @@
+"""Answers SELECT and PRINT: decides what is read, and from where."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from itertools import chain, islice
+from typing import Any
+
+from pipelines.console.pull import Pull, plan_pull
+from pipelines.console.push import Chunk, aggregated, limited, printed
+from pipelines.console.result import Result
+from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.formats.records import Records
+from pipelines.plan.sink import SQL_SINK
+from pipelines.reads.expressions import Spark
+from pipelines.reads.result_table import ResultTable, TableRead, newest_records
+from pipelines.reads.store_reader import StoreReader
+from pipelines.reads.topic_rows import RowDecoder, TopicTail
+from pipelines.registry import Registry
+from pipelines.settings import Settings
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.parser import tree as t
+from pipelines.sql.planner.catalog import Catalogue, Relation, require
+from pipelines.sql.planner.defaults import OFFSET_RESET
+from statestore.store import Isolation
+
+_PRINTED = ("partition", "offset", "time_ms", "key", "value", "headers")
+
+
+@dataclass(frozen=True)
+class Selects:
+    """Runs queries in this process. Nothing is deployed or written."""
+
+    settings: Settings
+    registry: Registry
+    spark: Spark
+
+    def select(self, select: t.Select, properties: dict[str, str], catalogue: Catalogue) -> Result:
+        """A pull query, or with EMIT CHANGES a push query."""
+        relation = require(catalogue, select.source.name)
+        if select.source.alias is None:
+            select = replace(
+                select, source=replace(select.source, alias=replace(select.source.name, text=relation.source.name))
+            )
+        if select.emit is None:
+            return self._pull(select, relation, Isolation(properties.get("isolation.level", "read_committed")))
+        if select.emit != t.CHANGES:
+            message = "a push query cannot have EMIT FINAL"
+            raise reject(Code.UNSUPPORTED_FEATURE, select.emit_at, message, "use EMIT CHANGES")
+        return self._push(select, relation, catalogue, from_beginning=properties.get(OFFSET_RESET) != "latest")
+
+    def print(self, statement: t.Print) -> Result:
+        """The records of a topic, whatever their format."""
+        tail = TopicTail(
+            self.settings.kafka_config(), statement.topic, from_beginning=statement.from_beginning, headers=True
+        )
+        return _live(_PRINTED, printed(tail.follow(), statement.interval or 1), statement.limit)
+
+    def _pull(self, select: t.Select, relation: Relation, isolation: Isolation) -> Result:
+        writer = self._writer(relation)
+        query = None if writer is None or writer.sql is None or writer.sql.stateless else writer.sql
+        pull = plan_pull(select, relation, query)
+        if writer is not None and pull.query is not None:
+            rows = pull.rows(StoreReader(writer, self.settings, self.registry), isolation, self.spark)
+        else:
+            rows = self._of_topic(pull, relation, writer)
+        return Result(columns=pull.names, rows=rows)
+
+    def _writer(self, relation: Relation) -> DeployedQuery | None:
+        """The stage that maintains a table, if there is one."""
+        row = self.registry.find(relation.query.partition(".")[0].lower()) if relation.query else None
+        stages = deployed_queries(row) if row is not None and relation.kind == t.TABLE else []
+        writers = (each for each in stages if each.stage.kind != SQL_SINK)
+        return next((each for each in writers if each.stage.output.topic == relation.source.topic), None)
+
+    def _of_topic(self, pull: Pull, relation: Relation, writer: DeployedQuery | None) -> Iterator[tuple[Any, ...]]:
+        kafka, source = self.settings.kafka_config(), relation.source
+        records: Iterable[Records]
+        if writer is not None:
+            table = ResultTable(relation.name, source, writer)
+            records = TableRead(table, kafka, timeout_s=self.settings.request_timeout_s).records()
+        else:
+            records = TopicTail(kafka, source.topic, from_beginning=True, headers=bool(source.headers)).to_end()
+            records = newest_records(records, source) if relation.kind == t.TABLE else records
+        return islice(chain.from_iterable(map(pull.answering(self.spark), RowDecoder(source)(records))), pull.limit)
+
+    def _push(self, select: t.Select, relation: Relation, catalogue: Catalogue, *, from_beginning: bool) -> Result:
+        source = relation.source
+        tail = TopicTail(
+            self.settings.kafka_config(), source.topic, from_beginning=from_beginning, headers=bool(source.headers)
+        )
+        if select.group_by is not None:
+            names, step = aggregated(select, catalogue, self.spark)
+        else:
+            pull = plan_pull(select, relation)
+            names, answer = pull.names, pull.answering(self.spark)
+            decode = RowDecoder(source, tombstones=relation.kind == t.TABLE)
+
+            def step(records: Records) -> Chunk:
+                return [row for rows in decode([records]) for row in answer(rows)]
+
+        return _live(names, ([] if records is None else step(records) for records in tail.follow()), select.limit)
+
+
+def _live(names: tuple[str, ...], chunks: Iterator[Chunk], limit: int | None) -> Result:
+    chunks = limited(chunks, limit)
+    return Result(columns=names, rows=chain.from_iterable(chunks), chunks=chunks)

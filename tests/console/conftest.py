@@ -1,0 +1,59 @@
+import pytest
+from typer.testing import CliRunner
+
+from ops.cli.main import app
+from pipelines.console.executor import MetastoreExecutor
+from pipelines.console.session import Session
+from pipelines.deploy import deployed_queries
+from pipelines.driver.chain import Chain
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.statement import deploy_script
+from pipelines.registry import Registry
+from tests.support.chains import services_of
+from tests.support.pipeline import settings_for
+
+
+class Desk:
+    """A SQL session, the CLI and one pipeline, all in this process. `@` stands for the pipeline's name."""
+
+    def __init__(self, settings, name):
+        self.settings, self.name, self.registry = settings, name, Registry(settings.metastore)
+        executor = MetastoreExecutor(settings, self.registry, end=print, spark=lambda: pytest.fail("needs no Spark"))
+        self.session = Session(executor)
+
+    def result(self, text):
+        return list(self.session.run(text.replace("@", self.name)))[-1][1]
+
+    def rows(self, text):
+        return sorted(self.result(text).rows)
+
+    def cli(self, *words, code=0):
+        done = CliRunner().invoke(app, [str(word).replace("@", self.name) for word in words], catch_exceptions=False)
+        assert done.exit_code == code, done.output
+        return done.stdout if code == 0 else done.output
+
+    def deploy(self, text, suffix=""):
+        execute(deploy_script(text.replace("@", self.name), self.name + suffix), self.settings)
+
+    def run(self):
+        """Run each query to the end of its input, in the order of the file."""
+        services = services_of(self.settings, self.name)
+        services.servers.launch()
+        try:
+            for deployed in deployed_queries(self.registry.pipeline(self.name)):
+                chain = Chain([(deployed, None)], services, lambda _: None)
+                chain.launch(until_end=True)
+                assert chain.join(120)
+                chain.close()
+                assert chain.error is None
+        finally:
+            services.servers.close()
+
+
+@pytest.fixture
+def desk(tmp_path, kafka, unique, monkeypatch):
+    settings = settings_for(tmp_path / "home", kafka, tasks=2, batch_interval_s=0.05)
+    monkeypatch.setattr("ops.environment.settings_now", lambda: settings)
+    made = Desk(settings, unique)
+    yield made
+    made.registry.close()

@@ -1,0 +1,81 @@
+"""Pull queries, push queries and PRINT over a deployed file: in the shell, on the command line and over HTTP."""
+
+import json
+
+import pytest
+from fastapi.testclient import TestClient
+
+from ops.query_routes import query_routes
+from pipelines.metastore.api import create_app
+from pipelines.sql import parse_statement, print_tree
+from statestore.errors import InvalidInput
+
+SOURCE = "CREATE STREAM @in (shop VARCHAR KEY, n INT) WITH (kafka_topic='@in', value_format='json', partitions=1);"
+FILE = """
+CREATE STREAM orders (shop VARCHAR KEY, n INT) WITH (kafka_topic='@in', value_format='json');
+CREATE TABLE totals AS SELECT shop, COUNT(*) AS c, SUM(n) * 2 AS twice FROM orders GROUP BY shop HAVING SUM(n) > 1;
+CREATE TABLE copied AS SELECT shop, twice + 1 AS odd FROM totals;
+"""
+TOKEN = "a-token-of-16-chars"
+
+
+def fill(desk, *rows):
+    desk.result("".join(f"INSERT INTO @in VALUES {row!r};" for row in rows or [("a", 1), ("b", 1), ("a", 4), ("c", 7)]))
+
+
+def test_a_deployed_file_is_seen_and_read(desk):
+    desk.result(SOURCE)
+    desk.deploy(FILE)
+    fill(desk)
+    desk.run()
+    scope = desk.name.upper()
+    assert [f"{scope}.COPIED", f"{scope}.TOTALS"] == [row[0] for row in desk.rows("SHOW TABLES;")]
+    assert ("used by", f"{scope}.COPIED") in desk.rows("DESCRIBE @.totals EXTENDED;")
+    assert [("a", 2, 10), ("c", 1, 14)] == desk.rows("SELECT * FROM totals;")
+    assert [(14,)] == desk.rows("SELECT totals.twice FROM @.totals WHERE shop = 'b' OR shop = 'c';")
+    assert [("a", 11)] == desk.rows("SELECT * FROM copied WHERE odd < 12 OR shop IS NULL;")
+    assert [(4, 4), (6, 7)] == desk.rows("SELECT ROWOFFSET, n FROM orders WHERE n % 3 = 1 AND n > 1;")
+
+    shown = {row["key"]["SHOP"]: row for row in map(json.loads, desk.cli("query", "totals", "--all", "--json").split())}
+    assert ({"C": 2, "TWICE": 10, "sum(`N`)": 5}, True) == (shown["a"]["value"], shown["a"]["passes_having"])
+    assert shown["b"]["passes_having"] is False
+    assert "TWICE" in desk.cli("query", "totals", "--key", "a")
+
+    app = create_app(desk.settings, TOKEN, query_routes(desk.settings))
+    with TestClient(app, headers={"Authorization": f"Bearer {TOKEN}"}) as http:
+        row = f"/pipelines/{desk.name}/tables/totals/row"
+        assert [{"SHOP": "a", "C": 2, "TWICE": 10}] == http.get(row, params={"key": "a"}).json()
+        assert [] == http.get(row, params={"key": "b"}).json()
+        answer = http.post("/query", json={"statement": "SELECT n FROM orders WHERE n > 1 EMIT CHANGES LIMIT 1"})
+        assert [{"columns": ["N"]}, {"row": {"N": 4}}, {"rows": 1}] == list(map(json.loads, answer.text.split()))
+        assert 400 == http.post("/query", json={"statement": "DROP TABLE totals"}).status_code
+
+    desk.deploy(FILE, "b")
+    with pytest.raises(InvalidInput, match=f"write {scope}.TOTALS or {scope}B.TOTALS"):
+        desk.result("SELECT * FROM totals;")
+
+
+def test_topics_that_no_query_maintains(desk):
+    desk.result(SOURCE)
+    fill(desk)
+    desk.result("CREATE TABLE @t (shop VARCHAR PRIMARY KEY, n INT) WITH (kafka_topic='@in', value_format='json');")
+    assert [("a", 4), ("b", 1), ("c", 7)] == desk.rows("SELECT * FROM @t;")
+    assert [] == desk.rows("SELECT * FROM @t WHERE shop = 'a' AND n = 1;")
+    grouped = "SELECT shop, SUM(n) AS total FROM @in GROUP BY shop EMIT CHANGES LIMIT 3;"
+    assert [("a", 5), ("b", 1), ("c", 7)] == desk.rows(grouped)
+    printed = desk.rows("PRINT '@in' FROM BEGINNING INTERVAL 2 LIMIT 2;")
+    assert [(0, "a", '{"n":1}'), (4, "a", '{"n":4}')] == [(row[1], row[3], row[4]) for row in printed]
+    assert "N\n1\n1 row\n" == desk.cli("sql", "-e", "SELECT n FROM @in EMIT CHANGES LIMIT 1;")
+
+    push = desk.result("SET 'auto.offset.reset' = 'latest'; SELECT shop, n + 1 FROM @in EMIT CHANGES LIMIT 1;")
+    assert [] == next(push.chunks)
+    fill(desk, ("new", 8))
+    assert [("new", 9)] == list(push.rows)
+    with pytest.raises(InvalidInput, match="topic does not exist"):
+        desk.result("PRINT '@nowhere';")
+
+
+@pytest.mark.parametrize("text", ["PRINT 'a-b' FROM BEGINNING INTERVAL 2 LIMIT 0", "print Ab", "DESCRIBE p.`t`"])
+def test_statements_read_back_as_they_are_printed(text):
+    statement = parse_statement(text).statement
+    assert statement == parse_statement(print_tree(statement)).statement
