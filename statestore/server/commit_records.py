@@ -102,7 +102,7 @@ class RecordSender:
                     key=dead.key,
                     value=dead.value,
                     timestamp_ms=dead.timestamp_ms,
-                    headers=dead.headers,
+                    headers=[*dead.headers, ("query", self._spec.query.encode())],
                 )
 
     @cached_property

@@ -1,0 +1,1 @@
+"""Loads CSV, JSON Lines and Parquet files into topics."""

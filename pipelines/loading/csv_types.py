@@ -1,0 +1,132 @@
+"""Gives the columns of a CSV file their types. A type must fit every value, and no value may lose a digit."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.row_decoder import fitted
+from pipelines.sql.types import parse_type
+from statestore.errors import InvalidInput
+
+_SPACES = " \u00a0\u202f'\u2019"
+_GROUPING = {".": f"[,{_SPACES}]", ",": f"[.{_SPACES}]"}
+# A leading zero or plus marks a code, such as a postcode or a phone number.
+_NUMBERS = {
+    mark: rf"-?(?:(?:0|[1-9]\d*|[1-9]\d{{0,2}}(?:{group}\d{{3}})+)(?:[{mark}]\d+)?|[{mark}]\d+)(?:[eE][+-]?\d{{1,2}})?"
+    for mark, group in _GROUPING.items()
+}
+_MISSING = ("NA", "N/A", "#N/A", "NULL", "null", "None", "NaN", "nan", "\\N")
+_DATE = r"\d{4}-\d\d-\d\d"
+_TIMES = {"date": _DATE, "timestamp": rf"{_DATE}[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?"}
+_DOUBLE_DIGITS, _DECIMAL_DIGITS = 15, 38
+
+
+def typed_columns(
+    cells: pa.Table, delimiter: str, decimal: str | None, texts: Collection[str]
+) -> tuple[pa.Table, dict[str, str], list[str]]:
+    """The table with numbers and booleans, the types of the text columns that hold times, and notices for the user.
+
+    `decimal` is the decimal mark, if the user named it. Columns in `texts` stay text. Raises `InvalidInput`.
+    """
+    values = {name: _present(cells[name].combine_chunks()) for name in cells.column_names if name not in texts}
+    values = {name: each for name, each in values.items() if each.null_count < len(each)}
+    marks = {name: [mark for mark, form in _NUMBERS.items() if _all(each, form)] for name, each in values.items()}
+    shown = {found[0] for found in marks.values() if len(found) == 1}
+    columns, times, notices = {name: cells[name] for name in cells.column_names}, {}, []
+    for name, each in values.items():
+        if marks[name]:
+            numbers = _numbers(each, _mark(name, each, marks[name], decimal, shown, delimiter))
+            columns[name] = columns[name] if numbers is None else numbers
+        elif _all(each, "(?i)true|false"):
+            columns[name] = pc.equal(pc.utf8_lower(each), "true")
+        elif kind := next((kind for kind, form in _TIMES.items() if _are_times(each, kind, form)), None):
+            columns[name], times[name] = each, kind
+        elif notice := _why_text(each):
+            notices.append(f"column {name} is loaded as text: {notice}")
+    return pa.table(columns), times, notices
+
+
+def _present(cells: pa.StringArray) -> pa.StringArray:
+    bare = pc.utf8_trim_whitespace(cells)
+    return pc.if_else(pc.is_in(bare, pa.array(_MISSING)), None, bare)
+
+
+def _matches(values: pa.StringArray, form: str) -> pa.BooleanArray:
+    return pc.match_substring_regex(values, f"^(?:{form})$")
+
+
+def _all(values: pa.StringArray, form: str) -> bool:
+    return not _matches(values[:100], form).false_count and not _matches(values, form).false_count
+
+
+def _mark(
+    name: str, values: pa.StringArray, fits: list[str], given: str | None, shown: set[str], delimiter: str
+) -> str:
+    """The column's decimal mark. `fits` are those that its values allow, `shown` those that some column requires."""
+    marked = values.filter(pc.match_substring_regex(values, "[.,]"))
+    if given is not None and given not in fits:
+        value = values.filter(pc.invert(_matches(values, _NUMBERS[given])))[0].as_py()
+        hint = "change --decimal, or keep the column as text with --text"
+        raise InvalidInput(f"a number does not have the decimal mark {given!r}", column=name, value=value, hint=hint)
+    if given is not None or len(fits) == 1 or not len(marked):
+        return given or fits[0]
+    if len(shown) == 1:
+        return next(iter(shown))
+    if delimiter == "," and not pc.match_substring(marked, ",").true_count:
+        return "."
+    raise InvalidInput(
+        "a number is ambiguous: its separator may mark decimals or thousands",
+        column=name,
+        value=marked[0].as_py(),
+        hint="name the decimal mark with --decimal . or --decimal ,",
+    )
+
+
+def _numbers(values: pa.StringArray, mark: str) -> pa.Array | None:
+    """None if no numeric type holds all their digits."""
+    plain = pc.replace_substring(pc.replace_substring_regex(values, _GROUPING[mark], ""), mark, ".")
+
+    def longest(without: str) -> int:
+        return int(pc.max(pc.utf8_length(pc.replace_substring_regex(plain, without, ""))).as_py())
+
+    if _all(plain, r"-?\d+") and longest("-") <= 19:
+        try:
+            return plain.cast(pa.int64())
+        except pa.ArrowInvalid:
+            return plain.cast(pa.decimal128(_DECIMAL_DIGITS, 0))
+    digits = longest(r"^[-0.]+|\.|[eE].*")
+    if pc.match_substring_regex(plain, "[eE]").true_count:
+        # 17 digits are how programs write a double in full.
+        return plain.cast(pa.float64()) if digits <= _DOUBLE_DIGITS + 2 else None
+    if digits <= _DOUBLE_DIGITS and longest("-") < 300:
+        return plain.cast(pa.float64())
+    scale = longest(r"^[^.]*\.?")
+    fits = longest(r"-|\..*") + scale <= _DECIMAL_DIGITS
+    return plain.cast(pa.decimal128(_DECIMAL_DIGITS, scale)) if fits else None
+
+
+def _are_times(values: pa.StringArray, kind: str, form: str) -> bool:
+    if not _all(values, form):
+        return False
+    type_ = parse_type(kind)
+    try:
+        for text in values.unique().to_pylist():
+            fitted(text, type_)
+    except ValueError:
+        return False
+    return True
+
+
+def _why_text(values: pa.StringArray) -> str:
+    """For a column that looks like numbers or dates; empty for any other."""
+    first = values.drop_null()[0].as_py()
+    if re.match(r"\d{1,4}[./-]\d{1,2}[./-]\d{2,4}", first):
+        return f"{first[:40]!r} starts a column that is not all ISO 8601; convert it with PARSE_DATE or PARSE_TIMESTAMP"
+    numeric = max((_matches(values, form) for form in _NUMBERS.values()), key=lambda found: found.true_count)
+    if numeric.true_count < numeric.false_count:
+        return ""
+    return f"{values.filter(pc.invert(numeric))[0].as_py()[:40]!r} is not a number like its other values"

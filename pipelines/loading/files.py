@@ -1,0 +1,217 @@
+"""Reads a whole data file and checks it, so that a load cannot fail half-way because of its content."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import json as arrow_json
+from pyarrow import parquet
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.json.row_writer import dump
+from pipelines.formats.row_decoder import exact_json
+from pipelines.loading.csv_file import read_csv
+from pipelines.loading.csv_types import typed_columns
+from pipelines.sql.types import SqlType, parse_type
+from statestore.errors import InvalidInput
+
+CSV, JSONL, PARQUET = "csv", "jsonl", "parquet"
+# The mark of UTF-32-LE begins with that of UTF-16-LE.
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+    (codecs.BOM_UTF8, "utf-8"),
+)
+_ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")
+_CHUNK_ROWS = 10_000
+
+
+@dataclass(frozen=True)
+class Options:
+    """What the user said about the file. What is None is detected."""
+
+    format: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    decimal: str | None = None
+    skip_lines: int = 0
+    texts: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class DataFile:
+    """`rows` gives each row with its JSON. `columns` may raise `InvalidInput`, because JSON need not have one schema."""
+
+    format: str
+    count: int
+    rows: Callable[[], Iterator[tuple[dict[str, Any], bytes]]]
+    columns: Callable[[], dict[str, SqlType]]
+    notices: Sequence[str] = ()
+
+
+def read_file(data: bytes, options: Options) -> DataFile:
+    """Raises `InvalidInput`. The format is told from the content, not from a name."""
+    if options.format == PARQUET or (options.format is None and data.startswith(b"PAR1")):
+        try:
+            return _of_table(PARQUET, parquet.read_table(pa.BufferReader(data)), {})
+        except (pa.ArrowException, OSError) as error:
+            raise InvalidInput("cannot read the Parquet file", reason=str(error)[:200]) from None
+    if data.startswith(_ARCHIVES):
+        raise InvalidInput("file is a spreadsheet or is compressed", hint="save it as CSV, or unpack it")
+    text = _text(data, options.encoding)
+    if options.format == JSONL or (options.format is None and text.lstrip()[:1] in ("{", "[")):
+        return _of_json(text)
+    cells, delimiter = read_csv(text, options.delimiter, options.skip_lines)
+    _require_distinct(cells.column_names)
+    texts = [column_named(name, cells.column_names) for name in options.texts]
+    return _of_table(CSV, *typed_columns(cells, delimiter, options.decimal, texts))
+
+
+def column_named(name: str, names: Sequence[str]) -> str:
+    """The column that the user means, in any case. Raises `InvalidInput`."""
+    for each in (*(each for each in names if each == name), *names):
+        if each.upper() == name.upper():
+            return each
+    raise InvalidInput("file has no such column", column=name, columns=", ".join(names))
+
+
+def _text(data: bytes, encoding: str | None) -> str:
+    encoding = encoding or next((name for mark, name in _MARKS if data.startswith(mark)), None)
+    if encoding is None:
+        encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le" if data[1:2] == b"\0" else "utf-8"
+    try:
+        return data.decode(encoding).lstrip("\ufeff")
+    except LookupError:
+        raise InvalidInput("unknown encoding", encoding=encoding, hint="use a name such as cp1252") from None
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+    hint = "name its encoding with --encoding; Excel in Western Europe and the Americas writes cp1252"
+    raise InvalidInput(f"file is not {encoding.upper()} text", line=line, hint=hint)
+
+
+def _require_distinct(names: Sequence[str]) -> None:
+    seen: set[str] = set()
+    for name in names:
+        if name.upper() in seen:
+            raise InvalidInput("two columns have the same name", column=name, hint="rename one; case is ignored")
+        seen.add(name.upper())
+
+
+def _of_table(form: str, table: pa.Table, times: dict[str, str], notices: Sequence[str] = ()) -> DataFile:
+    """`times` are the types of text columns that hold ISO 8601."""
+    _require_distinct(table.column_names)
+    types = {each.name: _sql_type(each.type, each.name) for each in table.schema}
+    plain = pa.table({name: _physical(table[name].combine_chunks(), kind) for name, kind in types.items()})
+
+    def rows() -> Iterator[tuple[dict[str, Any], bytes]]:
+        for chunk in plain.to_batches(_CHUNK_ROWS):
+            yield from ((row, dump(row).encode()) for row in chunk.to_pylist(maps_as_pydicts="lossy"))
+
+    return DataFile(form, len(table), rows, lambda: types | {n: parse_type(t) for n, t in times.items()}, notices)
+
+
+def _sql_type(kind: pa.DataType, column: str) -> SqlType:
+    is_ = pa.types
+    if is_.is_dictionary(kind):
+        return _sql_type(kind.value_type, column)
+    if is_.is_list(kind) or is_.is_large_list(kind) or is_.is_fixed_size_list(kind):
+        return SqlType("array", inner=(_sql_type(kind.value_type, column),))
+    if is_.is_map(kind):
+        return SqlType("map", inner=(parse_type("string"), _sql_type(kind.item_type, column)))
+    if is_.is_struct(kind):
+        inner = tuple(_sql_type(each.type, column) for each in kind)
+        return SqlType("struct", inner=inner, names=tuple(each.name for each in kind))
+    if is_.is_decimal(kind) and kind.precision <= 38:
+        return parse_type(f"decimal({kind.precision},{kind.scale})")
+    for name, tests in {
+        "decimal(20,0)": (is_.is_uint64,),
+        "int": (is_.is_int8, is_.is_int16, is_.is_int32),
+        "bigint": (is_.is_integer,),
+        "double": (is_.is_floating,),
+        "boolean": (is_.is_boolean,),
+        "string": (is_.is_string, is_.is_large_string, is_.is_string_view, is_.is_null),
+        "bytes": (is_.is_binary, is_.is_large_binary, is_.is_fixed_size_binary),
+        "timestamp": (is_.is_timestamp,),
+        "date": (is_.is_date,),
+        "time": (is_.is_time,),
+    }.items():
+        if any(test(kind) for test in tests):
+            return parse_type(name)
+    raise InvalidInput("a column has a type that SQL does not have", column=column, type=str(kind), hint="convert it")
+
+
+def _physical(values: pa.Array, kind: SqlType) -> pa.Array:
+    """The values as the engine holds them: times are numbers, in days or ms."""
+    if pa.types.is_dictionary(values.type):
+        values = values.dictionary_decode()
+    if kind.is_nested:
+        return values.cast(_in_ms(values.type), safe=False).cast(arrow_type(kind.spark))
+    if pa.types.is_timestamp(values.type):
+        values = pc.floor_temporal(values.cast(pa.timestamp(values.type.unit)), unit="millisecond")
+    return values.cast(_in_ms(values.type), safe=False).cast(_in_number(values.type)).cast(arrow_type(kind.spark))
+
+
+def _in_number(kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_timestamp(kind):
+        return pa.int64()
+    return pa.int32() if pa.types.is_date(kind) or pa.types.is_time(kind) else kind
+
+
+def _in_ms(kind: pa.DataType) -> pa.DataType:
+    is_ = pa.types
+    if is_.is_list(kind) or is_.is_large_list(kind) or is_.is_fixed_size_list(kind):
+        return pa.list_(_in_ms(kind.value_type))
+    if is_.is_map(kind):
+        return pa.map_(kind.key_type, _in_ms(kind.item_type))
+    if is_.is_struct(kind):
+        return pa.struct([(each.name, _in_ms(each.type)) for each in kind])
+    if is_.is_timestamp(kind):
+        return pa.timestamp("ms")
+    return pa.date32() if is_.is_date(kind) else pa.time32("ms") if is_.is_time(kind) else kind
+
+
+def _of_json(text: str) -> DataFile:
+    """Lines are sent as they are written. A file that is one JSON array gives a line for each of its objects."""
+    if text.lstrip().startswith("["):
+        lines = [(number, dump(each)) for number, each in enumerate(_json(text, 1), 1)]
+    else:
+        # A JSON string cannot hold these two characters, but it can hold others at which `splitlines` splits.
+        lines = list(enumerate(map(str.strip, io.StringIO(text, newline=None)), 1))
+    objects = []
+    for number, line in lines:
+        if line and not isinstance(_json(line, number), dict):
+            raise InvalidInput("a row is not a JSON object", row=number, text=line[:80])
+        objects += [line.encode(errors="backslashreplace")] if line else []
+
+    def columns() -> dict[str, SqlType]:
+        if not objects:
+            return {}
+        options = arrow_json.ReadOptions(block_size=max(1 << 24, 2 * max(map(len, objects))))
+        try:
+            schema = arrow_json.read_json(pa.BufferReader(b"\n".join(objects)), options).schema
+        except pa.ArrowException as error:
+            hint = "write the CREATE STREAM yourself; a STRING column takes any value"
+            raise InvalidInput("the rows have no common schema", reason=str(error)[:200], hint=hint) from None
+        return {each.name: _sql_type(each.type, each.name) for each in schema}
+
+    return DataFile(JSONL, len(objects), lambda: ((exact_json(each), each) for each in objects), columns)
+
+
+def _json(text: str, line: int) -> Any:
+    try:
+        return exact_json(text.encode(errors="backslashreplace"))
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        line += error.lineno - 1 if isinstance(error, json.JSONDecodeError) else 0
+        hint = "write one object per line, or one array of objects; for a CSV file, use --format csv"
+        raise InvalidInput(
+            "file is not valid JSON", line=line, reason=getattr(error, "msg", error), hint=hint
+        ) from None

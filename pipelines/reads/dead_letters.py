@@ -1,0 +1,51 @@
+"""Reads a pipeline's dead-letter topic."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Iterator
+from typing import Any
+
+from pipelines import names
+from pipelines.deploy import deployed_queries
+from pipelines.registry import PipelineDefinition
+from statestore.config import KafkaConfig
+from statestore.kafka.reader import Reader
+
+
+def read_letters(row: PipelineDefinition, kafka: KafkaConfig) -> Iterator[dict[str, Any]]:
+    """The committed letters, oldest first, as plain values. `query` is None in a letter of release 0.1.0."""
+    topic, reader = names.dead_letter_topic(row.name), Reader(kafka)
+    queries = {each.stage.name: each.stage.query for each in deployed_queries(row)}
+    for records in reader.read(topic, 0, start=reader.begin_and_end(topic, 0)[0], end=reader.stable_end(topic, 0)):
+        for record in records:
+            headers = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
+            stage = headers.get("query")
+            yield {
+                "offset": record.offset,
+                "query": stage and queries.get(stage, stage),
+                "reason": headers.get("reason", ""),
+                "source_topic": headers.get("source-topic"),
+                "source_partition": _number(headers.get("source-partition", "")),
+                "source_offset": _number(headers.get("source-offset", "")),
+                "time_ms": record.timestamp_ms,
+                **_payload("key", record.key),
+                **_payload("value", record.value),
+                "cut_from_bytes": _number(headers.get("cut-from-bytes", "")),
+            }
+
+
+def kind_of(reason: str) -> str:
+    """A reason without its details, which may quote the record."""
+    return reason.partition(":")[0] or "no reason given"
+
+
+def _number(text: str) -> int | None:
+    return int(text) if text.isdecimal() else None
+
+
+def _payload(name: str, raw: bytes | None) -> dict[str, str | None]:
+    try:
+        return {name: None if raw is None else raw.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": b64encode(raw or b"").decode()}

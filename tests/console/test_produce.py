@@ -1,0 +1,41 @@
+"""From a file to a queried table and its dead letters, with the command line."""
+
+import json
+
+from statestore.kafka.admin import Admin
+
+QUERIES = """
+CREATE TABLE totals AS SELECT shop, SUM(n) AS n FROM @in GROUP BY shop;
+CREATE STREAM copied AS SELECT * FROM @in;
+"""
+
+
+def test_a_file_becomes_a_table_and_bad_records_are_listed(desk, tmp_path):
+    file, export = tmp_path / "orders.csv", tmp_path / "bad.jsonl"
+    file.write_bytes("shop;n\r\na;1\r\nb;2\r\na;3\r\n;4\r\n".encode("utf-16"))
+    assert "Loaded 4 records into new topic" in desk.cli("produce", "@in", file, "--key", "SHOP")
+    desk.deploy(desk.cli("produce", "@in", file, "--key", "shop", "--print-stream") + QUERIES)
+    file.write_text('{"shop": "a", "n": "many"}\n')
+    desk.cli("produce", "@in", file, "--key", "shop")
+    desk.run()
+    assert [("a", 4), ("b", 2)] == desk.rows("SELECT * FROM totals;")
+    assert "a query maintains this topic" in desk.cli("produce", "@-totals", file, code=1)
+
+    found = json.loads(desk.cli("dead-letters", "@", "--json"))
+    bad = "value does not fit the columns"
+    expected = [("copied", bad, 1), ("totals", "group by key is null", 1), ("totals", bad, 1)]
+    assert expected == [(each["query"], each["reason"], each["count"]) for each in found["reasons"]]
+    assert "'many' is not an integer" in desk.cli("dead-letters", "@")
+    desk.cli("dead-letters", "@", "--query", "totals", "--reason", "not fit", "--export", export)
+    letter = json.loads(export.read_text())
+    assert ("a", file.read_text().strip(), 5) == (letter["key"], letter["value"], letter["source_offset"])
+
+
+def test_a_record_that_kafka_rejects_leaves_none_of_the_file(desk, tmp_path):
+    Admin(desk.settings.kafka_config()).create(desk.name, partitions=1, settings={"cleanup.policy": "compact"})
+    file = tmp_path / "rows.csv"
+    # A compacted topic rejects the last record, which has no key, after it has taken the first 50,000.
+    file.write_text("k,n\n" + "a,1\n" * 50_000 + ",2\n")
+    assert "aborted" in desk.cli("produce", "@", file, "--key", "k", code=1)
+    desk.result("CREATE STREAM @ (n INT) WITH (kafka_topic='@', value_format='json');")
+    assert [] == desk.rows("SELECT * FROM @;")
