@@ -112,7 +112,7 @@ def run(
     settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
     _log_to_stderr()
     with _stdout_alone() as stdout:
-        from pipelines.driver.pipeline import run_pipeline
+        from pipelines.run import run_pipeline
 
         with _desired(pipeline, settings):
             figures = run_pipeline(pipeline, settings, until_end=until_end)

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from ops.demo.expected import ONLY_IN_TOPIC, TABLES, Rows
 from ops.demo.watch import Watch
 from pipelines.deploy import DeployedQuery
-from pipelines.reads.store_reader import StoreReader, decode_key
+from pipelines.formats.result_keys import decode_key
+from pipelines.reads.store_reader import StoreReader
 from statestore.kafka.reader import Reader
 from statestore.store import Isolation
 

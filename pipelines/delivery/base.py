@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from pipelines.engine.batch_input import SourcePart
+from pipelines.sources.parts import SourcePart
 from statestore.errors import Unavailable
 
 _SECRET_NAME = re.compile(r"password|passwd|pwd|secret|token|credential|jaas|access[._]?key|api[._]?key", re.IGNORECASE)

@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 from pipelines.delivery.base import Delivery, SinkFailed, without_secrets
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder, describe_table
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 
 from pipelines.delivery.base import without_secrets
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 
 EXACTLY_ONCE = "exactly-once"
 # A replay repeats the write, with the same result.

@@ -10,7 +10,7 @@ from pipelines.delivery.callback import GuardedCallback, OnWrite
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink, cloned
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 from statestore.config import KafkaConfig
 
 

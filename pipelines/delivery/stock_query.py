@@ -23,7 +23,7 @@ from pyspark.sql.types import StructType
 from pipelines.delivery.base import Delivery, SinkFailed, secret_values, sink_failed
 from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.rows import DeliveredRows, tickets_of
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 
 _QUERY_OPTIONS = {
     # Spark allows complete mode only after an aggregate, and ours is in an earlier stage.

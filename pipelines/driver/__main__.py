@@ -62,7 +62,7 @@ def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
         jvm.launch(settings, work)
     try:
         # Takes about as long as the JVM.
-        from pipelines.driver.pipeline import run_pipeline
+        from pipelines.run import run_pipeline
 
         print(json.dumps(run_pipeline(name, settings, until_end=until_end)), flush=True)
     finally:

@@ -32,7 +32,7 @@ from pipelines.driver.signals import StopSignals
 from pipelines.driver.watchdog import Watch
 from pipelines.engine import jit_warmup
 from pipelines.home import in_home
-from pipelines.metastore.embedded import for_a_look, refresh
+from pipelines.metastore.embedded import for_a_look
 from pipelines.metastore.service import Metastore
 from pipelines.metrics.driver import DriverMetrics
 from pipelines.plan.sink import SQL_SINK
@@ -46,8 +46,11 @@ from pipelines.spark.session import SparkStart, start_session, start_workers
 from pipelines.traces import traces_of
 from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
+from statestore.runtime.aliases import forward_names
 
 log = structlog.get_logger()
+# Release 0.1.0 had it in this module.
+__getattr__ = forward_names(__name__, "pipelines.run", ("run_pipeline",))
 # How long the other queries' batches may take when an error ends the driver: nobody waits for it who could say.
 _PATIENCE_S = 60.0
 # How often it is looked whether what is waited for has ended.
@@ -435,34 +438,3 @@ def cpu_seconds() -> float:
             continue
         total += times.user + times.system + times.children_user + times.children_system
     return total
-
-
-def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str, Any]:
-    """Run in this process; gives figures. Raises what ended it early."""
-    registry = Registry(settings.metastore)
-    refresh(settings)
-    row, kind = registry.pipeline(name), PipelineDriver
-    if row.script is not None:
-        # A subclass, with imports that a SQL pipeline does not need.
-        from pipelines.scripts.driver import ScriptDriver
-
-        kind = ScriptDriver
-    driver = kind(row, settings, registry, until_end=until_end)
-    driver.signals.listen()
-    started = time.monotonic()
-    try:
-        driver.run()
-    finally:
-        registry.close()
-    seconds = time.monotonic() - started
-    totals = driver.totals
-    return {
-        "pipeline": name,
-        "records": totals.records,
-        "dead_letters": totals.dead_letters,
-        "late_records": totals.late_records,
-        "seconds": round(seconds, 3),
-        "records_per_s": round(totals.records / seconds, 1),
-        "batches": totals.batches,
-        "cpu_seconds": round(cpu_seconds(), 3),
-    }

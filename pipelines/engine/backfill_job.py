@@ -21,6 +21,7 @@ from pipelines.engine.job import StagedBatch
 from pipelines.engine.program import Program, Routing
 from pipelines.engine.runners import ProgramRunner
 from pipelines.engine.sql.aggregation import AggregationParts
+from pipelines.formats.result_keys import decode_key
 from pipelines.operators.aggregate.elements import group_of
 from pipelines.operators.aggregate.operator import AggregateOperator
 from pipelines.operators.base import BatchTime, Inputs, TaskContext
@@ -30,7 +31,6 @@ from pipelines.operators.stores import RawState, Store
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.periods import require_time_group
 from pipelines.plan.stage import Stage
-from pipelines.reads.store_reader import decode_key
 from statestore.layouts import named, timestamped, window
 from statestore.layouts.local import is_local
 from statestore.layouts.segments import Segments, default_interval_ms

@@ -10,27 +10,13 @@ from itertools import chain, compress, takewhile
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine.input import Part
 from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Segment
 from pipelines.formats.decode import Count
 from pipelines.formats.internal import decode_rows
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.base import BatchTime
+from pipelines.sources.parts import Part, SourcePart
 from statestore.log.batch_log import Refused
-
-
-@dataclass(frozen=True)
-class SourcePart:
-    """The batch's records of one partition of the stage's input number `input`."""
-
-    input: int
-    partition: int
-    part: Part
-
-    @property
-    def size(self) -> int:
-        """About how many records there are."""
-        return self.part.size
 
 
 @dataclass(frozen=True)

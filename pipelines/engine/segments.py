@@ -22,10 +22,11 @@ from pipelines.operators.base import BatchTime
 from pipelines.operators.expressions.evaluator import Evaluator
 from pipelines.operators.expressions.values import Unsupported
 from pipelines.plan import Output
-from pipelines.plan.expressions import NOW, Node, PythonCall, tree_of
+from pipelines.plan.expressions import NOW, Node, PythonCall
 from pipelines.plan.failures import failure_of, failure_reason
 from pipelines.plan.quoting import quote, string_literal
-from pipelines.sql.types import parse_type
+from pipelines.plan.trees import tree_of
+from pipelines.plan.types import parse_type
 
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame

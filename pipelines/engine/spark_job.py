@@ -19,9 +19,8 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from pipelines.engine.attempt import ServedAttempts
-from pipelines.engine.batch_input import Batch, BranchReader, SourcePart, dealt, parts_of_task
+from pipelines.engine.batch_input import Batch, BranchReader, dealt, parts_of_task
 from pipelines.engine.exchange import Exchange
-from pipelines.engine.input import KafkaPart
 from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.program import TASK, ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.record_size import ResultLimit
@@ -29,6 +28,7 @@ from pipelines.engine.routing import PACKED, by_key, packed, unpacked
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime, Inputs
+from pipelines.sources.parts import KafkaPart, SourcePart
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.log.batch_log import Range

@@ -16,13 +16,13 @@ from pyspark.sql.functions import expr
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from pipelines.engine.batch_input import uncounted
-from pipelines.engine.input import Part
 from pipelines.engine.program import Reading
 from pipelines.engine.sql.steps import SourceRows, columns_read
 from pipelines.operators.base import BatchTime
 from pipelines.operators.columns import ERROR, OFFSET, SOURCE_PARTITION
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
+from pipelines.sources.parts import Part
 from statestore.log.batch_log import Range
 
 # A slice that exceeds the limit anyway, because its records are scattered, grows until it uses one in this many of

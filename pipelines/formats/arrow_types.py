@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from pipelines.sql.types import PHYSICAL, parse_type
+from pipelines.plan.types import PHYSICAL, parse_type
 from statestore.errors import InvalidConfig
 
 _SIMPLE = {

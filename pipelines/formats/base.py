@@ -9,10 +9,11 @@ import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from pipelines.plan import Column
-from pipelines.sql.types import STRING, SqlType, common, parse_type
+from pipelines.formats.layout import Layout as Layout
+from pipelines.formats.layout import Row as Row
+from pipelines.plan.types import STRING, SqlType, common, parse_type
 
 if TYPE_CHECKING:
     import numpy as np
@@ -25,34 +26,8 @@ if TYPE_CHECKING:
     # Columns with one entry per record, and the sorted positions of the records that `Codec.read` must decide.
     Block = tuple[list[pa.Array], Positions]
 
-# One value per column. Times are integers, a STRUCT is a dict, and a MAP is a list of pairs.
-Row = list[Any]
 # Smaller blocks are not worth a compiled scanner. The second limit holds until Numba is loaded, which takes a second.
 BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD = 16, 500
-
-
-@dataclass(frozen=True)
-class Layout:
-    """The columns of one side of a topic's records, key or value, and the options they are serialized with.
-
-    wrapped: the columns are the fields of an object. Otherwise the only column is the whole key or value.
-    base64: BYTES in a text format are base64. Early plans wrote them raw in keys.
-    version1: accept only what release 0.1.0 accepted, as the retry of a batch that it planned must.
-    used: the names of the columns that are needed, or None for all. A codec may return nulls for the others.
-    """
-
-    columns: tuple[Column, ...]
-    key: bool = False
-    topic: str = ""
-    wrapped: bool = True
-    delimiter: str = ","
-    base64: bool = True
-    version1: bool = False
-    used: frozenset[str] | None = None
-
-    def uses(self, column: Column) -> bool:
-        """Whether the column's values are needed."""
-        return self.used is None or column.name in self.used
 
 
 class Codec:

@@ -16,7 +16,7 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.base import Layout
 from pipelines.formats.json import scanner
 from pipelines.formats.json.scanner import Bytes, Ends, Ints
-from pipelines.sql.types import SqlType, alike
+from pipelines.plan.types import SqlType, alike
 from statestore.columnar.jit import fixed
 
 ROOT = 1

@@ -9,11 +9,11 @@ import pyarrow.compute as pc
 
 from pipelines.formats.records import Records, partitions
 from pipelines.formats.registry import key_codec
+from pipelines.formats.time_pattern import time_reader
 from pipelines.formats.value_decoder import NULL_VALUE, BlockDecoder, BlockValues
 from pipelines.formats.windowed_keys import split_keys
 from pipelines.plan import Source
-from pipelines.sql.names import WINDOW_BOUNDS
-from pipelines.sql.time_pattern import time_reader
+from pipelines.plan.names import WINDOW_BOUNDS
 
 Decoder = Callable[[Iterable[Records]], Iterator[pa.RecordBatch]]
 # Is given the records of a block, the bad ones among them, how many have a value, and the bytes of all values.

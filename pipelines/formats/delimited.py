@@ -16,7 +16,7 @@ from pipelines.formats.base import Codec, Row
 from pipelines.formats.json.row_writer import dump
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.formats.texts import base64_texts, double_texts, plain_decimal_texts
-from pipelines.sql.types import STRING
+from pipelines.plan.types import STRING
 
 # With Python's default limit, a long result that we wrote could not be read again. The limit is process-wide.
 csv.field_size_limit(sys.maxsize)

@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 from pipelines.formats.base import Codec, Row
 from pipelines.formats.json.row_writer import dump
 from pipelines.formats.row_decoder import exact_json, fitted
-from pipelines.sql.types import STRING, parse_type
+from pipelines.plan.types import STRING, parse_type
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pipelines.formats.base import Codec, Format, Layout
 from pipelines.plan import Column, Query, Source
-from pipelines.sql.types import SqlType
+from pipelines.plan.types import SqlType
 from statestore.errors import InvalidConfig
 
 FORMATS: dict[str, Format] = {}

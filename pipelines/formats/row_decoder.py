@@ -21,9 +21,9 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, NoReturn
 
-from pipelines.formats.base import Layout, Row
 from pipelines.formats.json.row_writer import dump
-from pipelines.sql.types import PRECISION_MAX, SqlType
+from pipelines.formats.layout import Layout, Row
+from pipelines.plan.types import PRECISION_MAX, SqlType
 
 # As many digits as a decimal may have; Python's own limit is lower.
 _DIGITS = Context(prec=PRECISION_MAX)

@@ -172,20 +172,6 @@ def opaque(sql: str, type_: str, columns: Iterable[str], calls: Iterable[str]) -
     return Node("opaque", type_, value=[sql, sorted(columns), list(calls)])
 
 
-def tree_of(expression: str) -> Node:
-    """The tree of a plan's expression. Plain Spark SQL, as in a version 1 plan, is translated."""
-    if isinstance(expression, Expression):
-        return expression.tree
-    from pipelines.plan.version1 import translated
-
-    return translated(expression)
-
-
-def columns_of(expression: str) -> frozenset[str]:
-    """The names of the columns that a plan's expression reads."""
-    return tree_of(expression).columns
-
-
 def in_order(roots: Sequence[Node]) -> Iterator[Node]:
     """Every node of the trees once, each after its operands."""
     seen: set[Node] = set()

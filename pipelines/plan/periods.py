@@ -13,8 +13,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from pipelines.plan import GroupKey, Query
-from pipelines.plan.expressions import Node, tree_of
-from pipelines.sql.names import WINDOW_BOUNDS
+from pipelines.plan.expressions import Node
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.trees import tree_of
 from statestore.errors import InvalidInput
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000

@@ -21,6 +21,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.child_environment import keep_environment
+from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.services import Services
 from pipelines.metastore.command import CODE
@@ -35,7 +36,6 @@ from pipelines.scripts.host import Host, report
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.launcher import Launcher
 from pipelines.scripts.live import LiveQuery, Queries
-from pipelines.scripts.query import Writer
 from pipelines.settings import Settings
 from pipelines.spark.background import beside
 from statestore.errors import Fenced, InvalidConfig, RollforwardError

@@ -18,6 +18,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
+from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import require_same_code
 from pipelines.names import spark_folder
 from pipelines.plan.stage import Stage
@@ -29,7 +30,6 @@ from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner
-from pipelines.scripts.query import Writer
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError
 

@@ -22,9 +22,9 @@ from pyspark.sql.streaming import DataStreamReader, DataStreamWriter, StreamingQ
 from pyspark.sql.streaming.listener import StreamingQueryListener
 from pyspark.sql.utils import to_str
 
+from pipelines.delivery.writer import Writer
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.live import Queries
-from pipelines.scripts.query import Writer
 
 # Gets the frame, what the script said, and Spark's own writer with all of that applied except a `foreachBatch` function.
 Start = Callable[[DataFrame, Writer, DataStreamWriter], StreamingQuery]

@@ -15,6 +15,7 @@ from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
+from pipelines.delivery.writer import Writer
 from pipelines.deploy import DeployedQuery, deployed_chains
 from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.services import Services
@@ -25,7 +26,7 @@ from pipelines.registry import PipelineDefinition, Registry
 from pipelines.scripts.definition import Script
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner, checkpoint_root, is_recoverable, own_checkpoint
-from pipelines.scripts.query import CompiledQuery, Writer
+from pipelines.scripts.query import CompiledQuery
 from pipelines.scripts.running import EngineQuery, SparkQuery
 from pipelines.scripts.session import job_session
 from pipelines.scripts.variables import Secrets

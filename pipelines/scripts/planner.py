@@ -17,12 +17,13 @@ from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
 from pipelines.delivery.stage import DELIVERY, delivery_stage
+from pipelines.delivery.writer import Writer
 from pipelines.plan.stage import Stage
 from pipelines.scripts.catalyst import compile_query, kafka_sources
 from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, QueryRecord, Script
 from pipelines.scripts.live import Queries
 from pipelines.scripts.offsets import read_checkpoint, with_starts
-from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark, Writer
+from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.variables import Secrets
 from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvalidInput

@@ -1,37 +1,18 @@
-"""A script's streaming query as the host, the compiler and the delivery stage hand it to each other."""
+"""A script's streaming query as the host and the compiler hand it to each other."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from pipelines.delivery.writer import Writer
 from pipelines.engine.program import Program
 from pipelines.plan.stage import Stage
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
     from pyspark.sql.types import StructType
-
-
-@dataclass(frozen=True)
-class Writer:
-    """What the script said on `writeStream`. Option names are in lower case; their values may be secrets.
-
-    format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
-    trigger: the keyword arguments of `trigger`.
-    table: the argument of `toTable`.
-    """
-
-    format: str
-    options: Mapping[str, str] = field(default_factory=dict, repr=False)
-    output_mode: str = "append"
-    query_name: str | None = None
-    partition_by: tuple[str, ...] = ()
-    cluster_by: tuple[str, ...] = ()
-    trigger: Mapping[str, Any] = field(default_factory=dict)
-    function: Any = None
-    table: str | None = None
 
 
 @dataclass(frozen=True)

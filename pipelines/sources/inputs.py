@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from pipelines.engine.batch_input import SourcePart
 from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
 from pipelines.sources.column_timestamps import ColumnTimes
+from pipelines.sources.parts import SourcePart
 from pipelines.sources.topic import SourceTopic
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
 

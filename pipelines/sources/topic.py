@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from pipelines.engine.input import KafkaPart, Part, PartsInTurn
 from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
+from pipelines.sources.parts import KafkaPart, Part, PartsInTurn
 from pipelines.sources.timestamp_search import RecordTimes
 from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.errors import InvalidConfig, Unrecoverable

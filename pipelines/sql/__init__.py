@@ -15,7 +15,7 @@ __all__ = ["Code", "Parsed", "Pipeline", "SqlError", "parse_pipeline", "parse_sc
 
 
 def __getattr__(name: str) -> Any:
-    # The planner imports the formats, and they import `pipelines.sql.types`.
+    # Code that only parses, or only needs the error codes, does not load the planner.
     if name in {"Pipeline", "parse_pipeline"}:
         return getattr(import_module("pipelines.sql.planner.pipeline"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

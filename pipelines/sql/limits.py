@@ -4,22 +4,19 @@ Generated Spark SQL often repeats an operand, for example to test it for NULL be
 or a variable. Nesting then grows a short statement exponentially. Two mechanisms bound that:
 
 - Size limits reject an expression, a type or a plan that Spark or Kafka could not handle, and point to it.
-- A work budget bounds the planner's own time and memory, whichever construct causes the growth. It counts work, not
-  seconds, so a statement gets the same answer on every machine. Code that loops or recurses over generated text or
-  over types must call `spend`, or be `metered`.
+- A work budget (`plan.budget`) bounds the planner's own time and memory.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import wraps
-from typing import ParamSpec
 
+from pipelines.formats.registry import FORMATS
 from pipelines.plan import Query, query_to_json
+from pipelines.plan.budget import STEP, spend, work_budget
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 
@@ -44,60 +41,19 @@ SPARK_TERMS_MAX = 50_000
 PLAN_BYTES_MAX = 1_000_000
 WINDOWS_PER_RECORD_MAX = 100_000
 
-# The unit of work is one generated character. Visiting a node of a tree costs a step.
-STEP = 80
-WORK_MAX = 40_000_000
-
 SPLIT_HINT = "simplify it, or compute part of it in an earlier query"
 _SPARK_TOKEN = re.compile(r"'(?:[^'\\]++|\\.)*+'|`[^`]*`|\w+|[()]", re.DOTALL)
 # Spark's optimiser repeats operands too: `x BETWEEN a AND b` becomes two comparisons, `x LIKE 'a%b'` three tests, and
 # `right(x, n)` a test for NULL and a substring. These are the extra copies of the left operand, and all copies of a call.
 _REWRITTEN_OPERATORS = {"BETWEEN": 1, "LIKE": 2}
 _REWRITTEN_CALLS = {"right": 2}
-_Arguments = ParamSpec("_Arguments")
-
-
-@dataclass
-class _Budget:
-    left: int = WORK_MAX
-    # The offset that the planner is working on.
-    at: int = 0
-
-
-_budget: ContextVar[_Budget | None] = ContextVar("planning_budget", default=None)
 
 
 @contextmanager
 def planning_budget() -> Iterator[None]:
-    """Count the work of the block against `WORK_MAX`. A block within another shares the outer one's budget."""
-    token = _budget.set(_budget.get() or _Budget())
-    try:
+    """Reject the statement that is planned in the block if that takes too much work."""
+    with work_budget(lambda at: reject(Code.QUERY_TOO_LARGE, at, "the SQL is too complex to plan", SPLIT_HINT)):
         yield
-    finally:
-        _budget.reset(token)
-
-
-def spend(work: int, at: int | None = None) -> None:
-    """Charge work for the text at offset `at`, by default the last one given. Free outside `planning_budget`."""
-    budget = _budget.get()
-    if budget is None:
-        return
-    budget.left -= work
-    budget.at = budget.at if at is None else at
-    if budget.left < 0:
-        raise reject(Code.QUERY_TOO_LARGE, budget.at, "the SQL is too complex to plan", SPLIT_HINT)
-
-
-def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
-    """Charge every call of a function for the text that it returns."""
-
-    @wraps(generate)
-    def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:
-        text = generate(*arguments, **keywords)
-        spend(len(text) + STEP // 4)
-        return text
-
-    return charged
 
 
 def check_expansion(text: str, *, written: int, at: int) -> None:
@@ -130,9 +86,6 @@ def check_plan(query: Query, at: int) -> None:
 
 def _expressions(query: Query) -> Iterator[tuple[str, int]]:
     """The Spark SQL of a plan, each text with how often the engine repeats it to serialize a result."""
-    # The registry imports the SQL types, which import this module.
-    from pipelines.formats.registry import FORMATS
-
     keys, values = (FORMATS[form].sql_copies for form in (query.key_format, query.value_format))
     once = (query.where, query.having, query.timestamp, *(aggregate.argument for aggregate in query.aggregates))
     yield from ((text, 1) for text in once if text)

@@ -6,6 +6,8 @@ import hashlib
 import re
 from dataclasses import dataclass, field
 
+from pipelines.plan.names import ROWTIME as ROWTIME
+from pipelines.plan.names import WINDOW_BOUNDS as WINDOW_BOUNDS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from statestore.spaces.base import OWN_SPACES
@@ -84,8 +86,6 @@ RESERVED = frozenset(
 )
 
 # ksqlDB gives every row these columns; a column of one's own may not be called so.
-ROWTIME = "ROWTIME"
-WINDOW_BOUNDS = ("WINDOWSTART", "WINDOWEND")
 PSEUDO_COLUMNS = frozenset({ROWTIME, "ROWPARTITION", "ROWOFFSET", *WINDOW_BOUNDS})
 
 

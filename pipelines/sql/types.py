@@ -1,306 +1,65 @@
-"""The types of columns and expressions, and how they combine.
+"""The type model and the types that statements write, under one name for the SQL front end."""
 
-The names are Spark's, except for times: a TIMESTAMP is computed as its milliseconds since 1970, a DATE as its days and
-a TIME as its milliseconds since midnight, which is also how JSON has them. `spark` is the type as a plan keeps it,
-`ddl` the type in which Spark computes. Rules for decimals are those of Spark, which are ksqlDB's as long as 38 digits
-suffice.
-"""
-
-from __future__ import annotations
-
-import re
-from collections.abc import Collection
-from dataclasses import dataclass
-from functools import cached_property
-
-from pipelines.sql.codes import Code
-from pipelines.sql.error import Refusal, nearest, reject
-from pipelines.sql.limits import STEP, TYPE_DEPTH_MAX, TYPE_PARTS_MAX, metered, spend
-from pipelines.sql.parser.nodes import TypeName
-
-PRECISION_MAX = 38
-SCALE_MIN_KEPT = 6
-CASE_HINT = "rename one; names that differ only in case count as the same name"
-
-
-@dataclass(frozen=True)
-class SqlType:
-    """`kind` is boolean, int, bigint, double, string, decimal, timestamp, date, time, bytes, array, map, struct or null
-    (the type of the literal NULL alone). `inner` are the types of elements, of key and value, or of fields."""
-
-    kind: str
-    precision: int = 0
-    scale: int = 0
-    inner: tuple[SqlType, ...] = ()
-    names: tuple[str, ...] = ()
-
-    @cached_property
-    def spark(self) -> str:
-        """The type as a plan has it; `parse_type` reads it."""
-        return self._written({})
-
-    @property
-    def ddl(self) -> str:
-        """The type in which Spark computes."""
-        return self._written(PHYSICAL)
-
-    @cached_property
-    def parts(self) -> int:
-        """How many types it is made of, itself included."""
-        return 1 + sum(inner.parts for inner in self.inner)
-
-    @cached_property
-    def depth(self) -> int:
-        """How many levels of ARRAY, MAP and STRUCT it has."""
-        return max((1 + inner.depth for inner in self.inner), default=0)
-
-    @metered
-    def _written(self, words: dict[str, str]) -> str:
-        if self.kind == "decimal":
-            return f"decimal({self.precision},{self.scale})"
-        parts = [inner._written(words) for inner in self.inner]
-        if self.kind == "struct":
-            parts = [f"`{name}`:{part}" for name, part in zip(self.names, parts, strict=True)]
-        return f"{self.kind}<{','.join(parts)}>" if parts else words.get(self.kind, self.kind)
-
-    @property
-    def sql(self) -> str:
-        """The type as error messages name it."""
-        if self.kind == "decimal":
-            return f"DECIMAL({self.precision}, {self.scale})"
-        parts = [inner.sql for inner in self.inner]
-        if self.kind == "struct":
-            parts = [f"`{name}` {part}" for name, part in zip(self.names, parts, strict=True)]
-        return f"{self.kind.upper()}<{', '.join(parts)}>" if parts else SHOWN.get(self.kind, self.kind.upper())
-
-    @property
-    def is_integer(self) -> bool:
-        return self.kind in ("int", "bigint")
-
-    @property
-    def is_number(self) -> bool:
-        return self.kind in ("int", "bigint", "double", "decimal")
-
-    @property
-    def is_time(self) -> bool:
-        return self.kind in ("timestamp", "date", "time")
-
-    @property
-    def is_nested(self) -> bool:
-        return self.kind in ("array", "map", "struct")
-
-
-PHYSICAL = {"timestamp": "bigint", "date": "int", "time": "int", "bytes": "binary"}
-SHOWN = {"int": "INTEGER"}
-BOOLEAN, INT, BIGINT, DOUBLE, STRING, NULL, TIMESTAMP, DATE, TIME, BYTES = (
-    SqlType(kind)
-    for kind in ("boolean", "int", "bigint", "double", "string", "null", "timestamp", "date", "time", "bytes")
+from pipelines.plan.types import (
+    BIGINT,
+    BOOLEAN,
+    BY_NAME,
+    BYTES,
+    DATE,
+    DOUBLE,
+    INT,
+    NESTED,
+    NULL,
+    PHYSICAL,
+    PRECISION_MAX,
+    SCALE_MIN_KEPT,
+    SHOWN,
+    STRING,
+    TIME,
+    TIMESTAMP,
+    SqlType,
+    alike,
+    arithmetic,
+    array_of,
+    as_decimal,
+    castable,
+    common,
+    decimal,
+    map_of,
+    parse_type,
 )
-BY_NAME = {
-    "BOOLEAN": BOOLEAN,
-    "INT": INT,
-    "INTEGER": INT,
-    "BIGINT": BIGINT,
-    "DOUBLE": DOUBLE,
-    "VARCHAR": STRING,
-    "STRING": STRING,
-    "TIMESTAMP": TIMESTAMP,
-    "DATE": DATE,
-    "TIME": TIME,
-    "BYTES": BYTES,
-}
-NESTED = ("ARRAY", "MAP", "STRUCT")
-_TOKEN = re.compile(r"`(?P<quoted>[^`]*)`|(?P<word>[a-z]+)|(?P<number>[0-9]+)|(?P<sign>[<>(),:])")
+from pipelines.sql.type_names import CASE_HINT, check_type, duplicate_field, named_type, type_too_large
 
-
-def array_of(inner: SqlType) -> SqlType:
-    """An array."""
-    return SqlType("array", inner=(inner,))
-
-
-def map_of(key: SqlType, value: SqlType) -> SqlType:
-    """A map."""
-    return SqlType("map", inner=(key, value))
-
-
-def parse_type(text: str) -> SqlType:
-    """Inverse of `SqlType.spark`."""
-    tokens = [match.group(match.lastgroup or 0) for match in _TOKEN.finditer(text)]
-    spend(STEP // 8 * len(tokens))
-    return _parse(tokens[::-1])
-
-
-def _parse(tokens: list[str]) -> SqlType:
-    """Take one type from the tokens, which are in reverse order."""
-    kind = tokens.pop()
-    if kind == "decimal" and tokens:
-        _, precision, _, scale, _ = (tokens.pop() for _ in range(5))
-        return SqlType(kind, int(precision), int(scale))
-    names: list[str] = []
-    inner: list[SqlType] = []
-    if kind.upper() in NESTED:
-        sign = tokens.pop()
-        while sign != ">":
-            if kind == "struct":
-                names.append(tokens.pop())
-                tokens.pop()
-            inner.append(_parse(tokens))
-            sign = tokens.pop()
-    return SqlType(kind, inner=tuple(inner), names=tuple(names))
-
-
-def decimal(precision: int, scale: int) -> SqlType:
-    """A decimal; one of more than 38 digits gives up digits after the point, but not below 6, as Spark does."""
-    if precision > PRECISION_MAX:
-        kept = min(scale, SCALE_MIN_KEPT)
-        return SqlType("decimal", PRECISION_MAX, max(PRECISION_MAX - (precision - scale), kept))
-    return SqlType("decimal", precision, scale)
-
-
-def named_type(written: TypeName) -> SqlType:
-    """The type that a statement calls so."""
-    name, arguments, at = written.word, written.numbers, written.at
-    if name in NESTED:
-        return _named_nested(written)
-    if name == "DECIMAL":
-        if arguments is None or len(arguments) != 2:
-            raise reject(Code.INVALID_TYPE, at, "DECIMAL needs precision and scale", "for example DECIMAL(10, 2)")
-        precision, scale = arguments
-        if not 1 <= precision <= PRECISION_MAX or not 0 <= scale <= precision:
-            raise reject(
-                Code.INVALID_TYPE,
-                at,
-                f"DECIMAL({precision}, {scale}) is out of range",
-                "use a precision of 1 to 38 and a scale no larger than the precision",
-            )
-        return SqlType("decimal", precision, scale)
-    if name not in BY_NAME:
-        raise reject(Code.UNKNOWN_TYPE, at, f"unknown type {name[:50]}", nearest(name, [*BY_NAME, "DECIMAL", *NESTED]))
-    if arguments is not None and name not in ("VARCHAR", "STRING"):
-        raise reject(Code.INVALID_TYPE, at, f"type {name} takes no parameters", "remove the parentheses")
-    return BY_NAME[name]
-
-
-def _named_nested(written: TypeName) -> SqlType:
-    wanted = {"ARRAY": 1, "MAP": 2}.get(written.word, len(written.inner) or 1)
-    if len(written.inner) != wanted:
-        hint = {"ARRAY": "ARRAY<INT>", "MAP": "MAP<STRING, INT>"}.get(written.word, "STRUCT<a INT, b STRING>")
-        raise reject(
-            Code.INVALID_TYPE,
-            written.at,
-            f"{written.word} has the wrong number of type parameters",
-            f"for example {hint}",
-        )
-    inner = tuple(named_type(part) for part in written.inner)
-    names = tuple(name.text for name in written.names)
-    if alike(names):
-        raise duplicate_field(written.at)
-    return check_type(SqlType(written.word.lower(), inner=inner, names=names), written.at)
-
-
-def check_type(type_: SqlType, at: int) -> SqlType:
-    """The type, if it is within the limits."""
-    if type_.parts > TYPE_PARTS_MAX:
-        raise type_too_large(at)
-    if type_.depth > TYPE_DEPTH_MAX:
-        raise reject(Code.NESTING_TOO_DEEP, at, f"the type has more than {TYPE_DEPTH_MAX} levels", "flatten it")
-    return type_
-
-
-def type_too_large(at: int) -> Refusal:
-    """The error for a type of more than `TYPE_PARTS_MAX` parts."""
-    message = f"the type has more than {TYPE_PARTS_MAX:,} fields and elements in all"
-    return reject(Code.TYPE_TOO_LARGE, at, message, "keep only the fields that you need")
-
-
-def duplicate_field(at: int) -> Refusal:
-    """The error for a STRUCT type or constructor that repeats a field name."""
-    return reject(Code.DUPLICATE_FIELD, at, "the STRUCT has two fields with the same name", CASE_HINT)
-
-
-def alike(names: Collection[str]) -> bool:
-    """Whether two of them differ in case alone, or not at all: to Spark those are one name."""
-    return len({name.upper() for name in names}) < len(names)
-
-
-def as_decimal(type_: SqlType) -> SqlType:
-    """The decimal that holds every value of a decimal or integer type."""
-    return {"int": SqlType("decimal", 10, 0), "bigint": SqlType("decimal", 19, 0)}.get(type_.kind, type_)
-
-
-def common(a: SqlType, b: SqlType) -> SqlType | None:
-    """The type that holds values of both, None if there is none."""
-    if a == b or b.kind == "null":
-        return a
-    if a.kind == "null":
-        return b
-    if a.kind == b.kind and a.is_nested:
-        return _common_nested(a, b)
-    if not (a.is_number and b.is_number):
-        return None
-    if "double" in (a.kind, b.kind):
-        return DOUBLE
-    if a.is_integer and b.is_integer:
-        return BIGINT
-    left, right = as_decimal(a), as_decimal(b)
-    scale = max(left.scale, right.scale)
-    return decimal(max(left.precision - left.scale, right.precision - right.scale) + scale, scale)
-
-
-def _common_nested(a: SqlType, b: SqlType) -> SqlType | None:
-    spend(STEP // 8 * (len(a.inner) + len(b.inner)))
-    if a.kind == "struct":
-        fields = dict(zip(a.names, a.inner, strict=True))
-        for name, type_ in zip(b.names, b.inner, strict=True):
-            both = common(fields.get(name, type_), type_)
-            if both is None:
-                return None
-            fields[name] = both
-        if alike(fields):
-            return None
-        return SqlType("struct", inner=tuple(fields.values()), names=tuple(fields))
-    inner = [common(x, y) for x, y in zip(a.inner, b.inner, strict=True)]
-    return None if None in inner else SqlType(a.kind, inner=tuple(x for x in inner if x is not None))
-
-
-def arithmetic(operator: str, a: SqlType, b: SqlType) -> SqlType:
-    """The type of `a operator b` for two numbers. Two integers stay integers, division included."""
-    if "double" in (a.kind, b.kind):
-        return DOUBLE
-    if a.is_integer and b.is_integer:
-        return BIGINT if "bigint" in (a.kind, b.kind) else INT
-    left, right = as_decimal(a), as_decimal(b)
-    whole_left, whole_right = left.precision - left.scale, right.precision - right.scale
-    scale = max(left.scale, right.scale)
-    if operator in "+-":
-        return decimal(max(whole_left, whole_right) + scale + 1, scale)
-    if operator == "*":
-        return decimal(left.precision + right.precision + 1, left.scale + right.scale)
-    if operator == "/":
-        scale = max(SCALE_MIN_KEPT, left.scale + right.precision + 1)
-        return decimal(whole_left + right.scale + scale, scale)
-    return decimal(min(whole_left, whole_right) + scale, scale)
-
-
-def castable(source: SqlType, target: SqlType) -> bool:
-    """Whether ksqlDB has this CAST: anything to and from strings, numbers among themselves, booleans to themselves."""
-    if source.kind == "null" or source == target:
-        return True
-    if source.is_nested or target.is_nested:
-        return (source.kind == target.kind and _castable_nested(source, target)) or target == STRING
-    if "bytes" in (source.kind, target.kind):
-        return False
-    if STRING in (source, target):
-        return True
-    if source == TIMESTAMP:
-        return target in (DATE, TIME)
-    if source == DATE:
-        return target == TIMESTAMP
-    return source.is_number and target.is_number
-
-
-def _castable_nested(source: SqlType, target: SqlType) -> bool:
-    if source.kind != "struct":
-        return all(castable(x, y) for x, y in zip(source.inner, target.inner, strict=True))
-    fields = dict(zip(source.names, source.inner, strict=True))
-    return all(castable(fields.get(n, t), t) for n, t in zip(target.names, target.inner, strict=True))
+__all__ = [
+    "BIGINT",
+    "BOOLEAN",
+    "BYTES",
+    "BY_NAME",
+    "CASE_HINT",
+    "DATE",
+    "DOUBLE",
+    "INT",
+    "NESTED",
+    "NULL",
+    "PHYSICAL",
+    "PRECISION_MAX",
+    "SCALE_MIN_KEPT",
+    "SHOWN",
+    "STRING",
+    "TIME",
+    "TIMESTAMP",
+    "SqlType",
+    "alike",
+    "arithmetic",
+    "array_of",
+    "as_decimal",
+    "castable",
+    "check_type",
+    "common",
+    "decimal",
+    "duplicate_field",
+    "map_of",
+    "named_type",
+    "parse_type",
+    "type_too_large",
+]

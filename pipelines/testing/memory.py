@@ -14,8 +14,7 @@ import pyarrow.compute as pc
 from sortedcontainers import SortedDict
 
 from pipelines.engine.attempt import Attempt, Fetched
-from pipelines.engine.batch_input import Batch, SourcePart, uncounted
-from pipelines.engine.input import GivenPart
+from pipelines.engine.batch_input import Batch, uncounted
 from pipelines.engine.job import TaskResult
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.program import Program
@@ -23,6 +22,7 @@ from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.formats.records import GivenRecords
 from pipelines.operators.base import BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
+from pipelines.sources.parts import GivenPart, SourcePart
 from statestore.log.batch_log import Order
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
 

@@ -24,12 +24,13 @@ from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 
+from pipelines.delivery.writer import Writer
 from pipelines.scripts.catalyst import compile_query
 from pipelines.scripts.definition import ROLLFORWARD, QueryRecord
 from pipelines.scripts.intercept import intercept_queries
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.plain_values import plain
-from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark, Writer
+from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.testing.memory import MemoryQuery, Message
 from pipelines.testing.records import Number, Record
 from statestore.errors import InvalidInput

@@ -37,7 +37,7 @@ from statestore.kafka.connection import (
     unavailable,
 )
 from statestore.kafka.librdkafka import Consumer, Event, Records
-from statestore.kafka.reader import END_WAIT_MS, OffsetsGone, Reader
+from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
 
 # Larger blocks decode no faster, and their columns leave the processor's cache.
 BLOCK_RECORDS = 10_000
@@ -251,7 +251,7 @@ class _Range:
 
     def _require_there(self) -> None:
         """Raise unless the log has all offsets that are left of the range."""
-        first, last = Reader(self._config).begin_and_end(self._topic, self._partition)
+        first, last = LogBounds(self._config).begin_and_end(self._topic, self._partition)
         if self._next < first:
             raise OffsetsGone(
                 "the requested records were deleted from the topic", **self._where(), wanted=self._next, first=first

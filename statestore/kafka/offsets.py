@@ -10,7 +10,31 @@ import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from statestore.config import KafkaConfig
-from statestore.kafka.connection import ask
+from statestore.errors import RollforwardError
+from statestore.kafka.connection import Asking, ask
+
+# A reader learns that a log has ended when the broker has waited so long for more: behind the marker of a transaction
+# there is no record that would tell.
+END_WAIT_MS = 2
+
+
+class OffsetsGone(RollforwardError):
+    """The offset asked for lies outside of the log."""
+
+
+class LogBounds(Asking):
+    """Asks where partitions begin and end."""
+
+    def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
+        """First offset present and the offset after the last, open transactions included."""
+        return self.begins_and_ends(topic, [partition])[partition]
+
+    def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
+        """`begin_and_end` of each partition."""
+        where = [ck.TopicPartition(topic, partition) for partition in partitions]
+        wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
+        first, last = list_all_offsets(self._admin, self._config, wanted)
+        return {partition: (first[topic, partition], last[topic, partition]) for partition in partitions}
 
 
 def list_offsets(

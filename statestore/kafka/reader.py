@@ -20,7 +20,7 @@ import confluent_kafka as ck
 from confluent_kafka.admin import OffsetSpec
 
 from statestore.config import KafkaConfig
-from statestore.errors import RollforwardError, Unavailable
+from statestore.errors import Unavailable
 from statestore.kafka.connection import (
     DAMAGED,
     DEFINITE,
@@ -32,16 +32,10 @@ from statestore.kafka.connection import (
     reader_settings,
     unavailable,
 )
-from statestore.kafka.offsets import list_all_offsets, list_offsets
+from statestore.kafka.offsets import END_WAIT_MS, LogBounds, list_offsets
+from statestore.kafka.offsets import OffsetsGone as OffsetsGone
 
 _REPLAY_CHUNK = 10_000
-# A reader learns that a log has ended when the broker has waited so long for more: behind the marker of a transaction
-# there is no record that would tell.
-END_WAIT_MS = 2
-
-
-class OffsetsGone(RollforwardError):
-    """The offset asked for lies outside of the log."""
 
 
 class Record(NamedTuple):
@@ -94,7 +88,7 @@ def _by_partition(
     return found
 
 
-class Reader(Asking):
+class Reader(LogBounds):
     """Reads logs from given offsets to their ends. Belongs to no group and commits nothing. For any number of threads."""
 
     def __init__(self, config: KafkaConfig, beside: Asking | None = None) -> None:
@@ -154,17 +148,6 @@ class Reader(Asking):
                 "fetch.message.max.bytes": 4 * 1024 * 1024,
             },
         )
-
-    def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
-        """First offset present and the offset after the last, open transactions included."""
-        return self.begins_and_ends(topic, [partition])[partition]
-
-    def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
-        """`begin_and_end` of each partition."""
-        where = [ck.TopicPartition(topic, partition) for partition in partitions]
-        wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
-        first, last = list_all_offsets(self._admin, self._config, wanted)
-        return {partition: (first[topic, partition], last[topic, partition]) for partition in partitions}
 
     def require_reach(self, committed: Mapping[tuple[str, int], int]) -> None:
         """Raise `Unavailable` if a log (topic, partition) ends before what was committed of it: brokers have lost its end.

@@ -8,11 +8,11 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.batch_input import Batch, BranchReader, SourcePart, uncounted
-from pipelines.engine.input import GivenPart
+from pipelines.engine.batch_input import Batch, BranchReader, uncounted
 from pipelines.formats.records import GivenRecords
 from pipelines.operators.aggregate import keying, update
 from pipelines.plan import EVERY_RECORD, ON_COMMIT, Window
+from pipelines.sources.parts import GivenPart, SourcePart
 from statestore.columnar.murmur3 import task_of
 from tests.aggregate.model import Input, Model
 from tests.support.sql_run import SqlRun, record

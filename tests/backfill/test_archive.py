@@ -19,12 +19,12 @@ from ops.dagster.archive import archive_assets
 from ops.dagster.deployed import read_deployed
 from ops.dagster.resetting import reset_pipeline
 from ops.environment import driver_environment
-from pipelines.engine.input import PartsInTurn
 from pipelines.metastore.embedded import want
 from pipelines.registry import RUNNING, STOPPED
 from pipelines.settings import Settings
 from pipelines.sources import archive as archive_module
 from pipelines.sources.archive import open_archive
+from pipelines.sources.parts import PartsInTurn
 from pipelines.sources.topic import SourceTopic
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import arm, is_armed

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.engine.input import GivenPart
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.formats.records import GivenRecords
+from pipelines.sources.parts import GivenPart
 from pipelines.sql import parse_pipeline
 from tests.backfill.visits import DAY_MS, FIRST_MS, HOUR_MS
 

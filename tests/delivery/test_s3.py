@@ -11,7 +11,7 @@ from ops.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import identity_of
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 from pipelines.scripts.session import start_script_session
 from tests.support.sinks import NUMBERS, delivery, numbers
 

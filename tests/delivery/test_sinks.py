@@ -14,7 +14,7 @@ from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
-from pipelines.scripts.query import Writer
+from pipelines.delivery.writer import Writer
 from pipelines.spark.session import SparkStart
 from statestore.errors import InvalidInput
 from tests.support.chains import ChainWorld, two_stages

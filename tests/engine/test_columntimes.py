@@ -9,11 +9,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from pipelines.engine.input import GivenPart
 from pipelines.formats.records import GivenRecords
 from pipelines.sources.batch_sizer import Bounds, Pace
 from pipelines.sources.column_timestamps import ColumnTimes, _ReadAhead
 from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.parts import GivenPart
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline

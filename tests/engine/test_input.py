@@ -3,8 +3,8 @@
 import subprocess
 import sys
 
-from pipelines.engine.batch_input import SourcePart, dealt
-from pipelines.engine.input import KafkaPart
+from pipelines.engine.batch_input import dealt
+from pipelines.sources.parts import KafkaPart, SourcePart
 from statestore.config import KafkaConfig
 from statestore.log.batch_log import Range
 

@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from pipelines.engine.attempt import ServedAttempts
-from pipelines.engine.batch_input import Batch, SourcePart, internal_branch
+from pipelines.engine.batch_input import Batch, internal_branch
 from pipelines.engine.exchange import Exchange
-from pipelines.engine.input import KafkaPart
 from pipelines.engine.program import Branch, Program, Routing, SparkSegment
 from pipelines.engine.runners import ProgramRunner
 from pipelines.operators.base import BatchTime
 from pipelines.plan.stage import StageInput, StageOutput, stage_from_json
+from pipelines.sources.parts import KafkaPart, SourcePart
 from pipelines.testing.memory import MemoryQuery, Message
 from statestore.config import RocksConfig, ServerConfig
 from statestore.kafka.producer import TransactionalProducer

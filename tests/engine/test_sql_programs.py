@@ -12,8 +12,7 @@ import pytest
 
 from pipelines.console.explain import explain_rows
 from pipelines.engine.backfill_job import Compared, Period, run_backfill
-from pipelines.engine.batch_input import Batch, BranchReader, SourcePart, uncounted
-from pipelines.engine.input import GivenPart
+from pipelines.engine.batch_input import Batch, BranchReader, uncounted
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import runner_of
 from pipelines.engine.segments import expression_segment
@@ -25,6 +24,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.plan import query_from_json
 from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.plan.stage import stage_of
+from pipelines.sources.parts import GivenPart, SourcePart
 from pipelines.testing.memory import Message
 from tests.engine.test_program import Served, served  # noqa: F401
 from tests.support.sql_run import SqlRun, query_of, record

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 from ops import control, environment, recovery_plans
 from ops.cli.main import app
 from ops.recovery_plans import UNRECOVERABLE
-from pipelines.driver import pipeline as pipeline_driver
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore.embedded import want
 from pipelines.metastore.lent import lent
@@ -68,7 +67,7 @@ def test_a_pipeline_is_desired_to_run_while_it_runs_in_the_foreground(
             raise error
         return {"records": 3}
 
-    monkeypatch.setattr(pipeline_driver, "run_pipeline", run_pipeline)
+    monkeypatch.setattr("pipelines.run.run_pipeline", run_pipeline)
     monkeypatch.setattr(environment, "with_spark", lambda settings, _tell: settings)
     result = CliRunner().invoke(app, ["run", "sales", "--until-end"])
     structlog.reset_defaults()
@@ -87,7 +86,7 @@ def test_who_starts_what_runs_in_the_foreground_is_not_undone_by_its_end(
         assert 0 == CliRunner().invoke(app, ["start", "sales"]).exit_code
         return {"records": 3}
 
-    monkeypatch.setattr(pipeline_driver, "run_pipeline", run_pipeline)
+    monkeypatch.setattr("pipelines.run.run_pipeline", run_pipeline)
     monkeypatch.setattr(environment, "with_spark", lambda settings, _tell: settings)
     result = CliRunner().invoke(app, ["run", "sales", "--until-end"])
     structlog.reset_defaults()
@@ -118,7 +117,7 @@ def test_a_database_that_is_broken_at_the_end_does_not_replace_the_runs_own_erro
         database.mkdir()
         raise Unavailable("kafka does not answer")
 
-    monkeypatch.setattr(pipeline_driver, "run_pipeline", run_pipeline)
+    monkeypatch.setattr("pipelines.run.run_pipeline", run_pipeline)
     monkeypatch.setattr(environment, "with_spark", lambda settings, _tell: settings)
     try:
         result = CliRunner().invoke(app, ["run", "sales"])

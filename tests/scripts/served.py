@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from pipelines.engine.attempt import ServedAttempts
-from pipelines.engine.batch_input import Batch, SourcePart
+from pipelines.engine.batch_input import Batch
 from pipelines.engine.exchange import Exchange
-from pipelines.engine.input import KafkaPart
 from pipelines.engine.runners import ProgramRunner
 from pipelines.operators.base import BatchTime
+from pipelines.sources.parts import KafkaPart, SourcePart
 from pipelines.testing.memory import Message
 from statestore.config import RocksConfig, ServerConfig
 from statestore.kafka.producer import TransactionalProducer

@@ -8,8 +8,8 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StatefulProcessor
 
+from pipelines.delivery.writer import Writer
 from pipelines.driver.poison_records import data_error
-from pipelines.scripts.query import Writer
 from tests.scripts.oracle import JOBS, compiled, kafka_orders, on_our_engine, order, results, shop_batches, started
 from tests.scripts.served import ServedQuery
 

@@ -9,8 +9,8 @@ import pytest
 import pipelines
 from pipelines.engine.runners import program_of
 from pipelines.plan import query_from_json, query_to_json, same_plan
-from pipelines.plan.expressions import columns_of
 from pipelines.plan.stage import stage_of
+from pipelines.plan.trees import columns_of
 from pipelines.resolve import resolved_as
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import MemoryQuery, Message

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pipelines.formats.result_keys import decode_key
 from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.plan import Aggregate, Column, GroupKey, Output, Query, Source
 from pipelines.reads.keys import range_bound, same_key, stored_keys, typed_key
-from pipelines.reads.store_reader import decode_key
 from statestore.errors import InvalidInput
 from statestore.store import Isolation
 from tests.support.given_reader import GivenReader

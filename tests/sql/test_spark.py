@@ -22,10 +22,10 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.encode import key_encoder, value_encoder
 from pipelines.formats.json.row_writer import dump
+from pipelines.formats.result_keys import decode_key
 from pipelines.operators.aggregate.functions.sums import listed_sum
 from pipelines.plan import GroupKey, Query, query_to_json
 from pipelines.reads.keys import stored_keys
-from pipelines.reads.store_reader import decode_key
 from pipelines.sql import parse_pipeline
 from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.functions.registry import AGGREGATES, Value

@@ -5,7 +5,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from pipelines.sql.time_pattern import time_reader
+from pipelines.formats.time_pattern import time_reader
 from tests.sql.test_arrow_expressions import outputs_of
 
 PATTERNS = [

@@ -5,10 +5,9 @@ from pyspark.sql.types import LongType, StructField, StructType
 
 from pipelines.delivery.base import Delivery
 from pipelines.delivery.stage import identity_of
-from pipelines.engine.batch_input import SourcePart
-from pipelines.engine.input import GivenPart
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.formats.records import GivenRecords
+from pipelines.sources.parts import GivenPart, SourcePart
 
 DELTA = "io.delta:delta-spark_4.2_2.13:4.4.1"
 DELTA_OPTIONS = {

@@ -10,10 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected, SinkColumn
-from pipelines.engine.batch_input import SourcePart
 from pipelines.formats.decode import PLACES, Count, decoder
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.plan.sink import SinkPlan
+from pipelines.sources.parts import SourcePart
 
 _DAY_MS = 86_400_000
 # The years 1 to 9999, which all three kinds of sink and their readers support.

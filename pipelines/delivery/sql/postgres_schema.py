@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from pipelines.delivery.ledger import Statements
 from pipelines.delivery.sql.target import SinkColumn
-from pipelines.sql.types import SqlType
+from pipelines.plan.types import SqlType
 
 # The types that hold every value of ours. A new table gets the first.
 _TYPES = {

@@ -12,7 +12,7 @@ from pipelines.delivery.ledger import WriteKey
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import bounds_of
 from pipelines.plan.sink import SinkPlan, sink_column
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 from statestore.errors import InvalidConfig
 
 # Columns of `Changes.rows` besides the sink's own, whose names are never in upper case.

@@ -21,7 +21,7 @@ from pipelines.operators.columns import ERROR, PASSED, TIME
 from pipelines.operators.projection import Projection
 from pipelines.plan import Output, Query
 from pipelines.plan.expressions import NOW
-from pipelines.sql.names import WINDOW_BOUNDS
+from pipelines.plan.names import WINDOW_BOUNDS
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

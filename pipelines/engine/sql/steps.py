@@ -20,7 +20,7 @@ from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
 from pipelines.operators.dead_letters import dead_letters
 from pipelines.plan import Output, Query, Source
-from pipelines.plan.expressions import columns_of
+from pipelines.plan.trees import columns_of
 
 STOP = "stop"
 # What every segment before the operator passes on.

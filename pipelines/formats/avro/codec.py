@@ -19,7 +19,7 @@ from pipelines.formats.avro.schema import Parsed, parsed, schema_of
 from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Layout, Row
 from pipelines.formats.framing import FramedCodec
 from pipelines.formats.row_decoder import row_of
-from pipelines.sql.types import SqlType
+from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import Schema
 
 if TYPE_CHECKING:

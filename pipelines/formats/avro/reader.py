@@ -14,7 +14,7 @@ from pipelines.formats.base import Layout
 from pipelines.formats.binary import decimal_buffer
 from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of, root_type
 from pipelines.formats.json.scanner import SHORT_DECIMAL, Bytes, Ints
-from pipelines.sql.types import SqlType, alike
+from pipelines.plan.types import SqlType, alike
 from statestore.columnar.jit import fixed
 
 if TYPE_CHECKING:

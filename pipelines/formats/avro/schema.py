@@ -15,8 +15,8 @@ from fastavro.schema import SchemaParseException
 from pipelines.formats.base import widest
 from pipelines.formats.binary import decimal_of
 from pipelines.formats.row_decoder import FineTime
-from pipelines.sql import types as t
-from pipelines.sql.types import SqlType
+from pipelines.plan import types as t
+from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import AVRO, Schema
 
 # Logical types get this prefix, so that fastavro leaves times as integers and rounds no decimal.

@@ -13,7 +13,7 @@ import pyarrow as pa
 from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Codec, Row
 from pipelines.formats.json.row_writer import document_of, dump
 from pipelines.formats.row_decoder import exact_json, row_of
-from pipelines.sql.types import SqlType
+from pipelines.plan.types import SqlType
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block

@@ -15,7 +15,7 @@ from pipelines.formats.json import scanner
 from pipelines.formats.json.scanner import Bytes, Ints
 from pipelines.formats.row_decoder import usual_spellings
 from pipelines.plan import Column
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block

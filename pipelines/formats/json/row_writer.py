@@ -13,8 +13,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from pipelines.formats.base import Layout, Row
-    from pipelines.sql.types import SqlType
+    from pipelines.formats.layout import Layout, Row
+    from pipelines.plan.types import SqlType
 
 
 def dump(value: Any) -> str:

@@ -12,8 +12,8 @@ import pyarrow as pa
 from pipelines.formats.base import Row, widest
 from pipelines.formats.framing import HEADER_SIZE, bodies_of, header_of, schema_id, schema_ids
 from pipelines.formats.json.codec import JsonCodec
-from pipelines.sql import types as t
-from pipelines.sql.types import SqlType
+from pipelines.plan import types as t
+from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import JSON, Schema
 
 if TYPE_CHECKING:
@@ -134,8 +134,8 @@ def _type_of(schema: Any, document: Any, documents: dict[str, Any], open_: tuple
         parameters = schema.get("connect.parameters", {})
         precision = min(t.PRECISION_MAX, int(parameters.get(_PRECISION, t.PRECISION_MAX)))
         return SqlType("decimal", precision, int(parameters.get("scale", 0)))
-    marked = _TITLES.get(schema.get("title", "")) or _CONNECT_TYPES.get(schema.get("connect.type", ""))
-    return marked or _PLAIN.get(kind, t.STRING)
+    marked = _TITLES.get(schema.get("title")) or _CONNECT_TYPES.get(schema.get("connect.type", ""))
+    return marked or _PLAIN.get(kind or "", t.STRING)
 
 
 def _index(field: Any) -> int:

@@ -19,7 +19,7 @@ from pipelines.formats.framing import BlockWriter, FramedCodec, bodies_of, merge
 from pipelines.formats.protobuf.reader import MessageReader
 from pipelines.formats.protobuf.schema import file_of, message_at, schema_of, type_of
 from pipelines.formats.protobuf.writer import messages
-from pipelines.sql.types import SqlType
+from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import Schema
 
 if TYPE_CHECKING:

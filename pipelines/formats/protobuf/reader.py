@@ -24,7 +24,7 @@ from pipelines.formats.base import Layout, Row
 from pipelines.formats.framing import merged
 from pipelines.formats.protobuf import schema
 from pipelines.formats.row_decoder import row_of
-from pipelines.sql.types import SqlType, alike
+from pipelines.plan.types import SqlType, alike
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block, Positions

@@ -12,8 +12,8 @@ from typing import Any
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.message import DecodeError
 
-from pipelines.sql import types as t
-from pipelines.sql.types import SqlType
+from pipelines.plan import types as t
+from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import PROTOBUF, Schema, load_confluent_protos
 
 Field: Any = descriptor_pb2.FieldDescriptorProto

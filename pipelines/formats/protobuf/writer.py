@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats import binary
-from pipelines.sql.types import BYTES, INT, SqlType
+from pipelines.plan.types import BYTES, INT, SqlType
 
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
 _WIRE_TYPES = {"boolean": _VARINT, "int": _VARINT, "bigint": _VARINT, "double": _FIXED64}

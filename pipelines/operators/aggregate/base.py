@@ -13,13 +13,12 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.formats.arrow_types import arrow_type
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.groups import Bools, Groups, Ints
 from pipelines.plan import Aggregate, Output
 
 if TYPE_CHECKING:
     from pipelines.operators.aggregate.elements import Elements
-    from pipelines.sql.functions.registry import Value
-    from pipelines.sql.planner.aggregate_call import AggregateCall
 
 State = list[pa.Array]
 # An aggregator raises one of these to reject a record. The operator finds the record and makes it a dead letter.
@@ -65,7 +64,7 @@ class Aggregator(ABC):
 
     @classmethod
     @abstractmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         """Check a call in SQL, and return its value from `call.state(...)`."""
 
     @property

@@ -22,7 +22,7 @@ from pipelines.operators.columns import KEY, TIME
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.windows import expanded, store_keys, window_ends
 from pipelines.plan import EVERY_RECORD, Query
-from pipelines.sql.names import WINDOW_BOUNDS
+from pipelines.plan.names import WINDOW_BOUNDS
 
 # The first window that takes a row, and how many do.
 FIRST_WINDOW, WINDOWS = "__first_window", "__windows"

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from pyarrow.types import is_decimal, is_integer, is_nested, is_null
 
 from pipelines.operators.expressions.values import Values, constant, null_unless, require
-from pipelines.sql.types import PRECISION_MAX, SqlType, arithmetic
+from pipelines.plan.types import PRECISION_MAX, SqlType, arithmetic
 
 INT, BIGINT, DOUBLE, STRING = pa.int32(), pa.int64(), pa.float64(), pa.string()
 _WIDE_PRECISION_MAX = 76

@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 
+from pipelines.delivery.writer import Writer
 from pipelines.engine.program import ArrowSegment
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Plan, Unsupported
 from pipelines.scripts.catalyst.nodes import Node, Source
 from pipelines.scripts.kafka_columns import SinkColumns
-from pipelines.scripts.query import Writer
 
 SERVERS = "kafka.bootstrap.servers"
 _SINK_TYPES = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pipelines.plan.budget import metered
 from pipelines.plan.expressions import Expression
 from pipelines.sql.expressions.trees import (
     applied,
@@ -10,7 +11,6 @@ from pipelines.sql.expressions.trees import (
     null_of,
     sealed,
 )
-from pipelines.sql.limits import metered
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import BIGINT, DATE, DOUBLE, STRING, TIMESTAMP, SqlType
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
 
+from pipelines.plan.budget import spend
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.trees import (
@@ -19,7 +20,6 @@ from pipelines.sql.expressions.trees import (
     constant,
 )
 from pipelines.sql.functions.registry import Value
-from pipelines.sql.limits import spend
 from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.types import BOOLEAN, STRING, SqlType, common

@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from pipelines import udf
 from pipelines.plan import Source
+from pipelines.plan.budget import STEP, spend
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.expressions.casting import comparable
@@ -53,7 +54,7 @@ from pipelines.sql.functions.registry import (
 )
 from pipelines.sql.functions.strings import TEXT
 from pipelines.sql.functions.table import TABLE_FUNCTIONS, TableCalls
-from pipelines.sql.limits import STEP, check_expansion, spend
+from pipelines.sql.limits import check_expansion
 from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import (
     ARITHMETIC,

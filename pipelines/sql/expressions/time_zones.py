@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
+from pipelines.formats.time_pattern import tokens
+from pipelines.plan.budget import STEP, metered, spend
 from pipelines.sql.functions.registry import Value
-from pipelines.sql.limits import STEP, metered, spend
 from pipelines.sql.quoting import string_literal
-from pipelines.sql.time_pattern import tokens
 
 _ZONE = re.compile(r"VV|z{1,3}|X{1,3}|x{1,3}|Z{1,3}")
 # Listing them reads hundreds of files.

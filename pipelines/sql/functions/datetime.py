@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from pipelines.formats.time_pattern import DAY_NAMES, for_spark, names_day, without_optional_zone
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.time_zones import shows_zone, zoned_text
@@ -16,7 +17,6 @@ from pipelines.sql.expressions.trees import (
 )
 from pipelines.sql.functions.registry import Call, Scalar, Value
 from pipelines.sql.quoting import string_literal
-from pipelines.sql.time_pattern import DAY_NAMES, for_spark, names_day, without_optional_zone
 from pipelines.sql.types import BIGINT, DATE, INT, STRING, TIME, TIMESTAMP, SqlType
 
 UNITS_MS = {"MILLISECONDS": 1, "SECONDS": 1_000, "MINUTES": 60_000, "HOURS": 3_600_000, "DAYS": 86_400_000}

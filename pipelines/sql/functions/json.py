@@ -6,9 +6,9 @@ knows the kind of each item. The two together are the items as JSON, in the orde
 
 from __future__ import annotations
 
+from pipelines.plan.budget import metered, spend
 from pipelines.sql.expressions.casting import cast_text
 from pipelines.sql.functions.registry import Call, Scalar, Value, shaped
-from pipelines.sql.limits import metered, spend
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 

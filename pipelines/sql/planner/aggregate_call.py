@@ -1,17 +1,18 @@
-"""One call of an aggregate function, as the function's `Aggregator.plan` sees it."""
+"""The planner's implementation of `operators.aggregate.call.AggregateCall`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from pipelines.operators.aggregate.call import Argument, Result
 from pipelines.plan import Aggregate
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.trees import (
     sealed,
 )
-from pipelines.sql.functions.registry import Value, column_value, untyped, wrong_count
-from pipelines.sql.parser.nodes import Call, Node, Number, Star, unwrapped
+from pipelines.sql.functions.registry import Value, column_value, untyped, wrong_count, wrong_type
+from pipelines.sql.parser.nodes import Call, Node, Number, Star, Truth, unwrapped
 from pipelines.sql.types import NULL, SqlType
 
 
@@ -28,17 +29,18 @@ class AggregateCall:
         self.results: list[str] = []
 
     @property
+    def arity(self) -> int:
+        return len(self.nodes)
+
+    @property
     def takes_all_rows(self) -> bool:
-        """Whether its argument is `*`, or it has none."""
         return len(self.nodes) <= 1 and all(isinstance(node, Star) for node in self.nodes)
 
     def require_count(self, count: int) -> None:
-        """Reject any other number of arguments."""
         if len(self.nodes) != count:
             raise wrong_count(self.name, self.at, wanted=str(count), given=len(self.nodes))
 
-    def value(self, index: int) -> Value:
-        """One argument, over the source's rows."""
+    def value(self, index: int) -> Argument:
         node = self.nodes[index]
         if isinstance(node, Star):
             hint = "pass a column; only COUNT takes *"
@@ -47,23 +49,40 @@ class AggregateCall:
         self._arguments.append(value.text)
         return value
 
-    def only(self) -> Value:
-        """The argument of a function that takes exactly one."""
+    def only(self) -> Argument:
         self.require_count(1)
         return self.value(0)
 
-    def values(self) -> list[Value]:
-        """All arguments of a function that takes at least one."""
+    def values(self) -> list[Argument]:
         return [self.value(index) for index in range(len(self.nodes))] or [self.only()]
 
+    def typed(self, argument: Argument) -> Argument:
+        if argument.type == NULL:
+            raise untyped(argument.at, f"{self.name} of NULL")
+        return argument
+
+    def is_number(self, index: int) -> bool:
+        return index < len(self.nodes) and isinstance(unwrapped(self.nodes[index]), Number)
+
     def count(self, index: int) -> int:
-        """An argument that says how many values to keep."""
         node = self.nodes[index]
         bare = unwrapped(node)
         if not isinstance(bare, Number) or not bare.text.isdecimal() or int(bare.text) < 1:
             message = "the number of values to keep must be an integer literal of at least 1"
             raise reject(Code.INVALID_ARGUMENT, node.at, message)
         return int(bare.text)
+
+    def flag(self, index: int, hint: str) -> bool:
+        node = unwrapped(self.nodes[index])
+        if not isinstance(node, Truth):
+            raise reject(Code.INVALID_ARGUMENT, node.at, f"argument {index + 1} of {self.name} must be a literal", hint)
+        return node.value
+
+    def wrong_type(self, argument: Argument, wanted: str, hint: str | None = "use CAST") -> Exception:
+        return wrong_type(self.name, Value(argument.text, argument.type, argument.at), wanted, hint)
+
+    def too_many(self, index: int, wanted: str) -> Exception:
+        return wrong_count(self.name, unwrapped(self.nodes[index]).at, wanted=wanted, given=len(self.nodes))
 
     def state(
         self,
@@ -75,22 +94,10 @@ class AggregateCall:
         most: int | None = None,
         nulls: bool = False,
         argument_type: SqlType | None = None,
-    ) -> Value:
-        """Add an aggregate to the plan, and return its result.
-
-        `kept` becomes `Aggregate.type`. `function` is this call's own unless it is given. An `argument` that is plain
-        text has the type `argument_type`, by default `kept`.
-        """
+    ) -> Result:
         if argument is not None:
             argument = sealed(argument, argument_type or kept, self._arguments, self.name)
         named = self._shared(Aggregate("", function or self.name.lower(), argument, kept.spark, most, nulls))
         value = column_value(named.name, result, self.at)
         self.results.append(value.text)
-        return value
-
-
-def require_typed(name: str, argument: Value) -> Value:
-    """The argument, unless it is a bare NULL."""
-    if argument.type == NULL:
-        raise untyped(argument.at, f"{name} of NULL")
-    return argument
+        return Result(value.text, result)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from pipelines.operators.aggregate.registry import AGGREGATES, aggregator_class
 from pipelines.plan import Aggregate, GroupKey
+from pipelines.plan.budget import spend
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import Expressions, RowExpressions
@@ -13,7 +14,6 @@ from pipelines.sql.expressions.trees import (
     sealed,
 )
 from pipelines.sql.functions.registry import Value, column_value
-from pipelines.sql.limits import spend
 from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Call, Column, Node, Null, Number, Paren, Text, Truth, walk
 from pipelines.sql.parser.tree import Item, Select
@@ -104,8 +104,8 @@ class ResultExpressions(Expressions):
             return self.rows.value(argument)
 
         call = AggregateCall(node, row_value, self._shared)
-        value = aggregator_class(node.function).plan(call)
-        return replace(value, text=sealed(value.text, value.type, call.results, node.function))
+        result = aggregator_class(node.function).plan(call)
+        return Value(sealed(result.text, result.type, call.results, node.function), result.type, node.at)
 
     def _shared(self, wanted: Aggregate) -> Aggregate:
         """The aggregate that is like this one apart from its name, made if there is none."""

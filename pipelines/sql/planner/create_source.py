@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from pipelines.formats.time_pattern import for_spark
 from pipelines.plan import Column, Source
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
@@ -24,7 +25,6 @@ from pipelines.sql.planner.properties import (
     read_window,
     text_property,
 )
-from pipelines.sql.time_pattern import for_spark
 from pipelines.sql.types import BYTES, CASE_HINT, STRING, SqlType, array_of, named_type, parse_type
 
 DEFAULT_KEY = "kafka"

@@ -9,8 +9,9 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, TypeVar
 
+from pipelines.plan.budget import STEP, spend
 from pipelines.sql.error import Refusal
-from pipelines.sql.limits import STEP, planning_budget, spend
+from pipelines.sql.limits import planning_budget
 from pipelines.sql.parser.nodes import TypeName
 from pipelines.sql.parser.tokens import read_statements
 from pipelines.sql.parser.types import read_type

@@ -12,15 +12,11 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.operators.aggregate.base import Aggregator, Rows, State, joined
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.functions.texts import NULL, Collection
 from pipelines.operators.aggregate.groups import Bools, Groups, Ints, filled, masked, valid
 from pipelines.plan import Aggregate
-from pipelines.sql.codes import Code
-from pipelines.sql.error import reject
-from pipelines.sql.functions.registry import Value, wrong_count
-from pipelines.sql.parser.nodes import Number, Truth, unwrapped
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import array_of
+from pipelines.plan.types import array_of
 
 _SEQUENCE_DIGITS = 32
 _HIGHEST = np.iinfo(np.int64).max
@@ -37,21 +33,13 @@ class Latest(Aggregator):
         self._sequenced = sequenced
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.values()[0])
-        options = [unwrapped(option) for option in call.nodes[1:]]
-        most, nulls = None, False
-        if options and isinstance(options[0], Number):
-            most, options = call.count(1), options[1:]
-        if options:
-            flag = options.pop(0)
-            if not isinstance(flag, Truth):
-                message = f"argument {len(call.nodes) - len(options)} of {call.name} must be a literal"
-                hint = "after the value come an optional count, then true or false"
-                raise reject(Code.INVALID_ARGUMENT, flag.at, message, hint)
-            nulls = not flag.value
-        if options:
-            raise wrong_count(call.name, options[0].at, wanted="at most 3", given=len(call.nodes))
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.values()[0])
+        most = call.count(1) if call.is_number(1) else None
+        flag = 1 if most is None else 2
+        nulls = flag < call.arity and not call.flag(flag, "after the value come an optional count, then true or false")
+        if call.arity > flag + 1:
+            raise call.too_many(flag + 1, "at most 3")
         if most is None:
             return call.state(argument.text, argument.type, argument.type, nulls=nulls)
         function = "latest_n" if cls._latest else "earliest_n"
@@ -120,7 +108,7 @@ class LatestN(Collection):
         self._skipped = _SEQUENCE_DIGITS if sequenced else 0
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         return Latest.plan(call)
 
     def for_merging(self) -> Aggregator:
@@ -154,7 +142,7 @@ class EarliestN(LatestN):
     """The first n values, oldest first."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         return Earliest.plan(call)
 
     def _trim(self, kept: list[str], most: int) -> None:

@@ -10,10 +10,9 @@ from typing import Any
 import pyarrow as pa
 
 from pipelines.operators.aggregate.base import Aggregator
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.functions.texts import Collection
-from pipelines.sql.functions.registry import Value, wrong_type
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BIGINT, STRING, array_of, map_of, parse_type
+from pipelines.plan.types import BIGINT, STRING, array_of, map_of, parse_type
 
 # As in ksqlDB, further distinct values are left out.
 HISTOGRAM_MAX = 1_000
@@ -23,11 +22,11 @@ class CollectSet(Collection):
     """The distinct values in order of first appearance, null included. A second argument limits their number."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.values()[0])
-        if len(call.nodes) != 2:
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.values()[0])
+        if call.arity != 2:
             call.require_count(1)
-        most = call.count(1) if len(call.nodes) == 2 else None
+        most = call.count(1) if call.arity == 2 else None
         return call.state(argument.text, argument.type, array_of(argument.type), most=most)
 
     def load(self, stored: Any) -> Any:
@@ -87,10 +86,10 @@ class CollectMap(Collection):
     """The entries of all maps; the last value of a key wins. The argument is a map of texts."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         if argument.type.kind != "map":
-            raise wrong_type(call.name, argument, "a map", None)
+            raise call.wrong_type(argument, "a map", None)
         value = "substring(to_json(struct(__v AS v)), 6, length(to_json(struct(__v AS v))) - 6)"
         texts = f"transform_values({argument.text}, (__k, __v) -> coalesce(nullif({value}, ''), 'null'))"
         return call.state(texts, argument.type, argument.type)
@@ -119,8 +118,8 @@ class Attr(Collection):
     retracts = True
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         return call.state(argument.text, argument.type, argument.type)
 
     @property
@@ -174,10 +173,10 @@ class Histogram(Attr):
     """How often each string occurs."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         if argument.type != STRING:
-            raise wrong_type(call.name, argument, "a string")
+            raise call.wrong_type(argument, "a string")
         return call.state(argument.text, STRING, map_of(STRING, BIGINT))
 
     @property

@@ -6,10 +6,9 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.operators.aggregate.base import Rows, State, Updating
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.groups import Groups, Ints, filled, flags
-from pipelines.sql.functions.registry import Value
-from pipelines.sql.planner.aggregate_call import AggregateCall
-from pipelines.sql.types import BIGINT
+from pipelines.plan.types import BIGINT
 
 
 class Count(Updating):
@@ -19,7 +18,7 @@ class Count(Updating):
     value_type = pa.bool_()
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         if call.takes_all_rows:
             return call.state(None, BIGINT, BIGINT, function="count_all")
         return call.state(call.only().text, BIGINT, BIGINT)

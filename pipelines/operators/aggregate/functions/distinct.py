@@ -14,12 +14,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.aggregate.base import Aggregator, Rows, State
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.functions.collections import CollectSet
 from pipelines.operators.aggregate.functions.texts import NULL, bare_texts
 from pipelines.operators.aggregate.groups import Ints, filled, flags
-from pipelines.sql.functions.registry import Value
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BIGINT
+from pipelines.plan.types import BIGINT
 
 
 class ListedDistinct(CollectSet):
@@ -28,8 +27,8 @@ class ListedDistinct(CollectSet):
     result_type = pa.int64()
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         return call.state(argument.text, argument.type, BIGINT)
 
     def put(self, kept: Any, text: str) -> None:

@@ -9,10 +9,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.aggregate.base import Aggregator, Rows, State
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.groups import Groups, filled, masked, valid
-from pipelines.sql.functions.registry import Value, wrong_type
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BOOLEAN, BYTES, STRING
+from pipelines.plan.types import BOOLEAN, BYTES, STRING
 
 
 class Max(Aggregator):
@@ -23,13 +22,13 @@ class Max(Aggregator):
     _ufunc: ClassVar[np.ufunc] = np.maximum
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         if argument.type == BOOLEAN or argument.type.is_nested:
-            raise wrong_type(call.name, argument, "a number, string, time or bytes")
+            raise call.wrong_type(argument, "a number, string, time or bytes")
         if argument.type == BYTES:
             # Hex digits sort as their bytes do.
-            return Value(f"unhex({call.state(f'hex({argument.text})', STRING, STRING).text})", BYTES, call.at)
+            return Result(f"unhex({call.state(f'hex({argument.text})', STRING, STRING).text})", BYTES)
         return call.state(argument.text, argument.type, argument.type)
 
     def add(self, state: State, rows: Rows) -> State:

@@ -6,13 +6,12 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.operators.aggregate.base import Rows, State, Updating, taken
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.functions.counts import merged_count, running_count
 from pipelines.operators.aggregate.functions.sums import Sum, running_sum, summed
 from pipelines.operators.aggregate.groups import Groups, filled, valid
 from pipelines.plan import Output
-from pipelines.sql.functions.registry import Value, wrong_type
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BIGINT, DOUBLE
+from pipelines.plan.types import BIGINT, DOUBLE
 
 
 class Variance(Updating):
@@ -24,10 +23,10 @@ class Variance(Updating):
     result_type = pa.float64()
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = require_typed(call.name, call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = call.typed(call.only())
         if not argument.type.is_number:
-            raise wrong_type(call.name, argument, "a number")
+            raise call.wrong_type(argument, "a number")
         return call.state(argument.text, BIGINT if argument.type.is_integer else DOUBLE, DOUBLE)
 
     @property
@@ -81,7 +80,7 @@ class Correlation(Sum):
     """Pearson's coefficient, from a count and five sums over the rows that have both numbers; NaN if it is undefined."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         call.require_count(2)
         x, y = (_number(call, index) for index in range(2))
         both = f"({x}) IS NOT NULL AND ({y}) IS NOT NULL"
@@ -92,11 +91,11 @@ class Correlation(Sum):
         )
         spread = f"({count} * {xx} - {x1} * {x1}) * ({count} * {yy} - {y1} * {y1})"
         found = f"({count} * {xy} - {x1} * {y1}) / sqrt({spread})"
-        return Value(f"CASE WHEN {count} > 1 AND {spread} > 0 THEN {found} ELSE DOUBLE('NaN') END", DOUBLE, call.at)
+        return Result(f"CASE WHEN {count} > 1 AND {spread} > 0 THEN {found} ELSE DOUBLE('NaN') END", DOUBLE)
 
 
 def _number(call: AggregateCall, index: int) -> str:
     value = call.value(index)
     if not value.type.is_number:
-        raise wrong_type(call.name, value, "a number")
+        raise call.wrong_type(value, "a number")
     return value.cast(DOUBLE)

@@ -9,21 +9,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.aggregate.base import Rows, State, Updating
+from pipelines.operators.aggregate.call import AggregateCall, Argument, Result
 from pipelines.operators.aggregate.exact import decimal_totals, from_unscaled, unscaled
 from pipelines.operators.aggregate.functions.counts import counted, merged_count, running_count
 from pipelines.operators.aggregate.groups import Groups, filled, masked, valid
-from pipelines.sql.functions.registry import Value, wrong_type
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BIGINT, DOUBLE, PRECISION_MAX, SCALE_MIN_KEPT, SqlType, decimal
+from pipelines.plan.types import BIGINT, DOUBLE, PRECISION_MAX, SCALE_MIN_KEPT, SqlType, decimal
 
 
 class Sum(Updating):
     """The state is null until there is a value, and the result is then 0."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = call.only()
-        type_ = _sum_type(call.name, argument)
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = _number(call)
+        type_ = _sum_type(argument.type)
         return call.state(argument.text, type_, type_)
 
     @property
@@ -54,8 +53,11 @@ class SumList(Sum):
     """SUM of the sums of arrays."""
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        total = listed_sum(call.only())
+    def plan(cls, call: AggregateCall) -> Result:
+        array = call.only()
+        if array.type.kind != "array" or not array.type.inner[0].is_number:
+            raise call.wrong_type(array, "an array of numbers")
+        total = listed_sum(array)
         return call.state(total.text, total.type, total.type, function="sum")
 
 
@@ -65,9 +67,8 @@ class Average(Updating):
     result_type = pa.float64()
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
-        argument = call.only()
-        _sum_type(call.name, argument)
+    def plan(cls, call: AggregateCall) -> Result:
+        argument = _number(call)
         text = argument.cast(DOUBLE) if argument.type.kind == "decimal" else argument.text
         return call.state(text, BIGINT if argument.type.is_integer else DOUBLE, DOUBLE)
 
@@ -110,16 +111,14 @@ def running_sum(before: pa.Array, rows: Rows) -> pa.Array:
     return from_unscaled(totals, ~known if rows.unseen is None else ~known | rows.unseen, before.type)
 
 
-def listed_sum(array: Value) -> Value:
+def listed_sum(array: Argument) -> Result:
     """The sum of an array's numbers, as SUM adds them. Nulls are skipped."""
-    if array.type.kind != "array" or not array.type.inner[0].is_number:
-        raise wrong_type("SUM_LIST", array, "an array of numbers")
-    type_ = _sum_type("SUM", Value(array.text, array.type.inner[0], array.at))
+    type_ = _sum_type(array.type.inner[0])
     known = f"filter({array.text}, __x -> __x IS NOT NULL)"
     if type_.kind == "decimal" and type_.precision == PRECISION_MAX:
-        return Value(_exact_sum(known, type_), type_, array.at)
+        return Result(_exact_sum(known, type_), type_)
     start, added = f"CAST(0 AS {type_.ddl.upper()})", f"CAST(__s + __x AS {type_.ddl.upper()})"
-    return Value(f"aggregate({known}, {start}, (__s, __x) -> {added})", type_, array.at)
+    return Result(f"aggregate({known}, {start}, (__s, __x) -> {added})", type_)
 
 
 def _signed(rows: Rows) -> pa.Array:
@@ -128,10 +127,14 @@ def _signed(rows: Rows) -> pa.Array:
     return pc.if_else(pa.array(rows.undone), pc.negate(rows.values), rows.values)
 
 
-def _sum_type(name: str, argument: Value) -> SqlType:
-    type_ = require_typed(name, argument).type
-    if not type_.is_number:
-        raise wrong_type(name, argument, "a number")
+def _number(call: AggregateCall) -> Argument:
+    argument = call.typed(call.only())
+    if not argument.type.is_number:
+        raise call.wrong_type(argument, "a number")
+    return argument
+
+
+def _sum_type(type_: SqlType) -> SqlType:
     if type_.kind == "decimal":
         return decimal(min(type_.precision + 10, PRECISION_MAX), type_.scale)
     return BIGINT if type_.is_integer else type_

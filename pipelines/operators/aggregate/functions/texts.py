@@ -20,7 +20,7 @@ from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.operators.aggregate.base import Rows, State, Updating
 from pipelines.operators.aggregate.groups import Groups
 from pipelines.plan import Output
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 
 NULL = "null"
 # Values travel as the object {"v":text}, and null as {}. Version 1 stores the rows of tables in that form.

@@ -10,10 +10,9 @@ from functools import cached_property
 from operator import itemgetter
 from typing import Any, ClassVar
 
+from pipelines.operators.aggregate.call import AggregateCall, Result
 from pipelines.operators.aggregate.functions.texts import NULL, Collection
-from pipelines.sql.functions.registry import Value, untyped, wrong_type
-from pipelines.sql.planner.aggregate_call import AggregateCall, require_typed
-from pipelines.sql.types import BYTES, STRING, SqlType, array_of, parse_type
+from pipelines.plan.types import BYTES, STRING, SqlType, array_of, parse_type
 
 _SORT_FIELD = "sort_col"
 
@@ -24,19 +23,18 @@ class TopK(Collection):
     _distinct: ClassVar[bool] = False
 
     @classmethod
-    def plan(cls, call: AggregateCall) -> Value:
+    def plan(cls, call: AggregateCall) -> Result:
         arguments = call.values()
-        first, others = require_typed(call.name, arguments[0]), arguments[1:-1]
+        first, others = call.typed(arguments[0]), arguments[1:-1]
         if len(arguments) < 2 or (others and cls._distinct):
             call.require_count(2)
         plain = first.type.is_number or first.type.is_time or first.type == STRING
         if not plain and (others or first.type != BYTES):
-            raise wrong_type(call.name, first, "numbers, times, strings or bytes")
+            raise call.wrong_type(first, "numbers, times, strings or bytes")
         text, type_ = first.text, first.type
         if others:
             for other in others:
-                if other.type.kind == "null":
-                    raise untyped(other.at)
+                call.typed(other)
             names, values = (_SORT_FIELD, *(f"col{number}" for number in range(len(others)))), (first, *others)
             pairs = ", ".join(f"'{field}', {value.text}" for field, value in zip(names, values, strict=True))
             text = f"CASE WHEN {first.text} IS NOT NULL THEN named_struct({pairs}) END"

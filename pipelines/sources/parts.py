@@ -71,3 +71,17 @@ class PartsInTurn:
     def records(self) -> Iterator[Records]:
         for part in self.parts:
             yield from part.records()
+
+
+@dataclass(frozen=True)
+class SourcePart:
+    """The batch's records of one partition of the stage's input number `input`."""
+
+    input: int
+    partition: int
+    part: Part
+
+    @property
+    def size(self) -> int:
+        """About how many records there are."""
+        return self.part.size

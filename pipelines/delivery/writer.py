@@ -1,0 +1,27 @@
+"""The sink that a script asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Writer:
+    """What the script said on `writeStream`. Option names are in lower case; their values may be secrets.
+
+    format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
+    trigger: the keyword arguments of `trigger`.
+    table: the argument of `toTable`.
+    """
+
+    format: str
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    output_mode: str = "append"
+    query_name: str | None = None
+    partition_by: tuple[str, ...] = ()
+    cluster_by: tuple[str, ...] = ()
+    trigger: Mapping[str, Any] = field(default_factory=dict)
+    function: Any = None
+    table: str | None = None

@@ -1,0 +1,67 @@
+"""A work budget that bounds the planner's time and memory, whichever construct makes a plan grow.
+
+It counts work, not seconds, so a statement gets the same answer on every machine. Code that loops or recurses over
+generated text or over types must call `spend`, or be `metered`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import wraps
+from typing import ParamSpec
+
+# The unit of work is one generated character. Visiting a node of a tree costs a step.
+STEP = 80
+WORK_MAX = 40_000_000
+
+_Arguments = ParamSpec("_Arguments")
+
+
+@dataclass
+class _Budget:
+    exhausted: Callable[[int], Exception]
+    left: int = WORK_MAX
+    # The offset that the planner is working on.
+    at: int = 0
+
+
+_budget: ContextVar[_Budget | None] = ContextVar("planning_budget", default=None)
+
+
+@contextmanager
+def work_budget(exhausted: Callable[[int], Exception]) -> Iterator[None]:
+    """Count the work of the block against `WORK_MAX`. A block within another shares the outer one's budget.
+
+    `exhausted` makes the error to raise, given the offset of the text that used up the budget.
+    """
+    token = _budget.set(_budget.get() or _Budget(exhausted))
+    try:
+        yield
+    finally:
+        _budget.reset(token)
+
+
+def spend(work: int, at: int | None = None) -> None:
+    """Charge work for the text at offset `at`, by default the last one given. Free outside `work_budget`."""
+    budget = _budget.get()
+    if budget is None:
+        return
+    budget.left -= work
+    budget.at = budget.at if at is None else at
+    if budget.left < 0:
+        raise budget.exhausted(budget.at)
+
+
+def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
+    """Charge every call of a function for the text that it returns."""
+
+    @wraps(generate)
+    def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:
+        text = generate(*arguments, **keywords)
+        spend(len(text) + STEP // 4)
+        return text
+
+    return charged

@@ -1,0 +1,4 @@
+"""The names of the system columns that plans refer to."""
+
+ROWTIME = "ROWTIME"
+WINDOW_BOUNDS = ("WINDOWSTART", "WINDOWEND")

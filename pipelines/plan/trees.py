@@ -1,0 +1,20 @@
+"""The tree of any expression of a plan, whether it was stored as a tree or as Spark SQL."""
+
+from __future__ import annotations
+
+from pipelines.plan.expressions import Expression, Node
+
+
+def tree_of(expression: str) -> Node:
+    """The tree of a plan's expression. Plain Spark SQL, as in a version 1 plan, is translated."""
+    if isinstance(expression, Expression):
+        return expression.tree
+    # Loads sqlglot, which newer plans do not need.
+    from pipelines.plan.version1 import translated
+
+    return translated(expression)
+
+
+def columns_of(expression: str) -> frozenset[str]:
+    """The names of the columns that a plan's expression reads."""
+    return tree_of(expression).columns
