@@ -21,7 +21,7 @@ def register(app: typer.Typer) -> None:
         epilog="[bold]rollforward stop flights && rollforward reset flights --to earliest --dry-run[/]\n\n"
         "[bold]rollforward reset flights --at 2026-03-01T00:00:00[/]\n\n"
         "[bold]rollforward reset flights --query route_days --offset 0=1200 --offset 1=1180[/]\n\n"
-        "Each query is reset atomically. If the command is interrupted, run it again."
+        "Each stage of a query is reset atomically. If the command is interrupted, run it again."
     )(reset)
 
 
@@ -45,7 +45,11 @@ def reset(
     ] = None,
     offset: Annotated[
         list[str] | None,
-        typer.Option("--offset", metavar="PARTITION=OFFSET", help="Start one partition at this offset. Repeatable."),
+        typer.Option(
+            "--offset",
+            metavar="PARTITION=OFFSET",
+            help="Start one partition at this offset; 1:3 is partition 3 of a query's second source. Repeatable.",
+        ),
     ] = None,
     query: Annotated[str | None, typer.Option("--query", help="Reset only this query.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the starting offsets and change nothing.")] = False,
@@ -54,7 +58,7 @@ def reset(
 ) -> None:
     """Delete a stopped pipeline's state and choose where its input starts again.
 
-    Every deleted key gets a tombstone in the result topic, so no stale result remains.
+    Every key of a SQL aggregation gets a tombstone in the result topic. A script's earlier results stay in its sink.
     """
     from ops.reset import reset_all
 

@@ -3,7 +3,7 @@
     p0  ────────────────────────────┤··········     before T, of each partition    taken
     p1   ─   ─    ─   ─   ─   ─   ─ ┤  ·   ·        from T on                      left to the batches behind
 
-A batch takes its records in the order of `aggregate/ordered.py`, but only its own. Had it a part of each backlog, and did one
+A batch takes its records in the order of `aggregate/order.py`, but only its own. Had it a part of each backlog, and did one
 partition's part reach further in time, its newest records would close windows that the next batches still have records
 for. So it ends at one time in all partitions. Where brokers find the first record of a time or later, the largest time so
 far in the partition has come to it: batch after batch is the order that one batch of the whole backlog would have. A task
