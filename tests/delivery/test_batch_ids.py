@@ -46,6 +46,7 @@ def test_an_identity_and_a_batch_id_never_name_other_rows(settings, unique, monk
             script = {"file": "job.py", "code": "0" * 64, "packages": [], "queries": [query]}
             execute(deploy_job(unique, Job(script, (first, last))), world.settings)
             runners = [ProgramRunner(first, program), DeliveryRunner(last, sink)]
+            runners[1].is_local = True
             world.stages = list(zip(deployed_queries(registry.pipeline(unique)), runners, strict=True))
 
         def release_stores():
