@@ -14,7 +14,7 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import PLACES, bounds_of
 from pipelines.operators.aggregate.aggregation import python_values
 from pipelines.plan import Column, Output, Query, Source
-from pipelines.plan.expressions import columns_of
+from pipelines.plan.trees import columns_of
 from pipelines.reads.expressions import Computed, Spark
 from pipelines.reads.store_reader import Row
 from pipelines.reads.stored_table import StoredTable

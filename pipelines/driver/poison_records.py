@@ -229,8 +229,3 @@ def _halves(ranges: tuple[Range, ...]) -> list[tuple[Range, ...]]:
 
 def _between(whole: Range, start: int, end: int) -> Range:
     return replace(whole, start=start, end=end)
-
-
-def by_place(refused: tuple[Refused, ...]) -> dict[tuple[int, int], str]:
-    """Reasons by partition and offset, as the decoder takes them."""
-    return {(r.partition, r.offset): r.reason for r in refused}

@@ -6,21 +6,20 @@ the committed position; otherwise the reader is told to recover first.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.deploy import DeployedQuery, sql_queries
-from pipelines.formats.registry import result_key_codec
+from pipelines.formats.result_keys import decode_key as decode_key
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.plan import Aggregate, Query
 from pipelines.reads.keys import Key, same_key, stored_keys
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
-from pipelines.sql.names import WINDOW_BOUNDS
 from statestore.columnar.murmur3 import task_of
 from statestore.config import RocksConfig, StoreSpec, TaskSpec
 from statestore.errors import InvalidInput, Unavailable
@@ -35,7 +34,7 @@ from statestore.server.client import StoreClient, require_answer
 from statestore.server.service import entry_batches
 from statestore.server.transport import is_remote, may_listen
 from statestore.store import Isolation
-from statestore.windows import MAX_TIME_MS, window_end
+from statestore.windows import MAX_TIME_MS
 
 
 @dataclass(frozen=True)
@@ -74,23 +73,6 @@ def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tupl
     )
     problem = "store name is ambiguous" if found else "store does not exist"
     raise InvalidInput(problem, store=store, stores=known or "none", hint="use one of the listed names")
-
-
-_EMPTY: Mapping[str, str | bytes] = {"string": "", "bytes": b""}
-
-
-def decode_key(query: Query, raw: bytes) -> dict[str, Any]:
-    """The group keys of a stored key's bytes, and the bounds of its window."""
-    if query.window is not None:
-        raw, start_ms, _ = window.unpack(raw)
-        bounds = zip(WINDOW_BOUNDS, (start_ms, window_end(start_ms, query.window.size_ms)), strict=True)
-        return decode_key(replace(query, window=None), raw) | dict(bounds)
-    values = result_key_codec(query).read_stored(raw)
-    # No group is of null: where DELIMITED has the same for null and an empty value, it is that.
-    return {
-        column.name: _EMPTY.get(column.type) if value is None else value
-        for column, value in zip(query.group_by, values, strict=True)
-    }
 
 
 class StoredEntries:

@@ -13,7 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipelines.console.pull import Pull, plan_pull
-from pipelines.reads.store_reader import Row, decode_key
+from pipelines.formats.result_keys import decode_key
+from pipelines.reads.store_reader import Row
 from pipelines.sql import SqlError, parse_statement
 from pipelines.sql.error import Refusal, locate
 from pipelines.sql.parser.tree import CreateAs, CreateSource, Query
