@@ -16,13 +16,13 @@ from pyspark.sql import SparkSession
 from infra.stack import Stack
 from ops.environment import script_jars, with_spark
 from ops.warm_up import warm_up
-from pipelines.scripts.session import start_script_session
 from pipelines.settings import Settings
 from pipelines.spark.jvm import JAVA_OPTIONS
 from pipelines.spark.session import start_session
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer
+from tests.support.script_session import start_script_session
 from tests.support.small_disk import FileSizeLimit, SmallDisk
 
 # How long one example takes says nothing on a machine that does other work as well. Every run tries the same examples.

@@ -15,14 +15,6 @@ from pipelines.spark import jvm
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.scripts.worker_daemon"}
 
 
-def start_script_session(
-    settings: Settings, app: str, work: Path, jars: Iterable[Path], options: Mapping[str, str] | None = None
-) -> SparkSession:
-    """A session with Spark's defaults, these jars and the script's `options`."""
-    conf = script_conf(settings, work, jars, options or {}).setAppName(app)
-    return SparkSession.builder.config(conf=conf).getOrCreate()
-
-
 def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], options: Mapping[str, str]) -> SparkConf:
     """The configuration of a script's context. Launches the JVM if there is none, and puts the jars on its class path."""
     SparkContext._ensure_initialized(conf=jvm.spark_conf(settings, work, SCRIPT_OPTIONS))

@@ -1,10 +1,10 @@
 import pytest
 
 from ops.environment import script_jars
-from pipelines.scripts.session import start_script_session
 from statestore import failpoints
 from tests.support.chains import Killed
 from tests.support.databases import MARIADB_DRIVER, POSTGRES_DRIVER, MariaDb, Postgres
+from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA, DELTA_OPTIONS
 
 

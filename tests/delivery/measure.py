@@ -11,9 +11,9 @@ from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import identity_of
 from pipelines.scripts.query import Writer
-from pipelines.scripts.session import start_script_session
 from pipelines.settings import Settings
 from tests.support.databases import POSTGRES_DRIVER, Postgres
+from tests.support.script_session import start_script_session
 from tests.support.sinks import NUMBERS, delivery
 
 ROWS, WARM_UP, ROUNDS = 100_000, 2, 5

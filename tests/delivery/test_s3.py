@@ -12,7 +12,7 @@ from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writer import Writer
-from pipelines.scripts.session import start_script_session
+from tests.support.script_session import start_script_session
 from tests.support.sinks import NUMBERS, delivery, numbers
 
 pytestmark = pytest.mark.full
