@@ -14,7 +14,7 @@ from ops.table_routes import registry_of
 from pipelines.formats.json.row_writer import dump
 from pipelines.settings import Settings
 from pipelines.sql import parse_statement
-from statestore.errors import InvalidInput, RollforwardError
+from statestore.errors import RollforwardError
 from statestore.store import Isolation
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def query_routes(settings: Settings) -> APIRouter:
         return StreamingResponse(_lines(result), media_type="application/x-ndjson")
 
     @routes.get("/pipelines/{name}/tables/{table}/row", summary="Look up a key in a table's store")
-    def look_up(
+    def row(
         name: str,
         table: str,
         request: Request,
@@ -57,24 +57,10 @@ def query_routes(settings: Settings) -> APIRouter:
         isolation: Isolation = Isolation.READ_COMMITTED,
     ) -> Response:
         """A list of the key's rows: none or one, or one for each window."""
-        from pipelines.deploy import sql_queries
-        from pipelines.reads.keys import typed_key
-        from pipelines.reads.store_reader import StoreReader
-        from pipelines.reads.stored_table import with_computed
+        from pipelines.console.look_up import look_up
 
         registry = registry_of(request, settings)
-        stores = {each.query.name: each for each in sql_queries(registry.pipeline(name)) if not each.query.stateless}
-        if table.lower() not in stores:
-            hint = "read other tables with a SELECT at POST /query"
-            raise InvalidInput("pipeline has no such store", table=table, stores=", ".join(stores) or "none", hint=hint)
-        deployed = stores[table.lower()]
-        plan = deployed.query
-        entries = StoreReader(deployed, settings, registry).find(typed_key(plan, key), isolation)
-        rows = [
-            row.key | {each.name: row.value[each.name] for each in plan.outputs}
-            for row in with_computed(plan, entries, _spark)
-            if row.passes_having is not False
-        ]
+        rows = look_up(name, table, key, isolation, settings=settings, registry=registry, spark=_spark)
         return Response(dump(rows), media_type="application/json")
 
     return routes

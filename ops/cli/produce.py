@@ -15,7 +15,11 @@ from ops.cli.output import answer, counted, note, progress, say
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from pipelines.plan import Source
     from pipelines.settings import Settings
+    from pipelines.sql.types import SqlType
+
+_CONVERT = "load another topic, and convert it with INSERT INTO ... SELECT"
 
 
 class FileFormat(StrEnum):
@@ -68,7 +72,9 @@ def produce(
     if not TOPIC_NAME.fullmatch(topic):
         raise typer.BadParameter("a topic's name has only letters, digits, '.', '_' and '-'; it comes before FILE")
     data = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
-    read = read_file(data, Options(form, encoding, delimiter, decimal, skip_lines, text or ()))
+    readers = [] if print_stream else _readers(topic, settings_of_here())
+    texts = frozenset(each.name.upper() for source in readers for each in source.columns if each.type == "string")
+    read = read_file(data, Options(form, encoding, delimiter, decimal, skip_lines, text or (), texts))
     for notice in read.notices:
         note(notice)
     if print_stream:
@@ -79,10 +85,9 @@ def produce(
             say(statement)
         return
     settings = settings_of_here()
-    _require_loadable(topic, settings)
     with progress(f"Loading {file.name}") as tell:
         tell("encoding", counted(read.count, "row"))
-        records = records_of(read, key)
+        records = records_of(read, *_key(readers, key))
         created = load(
             records, topic, settings, partitions=partitions, sent=lambda n: tell("sent", f"{n:,} of {read.count:,}")
         )
@@ -92,8 +97,25 @@ def produce(
         say(f"Loaded {counted(read.count, 'record')} into {'new ' * created}topic {topic}.")
 
 
-def _require_loadable(topic: str, settings: Settings) -> None:
-    """Reject a topic that Rollforward writes, or that a stream or table reads in another format."""
+def _key(readers: list[Source], given: str | None) -> tuple[str | None, SqlType | None]:
+    """The key column and its type, as the topic's streams and tables declare them."""
+    from pipelines.sql.types import parse_type
+
+    keyed = [source for source in readers if any(each.key for each in source.columns)]
+    keys = [each for source in keyed for each in source.columns if each.key]
+    if not keys:
+        return given, None
+    if any(source.key_format != "kafka" or source.window_type for source in keyed) or len({k.type for k in keys}) > 1:
+        raise InvalidInput(
+            "topic's key is not declared as one column in the KAFKA format",
+            declared_by=", ".join(source.name for source in keyed),
+            hint=_CONVERT,
+        )
+    return given or keys[0].name, parse_type(keys[0].type)
+
+
+def _readers(topic: str, settings: Settings) -> list[Source]:
+    """How the topic is declared. Rejects one that Rollforward writes, or that is read in another format."""
     from pipelines.console.catalog import WholeCatalogue
     from pipelines.metastore.projection import Snapshot
     from pipelines.metastore.validate import require_writable
@@ -110,5 +132,6 @@ def _require_loadable(topic: str, settings: Settings) -> None:
             "topic is declared with another format than JSON",
             topic=topic,
             declared_by=readers[0].name,
-            hint="load another topic, and convert it with INSERT INTO ... SELECT",
+            hint=_CONVERT,
         )
+    return [each.source for each in readers]

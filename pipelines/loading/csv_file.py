@@ -35,6 +35,9 @@ def read_csv(text: str, delimiter: str | None, skip_lines: int) -> tuple[pa.Tabl
         raise InvalidInput("file has no header line")
     delimiter = delimiter or _delimiter(text)
     _require_closed_quotes(text, delimiter)
+    first = _sample(text, delimiter)[0]
+    if len(first) > 1 and all(name.startswith(" ") for name in first[1:]):
+        text = _without_padding(text, delimiter)
     header = [name.strip() for name in _sample(text, delimiter)[0]]
     cells = _cells(text, delimiter, len(header)).slice(1)
     columns = [pc.if_else(pc.equal(pc.utf8_trim_whitespace(each), ""), None, each) for each in cells.columns]
@@ -90,6 +93,13 @@ def _require_closed_quotes(text: str, delimiter: str) -> None:
     except csv.Error:
         hint = 'end the field with a quote, and write a quote inside it as ""'
         raise InvalidInput("a quoted field is not closed properly", line=line + 1, hint=hint) from None
+
+
+def _without_padding(text: str, delimiter: str) -> str:
+    """The text without the spaces that follow each delimiter. Arrow has no option for that."""
+    rows, bare = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True), io.StringIO()
+    csv.writer(bare, delimiter=delimiter).writerows(rows)
+    return bare.getvalue()
 
 
 def _cells(text: str, delimiter: str, width: int) -> pa.Table:

@@ -19,7 +19,8 @@ _NUMBERS = {
     mark: rf"-?(?:(?:0|[1-9]\d*|[1-9]\d{{0,2}}(?:{group}\d{{3}})+)(?:[{mark}]\d+)?|[{mark}]\d+)(?:[eE][+-]?\d{{1,2}})?"
     for mark, group in _GROUPING.items()
 }
-_MISSING = ("NA", "N/A", "#N/A", "NULL", "null", "None", "NaN", "nan", "\\N")
+_MISSING = ("NA", "N/A", "#N/A", "NULL", "NONE", "NAN", "\\N")
+_TOTAL = re.compile(r"(?:grand )?(?:totals?|sum):?", re.IGNORECASE)
 _DATE = r"\d{4}-\d\d-\d\d"
 _TIMES = {"date": _DATE, "timestamp": rf"{_DATE}[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?"}
 _DOUBLE_DIGITS, _DECIMAL_DIGITS = 15, 38
@@ -47,12 +48,15 @@ def typed_columns(
             columns[name], times[name] = each, kind
         elif notice := _why_text(each):
             notices.append(f"column {name} is loaded as text: {notice}")
+    first = next((each for each in cells.columns if len(each) and each[-1].is_valid), None)
+    if first is not None and _TOTAL.fullmatch(first[-1].as_py().strip()):
+        notices.append(f"the last row starts with {first[-1].as_py()!r} and is loaded like the others")
     return pa.table(columns), times, notices
 
 
 def _present(cells: pa.StringArray) -> pa.StringArray:
     bare = pc.utf8_trim_whitespace(cells)
-    return pc.if_else(pc.is_in(bare, pa.array(_MISSING)), None, bare)
+    return pc.if_else(pc.is_in(pc.ascii_upper(bare), pa.array(_MISSING)), None, bare)
 
 
 def _matches(values: pa.StringArray, form: str) -> pa.BooleanArray:

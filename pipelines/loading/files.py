@@ -37,7 +37,10 @@ _CHUNK_ROWS = 10_000
 
 @dataclass(frozen=True)
 class Options:
-    """What the user said about the file. What is None is detected."""
+    """What the user said about the file. What is None is detected.
+
+    `texts` must be columns of the file. `declared_texts` are names in upper case, which it need not have.
+    """
 
     format: str | None = None
     encoding: str | None = None
@@ -45,6 +48,7 @@ class Options:
     decimal: str | None = None
     skip_lines: int = 0
     texts: Sequence[str] = ()
+    declared_texts: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -73,6 +77,7 @@ def read_file(data: bytes, options: Options) -> DataFile:
     cells, delimiter = read_csv(text, options.delimiter, options.skip_lines)
     _require_distinct(cells.column_names)
     texts = [column_named(name, cells.column_names) for name in options.texts]
+    texts += [name for name in cells.column_names if name.upper() in options.declared_texts]
     return _of_table(CSV, *typed_columns(cells, delimiter, options.decimal, texts))
 
 

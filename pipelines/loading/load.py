@@ -25,15 +25,21 @@ _REPORT_ROWS = 50_000
 _TRANSACTION_MS_MAX = 900_000
 
 
-def records_of(file: DataFile, key: str | None) -> Records:
-    """Keys in the KAFKA format and values in JSON. Raises `InvalidInput`."""
+def records_of(file: DataFile, key: str | None, declared: SqlType | None = None) -> Records:
+    """Keys in the KAFKA format and values in JSON. `declared` is the type that keys are read as. Raises `InvalidInput`."""
     if key is None:
         return [(None, value) for _, value in file.rows()]
-    name, kind = _key_column(file, key)
-    return [
-        (None if row.get(name) is None else kafka_format.encode(fitted(row[name], kind), kind.kind), value)
-        for row, value in file.rows()
-    ]
+    kind = declared or _key_column(file, key)[1]
+    records: Records = []
+    for row, value in file.rows():
+        given = next((each for name, each in row.items() if name.upper() == key.upper()), None)
+        try:
+            records.append((None if given is None else kafka_format.encode(fitted(given, kind), kind.kind), value))
+        except (ValueError, ArithmeticError) as error:
+            raise InvalidInput(f"a key is not a {kind.sql}", column=key, row=len(records) + 1, reason=error) from None
+    if records and all(each is None for each, _ in records):
+        raise InvalidInput("no row has a value in the key column", column=key, hint="add the column to the file")
+    return records
 
 
 def _key_column(file: DataFile, key: str) -> tuple[str, SqlType]:

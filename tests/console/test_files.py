@@ -37,6 +37,7 @@ def rows_of(data, **options):
         (PLAIN.replace("\n", "\r\n").replace("\r\nLtd", "\nLtd"), {}),
         (PLAIN.replace(",", "\t").rstrip(), {}),
         (EUROPEAN, {}),
+        (PLAIN.replace(",", ", ").replace("NA", "n/a"), {}),
         (f"sep=;\r\n{EUROPEAN};;;;;\n\n", {}),
         (PLAIN.replace("\n", ",\n").replace(",\nLtd", "\nLtd"), {}),
         (f"Orders\n\n{PLAIN}", {"skip_lines": 1}),

@@ -39,3 +39,12 @@ def test_a_record_that_kafka_rejects_leaves_none_of_the_file(desk, tmp_path):
     assert "aborted" in desk.cli("produce", "@", file, "--key", "k", code=1)
     desk.result("CREATE STREAM @ (n INT) WITH (kafka_topic='@', value_format='json');")
     assert [] == desk.rows("SELECT * FROM @;")
+
+
+def test_a_declared_stream_decides_the_key_and_what_stays_text(desk, tmp_path):
+    with_ = "WITH (kafka_topic='@', value_format='json', partitions=1)"
+    desk.result(f"CREATE STREAM @ (id STRING KEY, version STRING) {with_};")
+    file = tmp_path / "rows.csv"
+    file.write_text("id,version\n7,1.10\n")
+    desk.cli("produce", "@", file)
+    assert [("7", "1.10")] == desk.rows("SELECT * FROM @;")

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 COMMAND_TIMEOUT_S = 600
 RESULT_TIMEOUT_S = 180
 # These only read results, which appear some time after their input. They are polled; everything else runs once.
-READS = ("rollforward query ", "python read.py ", 'rollforward sql -e "SELECT ')
+READS = ("rollforward query ", "rollforward dead-letters ", 'rollforward sql -e "SELECT ')
 
 
 @dataclass
@@ -97,7 +97,7 @@ def test_output_must_match_except_for_spacing_and_dots():
 @pytest.mark.timeout(1200)
 def test_the_tutorial_runs_as_written(shell):
     steps = steps_of((ROOT / "docs" / "tutorial.md").read_text())
-    assert {"send.py", "sales.sql", "read.py"} == {step.file for step in steps if step.file}
+    assert {"orders.csv", "sales.sql"} == {step.file for step in steps if step.file}
     follow(steps, shell)
 
 
