@@ -13,10 +13,11 @@ from pathlib import Path
 from pipelines import names
 from pipelines.formats.registry import register_result_schemas
 from pipelines.plan import Query
+from pipelines.plan.flow import result_query
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
 from pipelines.registry import PipelineDefinition
-from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings
+from pipelines.resolve import MAX_BYTES, record_size, resolved, result_settings, started
 from pipelines.settings import Settings
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
@@ -203,9 +204,11 @@ class KafkaWorld:
         changelog = names.changelog_topic(pipeline, stage.name)
         batches = names.batches_topic(pipeline, stage.name)
         self._require_unused([changelog, batches], pipeline)
+        if (result := result_query(stage)) is not None:
+            register_result_schemas(result)
         if isinstance(stage.definition, Query):
-            register_result_schemas(stage.definition)
             stage = stage_of(resolved(stage.definition, self._admin))
+        stage = started(stage, self._admin)
         if (sink := sink_plan(stage)) is not None and sink.is_table:
             self._keep_tombstones(sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
@@ -217,9 +220,9 @@ class KafkaWorld:
             # One partition a task, and one for the driver.
             batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
-        if isinstance(stage.definition, Query) and stage.definition.output_replicas is not None:
+        if result is not None and result.output_replicas is not None:
             output = {stage.output.topic: wanted[stage.output.topic]}
-            self._admin.create_all(output, replication=stage.definition.output_replicas)
+            self._admin.create_all(output, replication=result.output_replicas)
         made = self._admin.create_all(wanted, replication=self._replication)
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline made it, whose records are smaller.
@@ -246,6 +249,8 @@ class KafkaWorld:
             return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(most)})}
         if not output.topic or self._admin.describe([output.topic]):
             return {}
+        if (result := result_query(stage)) is not None:
+            return {output.topic: (output.partitions or stage.tasks, {**result_settings(result, self._admin), **size})}
         return {output.topic: (output.partitions or stage.tasks, {**output_settings(output), **size})}
 
     def _holds_records(self, name: str) -> bool:

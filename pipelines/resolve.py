@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pipelines.plan import Query
+from pipelines.plan import Query, same_plan
+from pipelines.plan.flow import flow_of
+from pipelines.plan.stage import Stage
 from statestore.errors import InvalidConfig
 from statestore.log.changelog_topic import EVENT_TIMES
 
@@ -47,6 +49,31 @@ def resolved_as(query: Query, deployed: Query) -> Query:
         return query
     partitions = query.output_partitions or deployed.output_partitions
     return replace(query, tasks=query.tasks or deployed.tasks, output_partitions=partitions)
+
+
+def is_deployed_as(plan: Query | Stage, deployed: Stage) -> bool:
+    """Whether a newly planned query or stage is the deployed one."""
+    if isinstance(plan, Query):
+        old = deployed.definition
+        return isinstance(old, Query) and same_plan(resolved_as(plan, old), old)
+    inputs = tuple(replace(each, start={}) for each in deployed.inputs)
+    return plan.fingerprint == replace(deployed, inputs=inputs).fingerprint
+
+
+def started(stage: Stage, admin: Admin) -> Stage:
+    """The stage with the offsets at which a flow `from_latest` starts its streams. Tables are read from the beginning."""
+    flow = flow_of(stage)
+    if flow is None or stage.upstream or not flow.query.from_latest:
+        return stage
+    tables = {read.source.topic for read in flow.reads if read.identity}
+    inputs = []
+    for each in stage.inputs:
+        if each.topic in tables or each.start:
+            inputs.append(each)
+            continue
+        ends = admin.stable_ends(each.topic, partitions=admin.describe([each.topic])[each.topic].partitions)
+        inputs.append(replace(each, start={str(partition): end for partition, end in ends.items()}))
+    return replace(stage, inputs=tuple(inputs))
 
 
 def result_settings(query: Query, admin: Admin) -> dict[str, str]:

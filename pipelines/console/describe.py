@@ -59,7 +59,13 @@ def _relations(catalogue: SnapshotCatalogue, kind: str, *, extended: bool) -> Re
 
 def _queries(catalogue: SnapshotCatalogue, desired: dict[str, str]) -> Result:
     rows = [
-        (query_id, desired[pipeline], query.source.topic, query.output_topic, query.sql)
+        (
+            query_id,
+            desired[pipeline],
+            ", ".join(dict.fromkeys(each.topic for each in catalogue.sources(pipeline, query))),
+            query.output_topic,
+            query.sql,
+        )
         for query_id, pipeline, query in catalogue.queries()
     ]
     return Result(columns=("query", "desired", "reads", "writes", "statement"), rows=rows)

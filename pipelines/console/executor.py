@@ -24,6 +24,7 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
+from pipelines.plan.flow import Flow, flow_of
 from pipelines.plan.sink import SQL_SINK
 from pipelines.registry import RUNNING, STOPPED, Registry
 from pipelines.settings import Settings
@@ -236,30 +237,34 @@ class MetastoreExecutor:
         )
 
     def _explain(self, statement: t.Explain, catalogue: SnapshotCatalogue) -> Result:
-        from pipelines.console.explain import explain_rows, spark_plan
+        from pipelines.console.explain import explain_flow, explain_rows, spark_plan
 
         if statement.statement is None:
             deployed = self._query(statement.query or "")
-            query, pipeline = deployed.query, deployed.pipeline
+            query, pipeline = flow_of(deployed.stage) or deployed.query, deployed.pipeline
         else:
             query, pipeline = self._planned(statement.statement, catalogue)
+        if isinstance(query, Flow):
+            return Result(columns=("property", "value"), rows=explain_flow(query, pipeline))
         text = spark_plan(query, self._spark())
         return Result(columns=("property", "value"), rows=[*explain_rows(query, pipeline), ("spark plan", text)])
 
-    def _planned(self, statement: t.Statement, catalogue: SnapshotCatalogue) -> tuple[Plan, str]:
+    def _planned(self, statement: t.Statement, catalogue: SnapshotCatalogue) -> tuple[Plan | Flow, str]:
         """The plan of a statement that was not executed, and the pipeline that it would be."""
         tasks = self._settings.tasks
         statement = with_types(statement, catalogue.types())
         match statement:
             case t.CreateAs():
                 planned = plan_create(statement, catalogue, topic=statement.name.text, tasks=tasks)
-                return planned.query, query_pipeline(statement)
+                return planned.flow or planned.query, query_pipeline(statement)
             case t.InsertSelect():
-                return plan_insert(statement, catalogue, name="insertquery").query, "insertquery"
+                planned = plan_insert(statement, catalogue, name="insertquery", tasks=tasks)
+                return planned.flow or planned.query, "insertquery"
             case t.Query(select=select) if select.emit is not None:
                 kind = t.TABLE if select.group_by is not None else t.STREAM
                 named = t.CreateAs(kind, Name("EXPLAINED", "explained", select.at), None, select)
-                return plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks).query, query_pipeline(named)
+                planned = plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks)
+                return planned.flow or planned.query, query_pipeline(named)
         raise reject(
             Code.STATEMENT_NOT_ALLOWED,
             statement.at,

@@ -5,9 +5,11 @@ from __future__ import annotations
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines import names
+from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
 from pipelines.engine.sql.program import described
 from pipelines.plan import Query
+from pipelines.plan.flow import STREAM_STREAM, Flow, Join, Rank, References, Stateful, stages_of
 from pipelines.plan.stage import stage_of
 
 
@@ -33,6 +35,43 @@ def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
         rows.append(("late records", "dead letters" if query.on_late == "dead-letter" else "dropped"))
     steps = described(stage_of(query)).steps
     return [*rows, *((f"step {number}: {name}", how) for number, (name, how) in enumerate(steps, 1))]
+
+
+def explain_flow(flow: Flow, pipeline: str) -> list[tuple[str, str]]:
+    """Facts of a flow's plan, and of each stage."""
+    query = flow.query
+    rows = [("query", query.name)]
+    rows += [("reads", f"topic {read.source.topic} as {read.source.name}") for read in flow.reads]
+    rows += [
+        ("writes", f"topic {query.output_topic}"),
+        ("key", ", ".join(f"{key.name} {key.type}" for key in query.group_by) or "none"),
+        ("tasks", f"{query.tasks} in each stage"),
+        ("dead letters", names.dead_letter_topic(pipeline)),
+    ]
+    nodes = flow.stateful
+    for number, stage in enumerate(stages_of(flow, pipeline)):
+        name, reasons = f"stage {stage.name}", [each.label for each in program_of(stage).spark_segments]
+        rows.append((name, _operation(nodes[number]) if nodes else "filter and select"))
+        rows.append((f"{name}: expressions", "; ".join(dict.fromkeys(reasons)) or "Arrow"))
+        if stage.stores:
+            rows.append((f"{name}: stores", ", ".join(store.name for store in stage.stores)))
+    return rows
+
+
+def _operation(node: Stateful) -> str:
+    if isinstance(node, References):
+        return "remember each left row's foreign key"
+    keys = [", ".join(each.expression for each in side.key or ()) for side in node.inputs]
+    if isinstance(node, Join):
+        kind = ("inner", "left", "right", "full")[node.keeps_left + 2 * node.keeps_right]
+        within = f", {node.before_ms} ms before to {node.after_ms} ms after, grace {node.grace_ms} ms"
+        return f"{kind} {node.kind} join on {' = '.join(filter(None, keys))}" + within * (node.kind == STREAM_STREAM)
+    ttl = "" if node.ttl_ms is None else f", TTL {node.ttl_ms} ms"
+    if isinstance(node, Rank):
+        return f"first {node.most} of each {keys[0] or 'input'}{ttl}"
+    window = node.window
+    windows = "" if window is None else f", {window.kind} {window.size_ms} ms, grace {window.grace_ms} ms"
+    return f"aggregate by {keys[0]}{windows}{ttl}" + ", final results" * node.final
 
 
 def spark_plan(query: Query, session: SparkSession) -> str:

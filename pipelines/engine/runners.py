@@ -15,6 +15,7 @@ from pipelines.engine.local import At, LocalExecutor, TooLarge
 from pipelines.engine.program import Program
 from pipelines.engine.spark_job import SparkJob
 from pipelines.operators.base import NeedsFallback
+from pipelines.plan.flow import SQL_FLOW
 from pipelines.plan.stage import SQL_QUERY, Stage
 from statestore.errors import FormatUnsupported
 
@@ -22,7 +23,10 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 # "module:function" of what makes a `Program` from a `Stage`. Scripts are not here: their programs come from the script.
-_KINDS: dict[str, str] = {SQL_QUERY: "pipelines.engine.sql.program:sql_program"}
+_KINDS: dict[str, str] = {
+    SQL_QUERY: "pipelines.engine.sql.program:sql_program",
+    SQL_FLOW: "pipelines.engine.flow.program:flow_program",
+}
 # What needs a fallback tends to recur, and each time costs a failed job. So the next batches go there directly.
 _FALLBACK_BATCHES = 16
 

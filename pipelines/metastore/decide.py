@@ -235,8 +235,7 @@ class _Decision:
             )
         pipeline = query_pipeline(statement)
         plain = replace(script.with_topic(statement, topic), or_replace=False, if_not_exists=False)
-        source = require(self.catalogue, statement.query.source.name)
-        changes = self._deployed(plain, [source], pipeline, replaced=replaced is not None)
+        changes = self._deployed(plain, self._sources(statement.query), pipeline, replaced=replaced is not None)
         relation = replace(planned.relation, query=pipeline.upper())
         return Accepted((*changes, put_relation(relation)), (relation.name, pipeline.upper()))
 
@@ -252,12 +251,15 @@ class _Decision:
                 query=pipeline.upper(),
                 hint="choose another QUERY_ID",
             )
-        source, target = require(self.catalogue, statement.query.source.name), planned.relation
+        sources, target = self._sources(statement.query), planned.relation
         named = script.with_query_id(statement, pipeline)
-        changes = self._deployed(named, [source, *([target] if target != source else [])], pipeline)
+        changes = self._deployed(named, [*sources, *([] if target in sources else [target])], pipeline)
         # The topic stays its first writer's.
         kept = tuple(change for change in changes if change.kind != RESULT)
         return Accepted(kept, (target.name, pipeline.upper()))
+
+    def _sources(self, select: t.Select) -> list[Relation]:
+        return list({name.text: require(self.catalogue, name) for name in select.sources}.values())
 
     def _deployed(
         self, statement: script.Filling, relations: list[Relation], pipeline: str, *, replaced: bool = False

@@ -23,10 +23,8 @@ from pipelines.deploy import (
 )
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
-from pipelines.plan import Query, same_plan
-from pipelines.plan.stage import Stage, stage_of
 from pipelines.registry import PipelineDefinition
-from pipelines.resolve import resolved_as, result_settings
+from pipelines.resolve import is_deployed_as, result_settings
 from pipelines.settings import Settings
 from pipelines.sql import SqlError, parse_pipeline
 from statestore.kafka.admin import Admin, Topic, is_same_id
@@ -155,15 +153,10 @@ class _Look:
                 hint="it keeps running with its deployed plan; to change it, deploy corrected SQL under another name",
             )
             return
-        now: dict[str, Query | Stage] = {query.name: query for query in parsed.queries}
-        now |= {sink.name: sink for sink in parsed.sinks}
+        now = {plan.name: plan for plan in (*parsed.plans, *parsed.sinks)}
         for deployed in queries:
-            found, old = now.get(deployed.stage.name), deployed.sql
-            if isinstance(found, Query) and old is not None:
-                is_same = same_plan(resolved_as(found, old), old)
-            else:
-                is_same = found is not None and stage_of(found).fingerprint == deployed.stage.fingerprint
-            if not is_same:
+            found = now.get(deployed.stage.name)
+            if found is None or not is_deployed_as(found, deployed.stage):
                 text = f"this Rollforward version would plan query {deployed.stage.query} differently"
                 yield Finding(row.name, "definition", text, hint="it keeps running with its deployed plan")
 

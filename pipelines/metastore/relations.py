@@ -10,8 +10,10 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from pipelines.metastore.command import Change, put
-from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_queries, planned_stages, topic_owner
-from pipelines.plan import Query, source_from_fields
+from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_stages, result_queries, topic_owner
+from pipelines.plan import Query, Source, source_from_fields
+from pipelines.plan.flow import flow_of
+from pipelines.plan.stage import Stage
 from pipelines.sql.planner.catalog import Relation
 
 RELATION, TYPE = "relation", "type"
@@ -50,23 +52,35 @@ class SnapshotCatalogue:
         return {name: body["type"] for name, body in self.snapshot.all(TYPE).items()}
 
     def queries(self) -> Iterator[tuple[str, str, Query]]:
-        """Id, pipeline and plan of every single-stage SQL query that is deployed, those of files as well.
+        """Id, pipeline and `result_query` of every SQL query that is deployed, those of files as well.
 
         The id is the pipeline's name, and for a pipeline of several queries `PIPELINE.QUERY`; upper case.
         """
         for pipeline, body in self.snapshot.all(PIPELINE).items():
-            queries = planned_queries(body)
+            queries = result_queries(body)
             for query in queries:
                 name = pipeline if len(queries) == 1 else f"{pipeline}.{query.name}"
                 yield name.upper(), pipeline, query
+
+    def chain(self, pipeline: str, query: str) -> list[Stage]:
+        """The stages of one of `queries`."""
+        return [stage for stage in planned_stages(self.snapshot.get(PIPELINE, pipeline)) if stage.query == query]
+
+    def sources(self, pipeline: str, query: Query) -> list[Source]:
+        """What one of `queries` reads."""
+        flow = flow_of(self.chain(pipeline, query.name)[-1])
+        return [query.source] if flow is None else [read.source for read in flow.reads]
 
     def users(self, relation: Relation) -> list[str]:
         """Ids of the queries that read the relation or write to its topic, without the one that fills it."""
         return [
             query_id
-            for query_id, _, query in self.queries()
+            for query_id, pipeline, query in self.queries()
             if query_id != relation.query
-            and (query.source.name == relation.name or query.output_topic == relation.source.topic)
+            and (
+                query.output_topic == relation.source.topic
+                or any(each.name == relation.name for each in self.sources(pipeline, query))
+            )
         ]
 
     def topic_users(self, relation: Relation) -> list[str]:

@@ -51,7 +51,7 @@ def sql_changes(pipeline: str, body: Body, sql: str, default_tasks: int) -> tupl
             old, new = stored.get(again.name), _as_deployed(again, stored)
             if old is not None and _is_same_query(new, old):
                 stored[old.name] = new
-    plans: list[Query | Stage] = [*parsed.queries, *parsed.sinks]
+    plans: list[Query | Stage] = [*parsed.plans, *parsed.sinks]
     wanted = [_as_deployed(plan, stored) for plan in plans]
     return parsed, stage_changes(body, wanted, stored=list(stored.values()))
 

@@ -28,11 +28,12 @@ from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
 from pipelines.metastore.replacement import all_entries, next_revision, require_compatible, sql_changes, with_changes
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
-from pipelines.plan import Query, same_plan
+from pipelines.plan import Query
+from pipelines.plan.flow import result_query
 from pipelines.plan.replacement import ADDED
-from pipelines.plan.sink import SQL_SINK, sink_plan
+from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, stage_from_json
-from pipelines.resolve import resolved_as
+from pipelines.resolve import is_deployed_as
 from pipelines.schedules import schedule_of, with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
 from statestore.errors import InvalidInput
@@ -132,14 +133,13 @@ def unknown_pipeline(name: str, known: list[str]) -> InvalidInput:
 def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool) -> Accepted:
     pipeline = statement.pipeline
     parsed = parse_pipeline(statement.text, pipeline=pipeline, default_tasks=world.default_tasks)
-    for query in parsed.queries:
-        names.require_name(query.name, "query")
+    for plan in parsed.plans:
+        names.require_name(plan.name, "query")
     existing = snapshot.get(PIPELINE, pipeline)
     if existing is not None and existing["sql"] and statement.replaces:
         return _replaced(statement, existing, snapshot, world)
     if existing is not None:
-        sinks = [stage.fingerprint for stage in planned_stages(existing) if stage.kind == SQL_SINK]
-        if _same(parsed.queries, planned_queries(existing)) and sinks == [each.fingerprint for each in parsed.sinks]:
+        if _same((*parsed.plans, *parsed.sinks), planned_stages(existing)):
             return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
         hint = "use --replace to keep its state, or " if existing["sql"] else "it is a PySpark script; "
         raise InvalidInput(
@@ -147,10 +147,10 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
             pipeline=pipeline,
             hint=f"{hint}deploy under another name",
         )
-    for query in parsed.queries:
-        require_writable(query.output_topic, snapshot)
+    for topic in parsed.results.values():
+        require_writable(topic, snapshot)
     if not shares_results:
-        _require_free_topics(pipeline, [query.output_topic for query in parsed.queries], snapshot)
+        _require_free_topics(pipeline, parsed.results.values(), snapshot)
     world.require_sources([source.topic for source in parsed.sources])
     if parsed.sinks:
         _require_free_sinks(parsed, snapshot)
@@ -163,7 +163,7 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
     if left is not None:
         # A drop that was killed behind its commit: the new pipeline must not begin with that state.
         world.remove(left["topics"], left["groups"])
-    plans: list[Query | Stage] = [*parsed.queries, *parsed.sinks]
+    plans: list[Query | Stage] = [*parsed.plans, *parsed.sinks]
     body = {
         "sql": statement.text,
         "sources": [{"name": source.name, "topic": source.topic} for source in parsed.sources],
@@ -174,12 +174,12 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
         body["origin"] = statement.origin
     desired = with_schedule({"state": STOPPED}, statement.backfill)
     changes = [put(PIPELINE, parsed.name, body), put(DESIRED, parsed.name, desired)]
-    changes += [put(RESULT, query.output_topic, {"pipeline": parsed.name}) for query in parsed.queries]
+    changes += [put(RESULT, topic, {"pipeline": parsed.name}) for topic in parsed.results.values()]
     if left is not None:
         changes.append(drop(DROPPED, parsed.name))
-    used = (*(source.topic for source in parsed.sources), *(query.output_topic for query in parsed.queries))
+    used = (*(source.topic for source in parsed.sources), *parsed.results.values())
     changes += kept_topics(used, snapshot)
-    return Accepted(tuple(changes), tuple(query.name for query in parsed.queries))
+    return Accepted(tuple(changes), tuple(parsed.results))
 
 
 def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, world: World) -> Accepted:
@@ -214,12 +214,12 @@ def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, 
     return Accepted(tuple(found), tuple(change.query for change in changes))
 
 
-def _same(parsed: Sequence[Query], deployed: Sequence[Query]) -> bool:
+def _same(parsed: Sequence[Query | Stage], deployed: Sequence[Stage]) -> bool:
     """Whether the statements are the deployed ones."""
-    if len(parsed) != len(deployed):
-        return False
-    pairs = zip(parsed, deployed, strict=True)
-    return all(same_plan(resolved_as(new, old), old) for new, old in pairs)
+    by_name = {stage.name: stage for stage in deployed}
+    return len(parsed) == len(deployed) and all(
+        plan.name in by_name and is_deployed_as(plan, by_name[plan.name]) for plan in parsed
+    )
 
 
 def _require_free_topics(pipeline: str, results: Iterable[str], snapshot: Definitions) -> None:
@@ -256,6 +256,11 @@ def _require_free_sinks(parsed: Pipeline, snapshot: Definitions) -> None:
 def planned_stages(body: dict[str, Any]) -> list[Stage]:
     """The stages of a deployed pipeline's body."""
     return [stage_from_json(stored["plan"]) for stored in body["queries"]]
+
+
+def result_queries(body: dict[str, Any]) -> list[Query]:
+    """The `result_query` of each of its SQL queries."""
+    return [query for query in map(result_query, planned_stages(body)) if query is not None]
 
 
 def planned_queries(body: dict[str, Any]) -> list[Query]:

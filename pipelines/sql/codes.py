@@ -39,6 +39,7 @@ class Code(StrEnum):
         "A stream, table, type or query with this name exists.",
         "Choose another name, or drop the existing one.",
     )
+    AMBIGUOUS_COLUMN = auto(), "Several sources of a join have a column of this name.", "Write source.column."
     CONDITION_REQUIRED = (
         auto(),
         "WHERE, HAVING, WHEN, AND, OR, NOT or FILTER was given a value that is not BOOLEAN.",
@@ -87,6 +88,11 @@ class Code(StrEnum):
         auto(),
         "The two types cannot be compared with this operator.",
         "CAST one side, or compare fields or elements.",
+    )
+    INVALID_JOIN = (
+        auto(),
+        "The sources, the kind, ON and WITHIN of a join do not fit together.",
+        "Compare the query with the table of join kinds in the manual.",
     )
     INVALID_KEY = (
         auto(),

@@ -14,7 +14,8 @@ from pipelines.metastore.decide import decide
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
-from pipelines.plan import EVERY_RECORD, Query, query_to_json
+from pipelines.plan import EVERY_RECORD, Query
+from pipelines.plan.flow import flow_of, stages_of
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql import Code, Parsed, SqlError
 from pipelines.sql.error import Refusal, locate, reject
@@ -83,14 +84,12 @@ class EveryTopic:
         """Its name will do."""
         return topic
 
-    def create_topics(self, pipeline: str, query: Query | Stage) -> dict[str, str]:
+    def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
         """The plan with one task."""
-        if isinstance(query, Stage):
-            ids = (names.batches_topic(pipeline, query.name), names.changelog_topic(pipeline, query.name))
-            return {"plan": replace(query, tasks=TASKS).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
-        resolved = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
-        ids = (names.batches_topic(pipeline, query.name), names.changelog_topic(pipeline, query.store))
-        return {"plan": query_to_json(resolved), "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
+        if isinstance(plan, Query):
+            plan = replace(plan, tasks=TASKS, output_partitions=plan.output_partitions or TASKS)
+        ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
+        return {"plan": stage_of(plan).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
         """There was nothing."""
@@ -175,7 +174,12 @@ class Definitions:
 
     def chains(self) -> Iterator[list[Stage]]:
         """The stages of each of `queries`."""
-        return ([stage_of(query)] for query in self.queries())
+        for pipeline, query in zip(self._memory.in_order("pipeline"), self.queries(), strict=True):
+            flow = flow_of(self.catalogue.chain(pipeline, query.name)[-1])
+            if flow is None:
+                yield [stage_of(query)]
+            else:
+                yield stages_of(replace(flow, query=replace(flow.query, emission=EVERY_RECORD)), pipeline)
 
 
 def _refused(parsed: Parsed, refusal: Refusal) -> SqlError:

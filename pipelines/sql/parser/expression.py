@@ -219,8 +219,8 @@ class _Reader:
             raise reject(
                 Code.UNSUPPORTED_FEATURE,
                 at,
-                "subqueries are not supported",
-                "create a stream or table for the inner query",
+                "subqueries are not supported in expressions",
+                "put the subquery in FROM, and join it",
             )
         if word == "DISTINCT":
             raise reject(

@@ -91,10 +91,30 @@ def _type(node: n.TypeName) -> str:
 # Queries.
 
 
+def _from(node: t.From, as_of: Node | None = None) -> str:
+    source = _name(node.name) if node.query is None else f"({_select(node.query)})"
+    version = "" if as_of is None else f" FOR SYSTEM_TIME AS OF {print_tree(as_of)}"
+    return source + version + (f" {'AS ' if version else ''}{_name(node.alias)}" if node.alias else "")
+
+
+def _join(node: t.Join) -> str:
+    parts = [f"{node.kind} JOIN {_from(node.source, node.as_of)}"]
+    if node.within is not None:
+        durations = ", ".join(map(_duration, node.within))
+        parts.append(f"WITHIN ({durations})" if len(node.within) > 1 else f"WITHIN {durations}")
+    if node.grace is not None:
+        parts.append(f"GRACE PERIOD {_duration(node.grace)}")
+    return " ".join([*parts, f"ON {print_tree(node.on)}"])
+
+
+def _row_number(node: t.RowNumber) -> str:
+    partition = f"PARTITION BY {_list(node.partition)} " if node.partition else ""
+    terms = (print_tree(each) + " DESC" * down for each, down in zip(node.order, node.descending, strict=True))
+    return f"ROW_NUMBER() OVER ({partition}ORDER BY {', '.join(terms)})"
+
+
 def _select(node: t.Select) -> str:
-    parts = [f"SELECT {_list(node.items)} FROM {_name(node.source.name)}"]
-    if node.source.alias:
-        parts.append(_name(node.source.alias))
+    parts = [f"SELECT {_list(node.items)} FROM {_from(node.source)}", *map(_join, node.joins)]
     if node.window:
         parts.append(_window(node.window))
     if node.where is not None:
@@ -226,6 +246,7 @@ _PRINTERS: dict[type[Node], Callable[..., str]] = {
     n.Call: lambda node: f"{node.function}({_list(node.arguments)})",
     t.Select: _select,
     t.Item: _item,
+    t.RowNumber: _row_number,
     t.AllColumns: lambda node: (
         f"{print_tree(node.of)}->*" if node.of else f"{_name(node.source)}.*" if node.source else "*"
     ),

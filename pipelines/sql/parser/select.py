@@ -9,32 +9,41 @@ from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.names import Name
 from pipelines.sql.parser.expression import read_expression
 from pipelines.sql.parser.nodes import Node
-from pipelines.sql.parser.tokens import Cursor
-from pipelines.sql.parser.tree import CHANGES, FINAL, UNITS_MS, AllColumns, Clause, Duration, From, Item, Select, Window
+from pipelines.sql.parser.tokens import Cursor, word_of
+from pipelines.sql.parser.tree import (
+    CHANGES,
+    FINAL,
+    UNITS_MS,
+    AllColumns,
+    Clause,
+    Duration,
+    From,
+    Item,
+    Join,
+    RowNumber,
+    Select,
+    Window,
+)
 from pipelines.sql.parser.types import whole_number
 
 # Words that end a clause and say what is not here.
 UNSUPPORTED = {
-    "CROSS": "joins are not supported",
+    "CROSS": "CROSS JOIN is not supported",
     "EXCEPT": "EXCEPT is not supported",
-    "FULL": "joins are not supported",
-    "INNER": "joins are not supported",
     "INTERSECT": "INTERSECT is not supported",
-    "JOIN": "joins are not supported",
-    "LEFT": "joins are not supported",
     "ORDER": "ORDER BY is not supported",
-    "OUTER": "joins are not supported",
-    "OVER": "window functions are not supported",
-    "RIGHT": "joins are not supported",
+    "OVER": "the only window function is ROW_NUMBER(), as a whole item of SELECT",
     "UNION": "UNION is not supported",
-    "WITHIN": "joins are not supported",
 }
 MISPLACED = {
+    "JOIN": "JOIN comes directly after FROM",
     "LIMIT": "LIMIT comes last",
     "PARTITION": "PARTITION BY comes after WHERE and cannot be combined with GROUP BY",
     "WINDOW": "WINDOW comes before WHERE",
 }
 WINDOWS = ("TUMBLING", "HOPPING", "SESSION")
+JOINS = ("INNER", "LEFT", "RIGHT", "FULL")
+SOURCES_MAX = 32
 
 
 def unexpected(cursor: Cursor, expected: str) -> Refusal:
@@ -48,6 +57,9 @@ def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
     """The query at the cursor, up to the statement's end. `wanted` names the clause that must follow WHERE."""
     at = cursor.at
     cursor.expect("SELECT")
+    if sum(word_of(token) in ("SELECT", "JOIN") for token in cursor.tokens) > SOURCES_MAX:
+        message = f"a query may have at most {SOURCES_MAX} sources and subqueries"
+        raise reject(Code.QUERY_TOO_LARGE, at, message, "create a stream or table for part of it")
     if cursor.word() == "DISTINCT":
         raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "DISTINCT is not supported", "use GROUP BY")
     items = [_item(cursor)]
@@ -55,7 +67,10 @@ def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
         items.append(_item(cursor))
     if not cursor.accept("FROM"):
         raise unexpected(cursor, ", or FROM")
-    source = _from(cursor)
+    source, _ = _from(cursor, is_joined=False)
+    joins = []
+    while cursor.word() in (*JOINS, "JOIN", "OUTER"):
+        joins.append(_join(cursor))
     window = _window(cursor) if cursor.word() == "WINDOW" else None
     where = read_expression(cursor) if cursor.accept("WHERE") else None
     tail_at = cursor.at
@@ -84,6 +99,7 @@ def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
         tail_at=tail_at,
         emit_at=emit_at,
         limit_at=limit_at,
+        joins=tuple(joins),
         at=at,
     )
 
@@ -96,6 +112,8 @@ def _item(cursor: Cursor) -> Item | AllColumns:
         source = cursor.name("a source")
         cursor.index += 2
         return AllColumns(source, at=at)
+    if cursor.word() == "ROW_NUMBER" and cursor.next_is(TokenType.L_PAREN):
+        return Item(_row_number(cursor), _alias(cursor), at=at)
     expression = read_expression(cursor)
     if cursor.accept_type(TokenType.ARROW):
         cursor.expect_type(TokenType.STAR, "a field or *")
@@ -110,17 +128,67 @@ def _alias(cursor: Cursor, *following: str) -> Name | None:
     return None
 
 
-def _from(cursor: Cursor) -> From:
+def _row_number(cursor: Cursor) -> RowNumber:
     at = cursor.at
-    if cursor.is_type(TokenType.L_PAREN):
-        raise reject(
-            Code.UNSUPPORTED_FEATURE, at, "subqueries are not supported", "create a stream or table for the inner query"
-        )
-    name = cursor.relation("a stream")
+    cursor.index += 2
+    cursor.expect_type(TokenType.R_PAREN, ")")
+    cursor.expect("OVER")
+    cursor.expect_type(TokenType.L_PAREN, "(")
+    partition = _clause(cursor, "PARTITION")
+    if not cursor.accept("ORDER", "BY"):
+        raise cursor.unexpected("ORDER BY")
+    order: list[Node] = []
+    descending: list[bool] = []
+    while not order or cursor.accept_type(TokenType.COMMA):
+        order.append(read_expression(cursor))
+        descending.append(not cursor.accept("ASC") and cursor.accept("DESC"))
+    cursor.expect_type(TokenType.R_PAREN, ", or )")
+    return RowNumber(() if partition is None else partition.expressions, tuple(order), tuple(descending), at=at)
+
+
+def _from(cursor: Cursor, *, is_joined: bool) -> tuple[From, Node | None]:
+    """A source, and what follows its FOR SYSTEM_TIME AS OF."""
+    at = cursor.at
+    query = _subquery(cursor) if cursor.is_type(TokenType.L_PAREN) else None
+    name = cursor.relation("a stream") if query is None else Name("SUBQUERY", "subquery", at)
+    as_of = read_expression(cursor) if is_joined and cursor.accept("FOR", "SYSTEM_TIME", "AS", "OF") else None
     alias = _alias(cursor, "GROUP", "EMIT")
+    if is_joined and as_of is None and cursor.accept("FOR", "SYSTEM_TIME", "AS", "OF"):
+        as_of = read_expression(cursor)
     if cursor.is_type(TokenType.COMMA):
-        raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "joins are not supported", "name one source in FROM")
-    return From(name, alias, at=at)
+        raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "a list of sources is not supported", "write JOIN ... ON")
+    return From(name, alias, query, at=at), as_of
+
+
+def _subquery(cursor: Cursor) -> Select:
+    start, depth = cursor.index, 0
+    while (token := cursor.token) is not None:
+        depth += cursor.is_type(TokenType.L_PAREN) - cursor.is_type(TokenType.R_PAREN)
+        cursor.index += 1
+        if depth == 0:
+            return read_select(Cursor(cursor.tokens[start + 1 : cursor.index - 1], token.start), wanted=")")
+    raise cursor.unexpected(")")
+
+
+def _join(cursor: Cursor) -> Join:
+    at = cursor.at
+    kind = next((word for word in JOINS if cursor.accept(word)), "FULL" if cursor.word() == "OUTER" else "INNER")
+    if kind != "INNER":
+        cursor.accept("OUTER")
+    cursor.expect("JOIN")
+    source, as_of = _from(cursor, is_joined=True)
+    within: tuple[Duration, ...] | None = None
+    grace = None
+    if cursor.accept("WITHIN"):
+        listed = cursor.accept_type(TokenType.L_PAREN)
+        within = (_duration(cursor),)
+        if listed:
+            cursor.expect_type(TokenType.COMMA, ",")
+            within += (_duration(cursor),)
+            cursor.expect_type(TokenType.R_PAREN, ")")
+        grace = _duration(cursor) if cursor.accept("GRACE", "PERIOD") else None
+    cursor.expect("ON")
+    return Join(kind, source, read_expression(cursor), within, grace, as_of, at=at)
 
 
 def _clause(cursor: Cursor, word: str) -> Clause | None:

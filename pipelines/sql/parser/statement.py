@@ -34,7 +34,7 @@ SHOWN = ("STREAMS", "TABLES", "QUERIES", "TOPICS", "PROPERTIES", "FUNCTIONS", "T
 NOT_YET = {
     "ASSERT": ("ASSERT is not supported", "check results with `rollforward test`"),
     "RUN": ("RUN SCRIPT is not supported", "run the file with `rollforward sql -f`"),
-    "WITH": ("subqueries are not supported", "create a stream or table for the inner query"),
+    "WITH": ("WITH before SELECT is not supported", "put the subquery in FROM"),
 }
 
 

@@ -66,10 +66,20 @@ class AllColumns(Node):
 
 @dataclass(frozen=True)
 class From(Node):
-    """The one source of a query with its alias."""
+    """A source of a query with its alias. A subquery has its `query`, and a name that only errors show."""
 
     name: Name
     alias: Name | None
+    query: Select | None = None
+
+
+@dataclass(frozen=True)
+class RowNumber(Node):
+    """ROW_NUMBER() OVER (PARTITION BY … ORDER BY …), which is a whole item of SELECT."""
+
+    partition: tuple[Node, ...]
+    order: tuple[Node, ...]
+    descending: tuple[bool, ...]
 
 
 @dataclass(frozen=True)
@@ -100,6 +110,18 @@ class Window(Node):
 
 
 @dataclass(frozen=True)
+class Join(Node):
+    """`kind` is INNER, LEFT, RIGHT or FULL. `within` has one duration, or those before and after."""
+
+    kind: str
+    source: From
+    on: Node
+    within: tuple[Duration, ...] | None = None
+    grace: Duration | None = None
+    as_of: Node | None = None
+
+
+@dataclass(frozen=True)
 class Clause(Node):
     """GROUP BY or PARTITION BY: its expressions, `at` the offset of the clause."""
 
@@ -125,6 +147,13 @@ class Select(Node):
     tail_at: int = place(default=0, compare=False)
     emit_at: int = place(default=0, compare=False)
     limit_at: int = place(default=0, compare=False)
+    joins: tuple[Join, ...] = ()
+
+    @property
+    def sources(self) -> list[Name]:
+        """The streams and tables that it reads, in subqueries too."""
+        parts = (self.source, *(join.source for join in self.joins))
+        return [name for part in parts for name in ([part.name] if part.query is None else part.query.sources)]
 
 
 @dataclass(frozen=True)

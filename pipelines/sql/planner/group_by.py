@@ -92,7 +92,7 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
             "the query selects only its key",
             "select an aggregate, for example COUNT(*)",
         )
-    window = plan_window(select.window) if select.window is not None else None
+    window = plan_window(select.window, is_final=select.emit == tree.FINAL) if select.window is not None else None
     places = tuple(node.at for _, node in groups)
     return Computation(where, keys, places, result.aggregates, having, tuple(outputs), tuple(columns), window)
 
@@ -146,20 +146,17 @@ def expanded(item: tree.AllColumns, rows: RowExpressions, columns: Iterable[Colu
     return [Item(ColumnNode(name, at=item.at), None, at=item.at) for name in names]
 
 
-def plan_window(window: tree.Window) -> Window:
-    """The window with ksqlDB's defaults: grace is 24 h less the size, retention is size and grace."""
-    if window.kind == "SESSION":
-        raise reject(
-            Code.UNSUPPORTED_FEATURE, window.at, "SESSION windows are not supported", "use TUMBLING or HOPPING"
-        )
+def plan_window(window: tree.Window, *, is_final: bool = False) -> Window:
+    """The window with ksqlDB's defaults: grace is 24 h less the size, or 0 if it `is_final`; retention is size and grace."""
     size = window.size.ms
     advance = window.advance.ms if window.advance is not None else size
     if size < 1:
-        raise reject(Code.INVALID_WINDOW, window.size.at, "SIZE must be at least 1 millisecond")
+        what = "the gap" if window.kind == "SESSION" else "SIZE"
+        raise reject(Code.INVALID_WINDOW, window.size.at, f"{what} must be at least 1 millisecond")
     if not 1 <= advance <= size:
         at = window.advance.at if window.advance is not None else window.at
         raise reject(Code.INVALID_WINDOW, at, "ADVANCE BY must be at least 1 millisecond and at most SIZE")
-    grace = window.grace.ms if window.grace is not None else max(DAY_MS - size, 0)
+    grace = window.grace.ms if window.grace is not None else 0 if is_final else max(DAY_MS - size, 0)
     retention = window.retention.ms if window.retention is not None else size + grace
     if window.retention is not None and retention < size + grace:
         raise reject(

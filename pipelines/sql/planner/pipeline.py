@@ -6,11 +6,12 @@ from dataclasses import dataclass
 
 from pipelines import names
 from pipelines.plan import Query, Source
+from pipelines.plan.flow import stages_of
 from pipelines.plan.sink import sink_plan
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, locate, nearest, reject
-from pipelines.sql.limits import QUERIES_MAX, planning_budget
+from pipelines.sql.limits import PLAN_BYTES_MAX, QUERIES_MAX, SPLIT_HINT, planning_budget
 from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.statement import NOT_YET, READERS, read_statement
@@ -38,13 +39,22 @@ OTHER_STATEMENTS = {
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Streams and queries that are deployed together, in the order of the text."""
+    """Streams and queries that are deployed together, in the order of the text.
+
+    `queries` are those of one `Query`. `plans` has them and the stages of all flows, each after what it reads.
+    """
 
     name: str
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
     relations: tuple[Relation, ...] = ()
     sinks: tuple[Stage, ...] = ()
+    plans: tuple[Query | Stage, ...] = ()
+
+    @property
+    def results(self) -> dict[str, str]:
+        """The result topic of each query, by its name."""
+        return {stage.query: stage.output.topic for stage in map(stage_of, self.plans)}
 
 
 def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
@@ -84,6 +94,7 @@ class _Reader:
         self.sources: list[Source] = []
         self.queries: list[Query] = []
         self.places: list[int] = []
+        self.plans: list[Query | Stage] = []
         self.sinks: list[tuple[Stage, int]] = []
         self.types: dict[str, str] = {}
         self.settings: dict[str, str] = {}
@@ -104,7 +115,8 @@ class _Reader:
         return Pipeline(
             self.pipeline,
             tuple(self.sources),
-            tuple(self.queries),
+            tuple(plan for plan in self.plans if isinstance(plan, Query)),
+            plans=tuple(self.plans),
             relations=relations,
             sinks=tuple(stage for stage, _ in self.sinks),
         )
@@ -117,7 +129,8 @@ class _Reader:
             return
         if isinstance(statement, InsertSelect):
             number = sum(query.name.startswith("insert_") for query in self.queries)
-            self._query(plan_insert(statement, self.relations, name=f"insert_{number}"), statement.name.at)
+            planned = plan_insert(statement, self.relations, name=f"insert_{number}", tasks=self.default_tasks)
+            self._query(planned, statement.name.at)
             return
         if isinstance(statement, CreateType):
             self._type(statement)
@@ -170,7 +183,7 @@ class _Reader:
         if len(self.queries) == QUERIES_MAX:
             message = f"a pipeline may have at most {QUERIES_MAX:,} queries"
             raise reject(Code.QUERY_TOO_LARGE, at, message, "split the file into several pipelines")
-        if planned.query.source.topic == planned.query.output_topic:
+        if planned.query.output_topic in (planned.flow.topics if planned.flow else [planned.query.source.topic]):
             raise reject(
                 Code.TOPIC_CONFLICT,
                 at,
@@ -184,6 +197,14 @@ class _Reader:
                 f"two queries are named {planned.query.name}",
                 "rename one, for INSERT INTO with QUERY_ID",
             )
+        plans = [planned.query] if planned.flow is None else stages_of(planned.flow, self.pipeline)
+        if taken := {plan.name for plan in plans} & {plan.name for plan in self.plans}:
+            message = f"a query and a stage of another query are both named {min(taken)}"
+            raise reject(Code.ALREADY_EXISTS, at, message, "rename one of the queries")
+        if (size := sum(len(plan.text) for plan in plans if isinstance(plan, Stage))) > PLAN_BYTES_MAX:
+            message = f"the plans of the query's stages have {size:,} bytes, and the limit is {PLAN_BYTES_MAX:,}"
+            raise reject(Code.QUERY_TOO_LARGE, at, message, SPLIT_HINT)
+        self.plans += plans
         self.queries.append(planned.query)
         self.places.append(at)
 
@@ -216,8 +237,9 @@ class _Reader:
 
     def _check_own_topics(self) -> None:
         """When all queries are known: a result among the state of any of them would be read as state."""
-        stages = [query.name for query in self.queries] + [stage.name for stage, _ in self.sinks]
+        stages = [plan.name for plan in self.plans] + [stage.name for stage, _ in self.sinks]
         own = names.own_topics(self.pipeline, stages)
+        own |= {plan.output.topic for plan in self.plans if isinstance(plan, Stage) and plan.output.internal}
         for query, at in zip(self.queries, self.places, strict=True):
             if query.output_topic in own:
                 raise reject(

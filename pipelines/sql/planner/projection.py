@@ -7,7 +7,7 @@ from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.functions.registry import Value, column_value
-from pipelines.sql.functions.table import TableCalls
+from pipelines.sql.functions.table import TableCalls, table_calls
 from pipelines.sql.limits import check_columns
 from pipelines.sql.names import PSEUDO_COLUMNS, Name
 from pipelines.sql.parser.nodes import Column as ColumnNode
@@ -19,7 +19,9 @@ from pipelines.sql.quoting import quote
 from pipelines.sql.types import parse_type
 
 
-def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -> Computation:
+def plan_projection(
+    select: Select, rows: RowExpressions, *, target: str = "", is_subquery: bool = False
+) -> Computation:
     """The plan of a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result."""
     if select.having is not None:
         raise reject(Code.GROUP_BY_REQUIRED, select.tail_at, "HAVING needs GROUP BY", "use WHERE to filter rows")
@@ -30,9 +32,13 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
             "WINDOW needs GROUP BY",
             "add GROUP BY and an aggregate, or remove WINDOW",
         )
+    for item in select.items if is_subquery else ():
+        for call in table_calls(item.expression) if isinstance(item, Item) else ():
+            message = f"{call.function} is not allowed in a subquery"
+            raise reject(Code.MISPLACED_TABLE_FUNCTION, call.at, message, "call it in a CREATE STREAM query")
     rows.tables = TableCalls()
     # A retry may compute other values, which is safe only where they cannot move a row to another task.
-    rows.allows_random = True
+    rows.allows_random = not is_subquery
     rows.place = "WHERE"
     where = rows.boolean(select.where, "WHERE") if select.where is not None else None
     rows.place = "PARTITION BY"
@@ -53,7 +59,7 @@ def plan_projection(select: Select, rows: RowExpressions, *, target: str = "") -
             outputs.append(Output(name, value.text))
         columns.append(Column(name, name, value.type.spark, key=value.text in texts))
     _require_keys(wanted, found, select, target)
-    if not outputs:
+    if not outputs and not is_subquery:
         raise reject(
             Code.NO_VALUE_COLUMNS,
             select.at,

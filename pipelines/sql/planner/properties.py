@@ -18,8 +18,10 @@ TIME_PROPERTIES = ("TIMESTAMP", "TIMESTAMP_FORMAT")
 RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", "REPLICAS", "RETENTION_MS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
 SOURCE_PROPERTIES = (*RESULT_PROPERTIES, "WINDOW_TYPE", "WINDOW_SIZE")
 SINK_PROPERTIES = ("SINK", "SINK_TABLE", "SINK_INTERVAL")
+FLOW_PROPERTIES = ("STATE_TTL", "HISTORY_RETENTION", "STORE_MECHANISM")
 QUERY_PROPERTIES = (
     *RESULT_PROPERTIES,
+    *FLOW_PROPERTIES,
     "EMIT",
     "ON_ERROR",
     "ON_LATE",
@@ -27,7 +29,7 @@ QUERY_PROPERTIES = (
     "AUTO_OFFSET_RESET",
     *SINK_PROPERTIES,
 )
-INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR", "AUTO_OFFSET_RESET")
+INSERT_PROPERTIES = ("QUERY_ID", "ON_ERROR", "AUTO_OFFSET_RESET", *FLOW_PROPERTIES)
 WINDOW_TYPES = ("SESSION", "HOPPING", "TUMBLING")
 EMISSIONS = ("commit", "every-record")
 OFFSET_RESETS = ("earliest", "latest")
@@ -139,7 +141,7 @@ def read_retention(properties: Properties) -> int | None:
 
 def read_from_latest(properties: Properties) -> bool:
     """Whether AUTO_OFFSET_RESET says that the query skips the records that exist when it is deployed."""
-    return _one_of(properties, "AUTO_OFFSET_RESET", OFFSET_RESETS) == "latest"
+    return one_of(properties, "AUTO_OFFSET_RESET", OFFSET_RESETS) == "latest"
 
 
 def _integer(properties: Properties, name: str, least: int, most: int) -> int | None:
@@ -207,26 +209,26 @@ def read_lateness(properties: Properties, *, windowed: bool) -> tuple[str, int |
     """ON_LATE, and MAX_FUTURE_TIME in ms or None. Only a query with a window has them."""
     for name in ("ON_LATE", "MAX_FUTURE_TIME"):
         if name in properties and not windowed:
-            message = f"{name} applies only to a query with a WINDOW"
+            message = f"{name} applies only to a query with a WINDOW or WITHIN"
             raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, f"remove {name}")
     if not windowed:
         return "", None
     bound = text_property(properties, "MAX_FUTURE_TIME")
     bound_ms = None if bound is None else duration_ms("MAX_FUTURE_TIME", *bound)
-    return _one_of(properties, "ON_LATE", ON_LATES) or ON_LATES[0], bound_ms
+    return one_of(properties, "ON_LATE", ON_LATES) or ON_LATES[0], bound_ms
 
 
 def read_emission(properties: Properties) -> str:
     """EMIT: one result per changed key and commit, or one per record."""
-    return _one_of(properties, "EMIT", EMISSIONS) or EMISSIONS[0]
+    return one_of(properties, "EMIT", EMISSIONS) or EMISSIONS[0]
 
 
 def read_on_error(properties: Properties) -> str:
     """ON_ERROR: what becomes of a record with which an expression fails. Empty if it is not given."""
-    return _one_of(properties, "ON_ERROR", ON_ERRORS)
+    return one_of(properties, "ON_ERROR", ON_ERRORS)
 
 
-def _one_of(properties: Properties, name: str, allowed: tuple[str, ...]) -> str:
+def one_of(properties: Properties, name: str, allowed: tuple[str, ...]) -> str:
     """A text in lower case, which must be one of these; empty if it is not given."""
     found = text_property(properties, name)
     if found is None:

@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
+from pipelines.plan.flow import Flow, Node
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.casting import cast_text
-from pipelines.sql.expressions.compiler import RowExpressions, ungrouped_aggregate
+from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.functions.datetime import parsed_timestamp
-from pipelines.sql.functions.registry import AGGREGATES, Value
-from pipelines.sql.functions.table import table_calls
+from pipelines.sql.functions.registry import Value
 from pipelines.sql.limits import check_plan, planning_budget
 from pipelines.sql.names import PLAN_NAME, Name, plan_word
-from pipelines.sql.parser.nodes import Call, walk
 from pipelines.sql.parser.printer import print_tree
-from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, CreateAs, InsertSelect, Item, Select
-from pipelines.sql.planner.aggregation import require_undoable
+from pipelines.sql.parser.tree import STREAM, TABLE, CreateAs, InsertSelect, Select
 from pipelines.sql.planner.catalog import Catalogue, Relation, require, require_writable
+from pipelines.sql.planner.clauses import check_clauses
 from pipelines.sql.planner.create_source import read_timestamp
+from pipelines.sql.planner.flow import (
+    FlowOptions,
+    FlowPlanner,
+    can_be_late,
+    needs_flow,
+    read_flow_options,
+    require_applied,
+)
 from pipelines.sql.planner.formats import checked, formats_of, read_formats
 from pipelines.sql.planner.group_by import Computation, plan_table
 from pipelines.sql.planner.projection import plan_projection
@@ -46,29 +53,37 @@ from statestore.spaces.base import OWN_SPACES
 
 @dataclass(frozen=True)
 class Planned:
-    """A query and the relation that it fills, which for INSERT INTO is the one it was before."""
+    """A query and the relation that it fills, which for INSERT INTO is the one it was before.
+
+    If the query needs a `flow`, `query` is only its last step.
+    """
 
     query: Query
     relation: Relation
+    flow: Flow | None = None
 
 
 @planning_budget()
 def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int) -> Planned:
     """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table."""
     name = plan_name(statement.name)
-    computed, relation = _compute(statement.query, statement.kind, catalogue, statement.name.text)
-    source = relation.source
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
+    options = read_flow_options(properties)
+    computed, relation, rows = _compute(statement.query, statement.kind, catalogue, statement.name.text, options)
+    require_applied(properties, rows)
+    source = relation.source
     at = computed.key_at[min(1, len(computed.key_at) - 1)] if computed.key_at else statement.query.at
     what = statement.kind.lower()
     formats = checked(
         read_formats(properties, formats_of(source)), computed.columns, properties, at, what, computed=True
     )
     given_topic = read_topic(properties)
-    stateless = not computed.aggregates
-    kept_type, kept_ms = _kept_window(statement.query, source)
+    stateless = not computed.aggregates and rows is None
+    kept_type, kept_ms = _kept_window(statement.query, source, rows)
     emission = read_emission(properties)
-    on_late, max_future_ms = read_lateness(properties, windowed=computed.window is not None)
+    on_late, max_future_ms = read_lateness(
+        properties, windowed=computed.window is not None or (rows is not None and can_be_late(rows))
+    )
     query = Query(
         name=name,
         sql=print_tree(statement),
@@ -116,7 +131,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
     )
     windowed = bool(result.window_type)
     relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
-    return Planned(query, relation)
+    return Planned(query, relation, rows and Flow(query, rows, options.mechanism))
 
 
 def _retention(properties: Properties, kind: str, computed: Computation, kept_window: str) -> int | None:
@@ -127,9 +142,10 @@ def _retention(properties: Properties, kind: str, computed: Computation, kept_wi
     return retention
 
 
-def _kept_window(select: Select, source: Source) -> tuple[str, int]:
+def _kept_window(select: Select, source: Source, rows: Node | None) -> tuple[str, int]:
     """The type and size of the source's window if results stay in it. A new key replaces the key and its window."""
-    rekeyed = select.group_by is not None or select.partition_by is not None
+    # A flow has done its GROUP BY by then.
+    rekeyed = (select.group_by is not None and rows is None) or select.partition_by is not None
     return ("", 0) if rekeyed else (source.window_type, source.window_ms)
 
 
@@ -154,8 +170,8 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
 
 
 @planning_budget()
-def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> Planned:
-    """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given."""
+def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tasks: int = 1) -> Planned:
+    """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given, and `tasks` those of a flow."""
     target = require(catalogue, statement.name, "stream")
     require_writable(target, statement.name.at)
     if target.kind == TABLE:
@@ -165,17 +181,19 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
             f"{target.name} is a table, and INSERT INTO ... SELECT writes to streams",
             "use CREATE TABLE ... AS SELECT",
         )
-    computed, relation = _compute(statement.query, STREAM, catalogue, target.name)
+    properties = check_properties(statement.properties, INSERT_PROPERTIES)
+    options = read_flow_options(properties)
+    computed, relation, rows = _compute(statement.query, STREAM, catalogue, target.name, options)
+    require_applied(properties, rows)
     _require_same(computed.columns, target, statement)
     sink = target.source
-    if (sink.window_type, sink.window_ms) != _kept_window(statement.query, relation.source):
+    if (sink.window_type, sink.window_ms) != _kept_window(statement.query, relation.source, rows):
         raise reject(
             Code.INSERT_MISMATCH,
             statement.query.at,
             f"the query's rows and {target.name} differ in window type or size",
             "insert into a stream with the same window as the rows",
         )
-    properties = check_properties(statement.properties, INSERT_PROPERTIES)
     query_id = text_property(properties, "QUERY_ID")
     if query_id is not None:
         name = _given_name(*query_id)
@@ -192,7 +210,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
         key_format=target.key_format or "kafka",
         output_topic=target.source.topic,
         output_partitions=0,
-        tasks=0,
+        tasks=0 if rows is None else tasks,
         emission=EVERY_RECORD,
         value_format=sink.value_format,
         key_delimiter=sink.key_delimiter,
@@ -204,7 +222,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str) -> 
         from_latest=read_from_latest(properties),
     )
     check_plan(query, statement.query.at)
-    return Planned(query, target)
+    return Planned(query, target, rows and Flow(query, rows, options.mechanism))
 
 
 def _in_base64(key_format: str, computed: Computation) -> bool:
@@ -246,10 +264,16 @@ def _given_name(name: str, at: int) -> str:
     return name.lower()
 
 
-def _compute(select: Select, kind: str, catalogue: Catalogue, target: str) -> tuple[Computation, Relation]:
+def _compute(
+    select: Select, kind: str, catalogue: Catalogue, target: str, options: FlowOptions
+) -> tuple[Computation, Relation, Node | None]:
+    """What the query computes, from which relation, and for a flow the node that stands in for that relation."""
     try:
+        if needs_flow(select, catalogue, options):
+            computed, read = FlowPlanner(catalogue, options, target).plan(select, kind)
+            return computed, Relation("", read.kind, read.source, read.source.key_format, ""), read.node
         relation = require(catalogue, select.source.name)
-        _check_clauses(select, kind, relation)
+        check_clauses(select, kind, relation)
         alias = select.source.alias or select.source.name
         rows = RowExpressions(relation.source, alias.text)
         plan = plan_projection if select.group_by is None else plan_table
@@ -261,90 +285,7 @@ def _compute(select: Select, kind: str, catalogue: Catalogue, target: str) -> tu
             "an expression is nested too deeply",
             "compute part of it in an earlier query",
         ) from None
-    return computed, replace(relation, source=replace(relation.source, places=rows.places))
-
-
-def _check_clauses(select: Select, kind: str, relation: Relation) -> None:
-    is_table = select.group_by is not None or relation.kind == TABLE
-    if relation.windowed and not relation.source.window_type:
-        raise reject(
-            Code.UNSUPPORTED_FEATURE,
-            select.source.name.at,
-            f"{relation.name} was created by an older version that did not record its window",
-            "drop it and create it again",
-        )
-    if relation.source.window_type and relation.kind == TABLE and (clause := select.group_by) is not None:
-        raise reject(
-            Code.UNSUPPORTED_FEATURE,
-            clause.at,
-            f"GROUP BY is not supported over the windowed table {relation.name}",
-            "aggregate its source, or declare a stream over its topic with WINDOW_TYPE",
-        )
-    if kind == STREAM and is_table:
-        at = select.group_by.at if select.group_by is not None else select.source.name.at
-        raise reject(
-            Code.WRONG_RESULT_KIND,
-            at,
-            "a query that has GROUP BY or reads a table yields a table, not a stream",
-            "write CREATE TABLE ... AS SELECT",
-        )
-    for call in _aggregates(select) if select.group_by is None else ():
-        raise ungrouped_aggregate(call)
-    if kind == TABLE and not is_table:
-        raise reject(
-            Code.WRONG_RESULT_KIND,
-            select.tail_at,
-            "a table over a stream needs GROUP BY",
-            "add GROUP BY, or write CREATE STREAM ... AS SELECT",
-        )
-    if select.group_by is not None and relation.kind == TABLE:
-        if select.window is not None:
-            raise reject(
-                Code.UNSUPPORTED_FEATURE,
-                select.window.at,
-                f"WINDOW needs a stream, and {relation.name} is a table",
-                "remove WINDOW, or aggregate a stream",
-            )
-        require_undoable(select)
-    if relation.kind == TABLE:
-        _refuse_table_functions(select)
-    if kind == TABLE and select.partition_by is not None:
-        raise reject(
-            Code.UNSUPPORTED_FEATURE,
-            select.partition_by.at,
-            "PARTITION BY is not supported for tables",
-            "use GROUP BY to change a table's key",
-        )
-    _check_end(select)
-
-
-def _aggregates(select: Select) -> Iterator[Call]:
-    nodes = (item.expression for item in select.items if isinstance(item, Item))
-    calls = (part for node in nodes for part in walk(node) if isinstance(part, Call))
-    return (call for call in calls if call.function in AGGREGATES)
-
-
-def _refuse_table_functions(select: Select) -> None:
-    for item in select.items:
-        for call in table_calls(item.expression) if isinstance(item, Item) else ():
-            raise reject(
-                Code.MISPLACED_TABLE_FUNCTION,
-                call.at,
-                f"{call.function} cannot read a table, because it would yield several rows for one key",
-                "read the topic as a stream",
-            )
-
-
-def _check_end(select: Select) -> None:
-    if select.emit == FINAL:
-        raise reject(Code.UNSUPPORTED_FEATURE, select.emit_at, "EMIT FINAL is not supported", "use EMIT CHANGES")
-    if select.limit is not None:
-        raise reject(
-            Code.UNSUPPORTED_FEATURE,
-            select.limit_at,
-            "LIMIT is not supported in a continuous query",
-            "remove it; only pull queries take LIMIT",
-        )
+    return computed, replace(relation, source=replace(relation.source, places=rows.places)), None
 
 
 def _require_same(columns: Sequence[Column], target: Relation, statement: InsertSelect) -> None:

@@ -1,0 +1,1 @@
+"""The programs of flows (`plan/flow.py`)."""

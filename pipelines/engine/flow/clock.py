@@ -1,0 +1,39 @@
+"""The time of a flow's stages.
+
+A stage that holds rows back (an outer join of streams, final results) or has a TTL shares the largest event time among
+its tasks, so that a quiet task's windows close too. Later stages follow it: their time is the one up to which it has
+released everything, and not that of their own rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from pipelines.engine.clock import Clock, Progress
+from pipelines.operators.base import PENDING
+from pipelines.operators.flow.task import NEWEST, NOW
+
+_RELEASED = "released"
+
+
+@dataclass(frozen=True)
+class FlowClock(Clock):
+    """`hold_ms` is how far the time of a released row may be behind the stage's time."""
+
+    follows: bool
+    hold_ms: int = 0
+
+    def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
+        return {NOW: (upstream or {}).get(_RELEASED, -1) if self.follows else before.get(NEWEST, -1)}
+
+    def progress(
+        self, before: Progress, marks: Mapping[str, int], notes: Sequence[Mapping[str, int]]
+    ) -> dict[str, int]:
+        found, now = super().progress(before, marks, notes), marks.get(NOW, -1)
+        released = before.get(_RELEASED, -1) if PENDING in found else max(-1, now - self.hold_ms)
+        newest = max((task.get(NEWEST, -1) for task in notes), default=-1)
+        return found | {NOW: now, NEWEST: newest, _RELEASED: released}
+
+    def is_due(self, progress: Progress, now_ms: int) -> bool:
+        return super().is_due(progress, now_ms) or progress.get(NEWEST, -1) > progress.get(NOW, -1)

@@ -1,0 +1,225 @@
+"""The program of one stage of a flow.
+
+    each input: topic or port ─► filters and columns ─► key ─► shuffle ─► operator ─► port 0, or the result's query
+
+Rows that a later stage needs pass through on the port of the node that made them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pyarrow as pa
+
+from pipelines.engine.batch_input import internal_branch
+from pipelines.engine.clock import Clock
+from pipelines.engine.flow.clock import FlowClock
+from pipelines.engine.flow.reading import FlowSource
+from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, Step
+from pipelines.engine.segments import expression_segment, output_schema
+from pipelines.engine.sql.stateless import stateless_program
+from pipelines.engine.sql.steps import STOP, SourceRows, columns_read
+from pipelines.operators.aggregate.aggregation import Aggregation
+from pipelines.operators.columns import PASSED
+from pipelines.operators.flow import task
+from pipelines.operators.flow.group import GroupStep, arguments_of
+from pipelines.operators.flow.join import join_step, references_step
+from pipelines.operators.flow.rank import RankStep
+from pipelines.operators.flow.rows import CARRIED, META, Reshape, Route, schema_of, with_meta
+from pipelines.operators.flow.sessions import SessionStep
+from pipelines.plan import EVERY_RECORD, ON_COMMIT
+from pipelines.plan.flow import (
+    AS_OF,
+    SESSION,
+    STREAM_STREAM,
+    STREAM_TABLE,
+    Compute,
+    Flow,
+    Group,
+    Join,
+    Keyed,
+    Node,
+    Rank,
+    Read,
+    References,
+    Stateful,
+    flow_of,
+    nodes_of,
+)
+from pipelines.plan.stage import Stage
+
+
+def flow_program(stage: Stage) -> Program:
+    """`stage.on_error` decides what becomes of a record on which an expression fails."""
+    flow = flow_of(stage)
+    assert flow is not None
+    assert isinstance(stage.definition, dict)
+    return _Builder(flow, stage.on_error, stage.tasks).program(stage.definition["position"])
+
+
+def _hold_ms(node: Stateful) -> int | None:
+    """How long the node holds rows back; None if it does not."""
+    if isinstance(node, Join) and node.kind == STREAM_STREAM and (node.keeps_left or node.keeps_right):
+        return max(node.before_ms, node.after_ms) + node.grace_ms
+    if isinstance(node, Group) and node.final and node.window is not None:
+        return node.window.size_ms + node.window.grace_ms
+    return None
+
+
+def _base(node: Node) -> Read | Stateful:
+    while isinstance(node, Compute):
+        node = node.rows
+    return node
+
+
+class _Builder:
+    """Nodes are told apart by `id`, since a self-join has equal ones."""
+
+    def __init__(self, flow: Flow, on_error: str, tasks: int) -> None:
+        self.flow, self.on_error, self.tasks = flow, on_error, tasks
+        self.nodes = flow.stateful
+        self.ports = {id(node): number for number, node in enumerate(nodes_of(flow.rows), 1)}
+        self.positions = {id(node): number for number, node in enumerate(self.nodes)}
+        self.used: dict[int, frozenset[str]] = {}
+        for node in nodes_of(flow.rows):
+            if isinstance(node, Compute):
+                read = columns_read([node.where, *(each.expression for each in node.columns)])
+                self.used[id(node.rows)] = read | set(node.kept)
+            elif not isinstance(node, Read):
+                for each in self._inputs(node):
+                    read = columns_read([each.where, *(c.expression for c in (*(each.key or ()), *each.computed))])
+                    self.used[id(each.rows)] = read | {column.name for column in each.kept}
+
+    def program(self, position: int) -> Program:
+        if not self.nodes:
+            branch = self._branch(_base(self.flow.rows), 0)
+            *steps, projection = self._result(branch.schema)
+            segments = tuple(step for step in steps if isinstance(step, Segment))
+            return Program((replace(branch, segments=segments),), Routing.SOURCE, (projection,))
+        node, is_last = self.nodes[position], position == len(self.nodes) - 1
+        keyed = [self._keyed(node, each, position) for each in self._inputs(node)]
+        waiting = [_base(each.rows) for later in self.nodes[position + 1 :] for each in later.inputs]
+        forwarded = [
+            replace(self._branch(base, position), forward=self.ports[id(base)])
+            for base in waiting
+            if self.positions.get(id(base), -1) < position
+        ]
+        hold_ms, follows = _hold_ms(node), self._follows(position)
+        has_timers = hold_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
+        is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
+        operator = task.FlowOperator(
+            self._step(position),
+            tuple(schema for _, schema in keyed),
+            self.flow.topics,
+            is_table,
+            shares_time=has_timers and not follows,
+        )
+        return Program(
+            (*(branch for branch, _ in keyed), *forwarded),
+            Routing.KEY,
+            (operator, *(self._result(operator.schema) if is_last else ())),
+            every_task=has_timers,
+            internal=not is_last,
+            clock=FlowClock(follows, hold_ms or 0) if has_timers or follows else Clock(),
+        )
+
+    def _follows(self, position: int) -> bool:
+        return any(_hold_ms(node) is not None for node in self.nodes[:position])
+
+    def _step(self, position: int) -> task.Step:
+        node, query, follows = self.nodes[position], self.flow.query, self._follows(position)
+        # A stream has to see a table as it was at each of its rows.
+        looked_up = (
+            each.inputs[1].rows for each in self.nodes if isinstance(each, Join) and each.kind in (STREAM_TABLE, AS_OF)
+        )
+        every = query.emission == EVERY_RECORD or any(below is node for rows in looked_up for below in nodes_of(rows))
+        if isinstance(node, References):
+            return references_step(node)
+        if isinstance(node, Join):
+            late_topics = () if query.on_late == "drop" else self.flow.topics
+            return join_step(node, late_topics, every_change=every, follows=follows)
+        if isinstance(node, Rank):
+            return RankStep(node, every)
+        make = SessionStep if node.window is not None and node.window.kind == SESSION else GroupStep
+        query = replace(query, emission=EVERY_RECORD if every else ON_COMMIT)
+        return make(node, query, follows=follows, stops=self.on_error == STOP)
+
+    @staticmethod
+    def _inputs(node: Stateful) -> tuple[Keyed, ...]:
+        if not isinstance(node, Group):
+            return node.inputs
+        arguments = arguments_of(Aggregation.of(node.aggregates))
+        return (replace(node.inputs[0], computed=tuple(each for each in arguments if each is not None)),)
+
+    def _branch(self, base: Read | Stateful, position: int) -> Branch:
+        """The rows of a node, as the stage at this position receives them."""
+        if not isinstance(base, Read):
+            made_at = self.positions[id(base)]
+            return internal_branch(
+                self._step(made_at).schema, port=0 if made_at == position - 1 else self.ports[id(base)]
+            )
+        identity = tuple(column.name for column in base.identity)
+        used = self.used[id(base)] | set(identity)
+        rows = SourceRows(base.source, used, tombstones_are_bad=not identity)
+        reports = next(read for read in self.flow.reads if read == base) is base
+        number = self.flow.topics.index(base.source.topic)
+        source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports)
+        if position:
+            return internal_branch(source.schema, port=self.ports[id(base)])
+        return Branch((number,), source.decode, source.schema, handles_refused=True)
+
+    def _computed(self, node: Node, schema: pa.Schema) -> tuple[list[Segment], pa.Schema]:
+        """The segments from the rows of the node's base, which have `schema`, and the schema after them."""
+        if not isinstance(node, Compute):
+            return [], schema
+        segments, schema = self._computed(node.rows, schema)
+        passed = PASSED if node.identity and node.where is not None else ""
+        select = expression_segment(
+            schema, node.columns, where=node.where, keep=(*CARRIED, *node.kept), on_error=self.on_error, passed=passed
+        )
+        schema = with_meta(schema_of(node.columns), map(schema.field, node.kept))
+        reshape = Reshape(schema, schema_of(node.identity) if node.identity else None)
+        return [*segments, select, ArrowSegment(reshape, schema)], schema
+
+    def _keyed(self, node: Stateful, rows: Keyed, position: int) -> tuple[Branch, pa.Schema]:
+        branch = self._branch(_base(rows.rows), position)
+        segments, schema = self._computed(rows.rows, branch.schema)
+        to_all = rows.is_table and isinstance(node, Group | Rank)
+        if isinstance(rows.rows, References):
+            columns = pa.schema(field for field in schema if field.name not in META.names)
+        else:
+            kept, key = [column.name for column in rows.kept], rows.key or ()
+            segments.append(
+                expression_segment(
+                    schema,
+                    [*key, *rows.computed],
+                    where=rows.where,
+                    keep=(*CARRIED, *kept),
+                    on_error=self.on_error,
+                    passed=PASSED if rows.is_table and rows.where is not None else "",
+                    for_tombstones=[each.name for each in key] if rows.is_table and not to_all else (),
+                )
+            )
+            columns = pa.schema(list(output_schema(schema, rows.computed, kept))[:-1])
+        route = Route(
+            None if rows.key is None else schema_of(rows.key),
+            columns,
+            self.tasks,
+            rows.is_table,
+            null_parts=isinstance(node, Rank) or (rows.is_table and not to_all),
+            needs_key=isinstance(node, Group),
+            to_all=to_all,
+        )
+        return replace(branch, segments=(*segments, ArrowSegment(route, route.schema))), route.schema
+
+    def _result(self, schema: pa.Schema) -> list[Step]:
+        """From the rows of the last stateful node to result records."""
+        query = self.flow.query
+        segments, _ = self._computed(self.flow.rows, schema)
+        program = stateless_program(query, self.on_error).program
+        (branch,), (projection,) = program.branches, program.steps
+        assert not isinstance(projection, Segment)
+        keys = {f"__key_{n}": name for n, key in enumerate(query.group_by) for name in columns_read([key.expression])}
+        reshape = Reshape(branch.schema, copies=tuple(each for each in keys.items() if each[0] in branch.schema.names))
+        rejecting = task.RejectingBySlot(projection, self.flow.topics)
+        return [*segments, ArrowSegment(reshape, branch.schema), *branch.segments, rejecting]

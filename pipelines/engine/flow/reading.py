@@ -1,0 +1,66 @@
+"""Decodes a topic to the rows of a flow."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.engine.program import Reading
+from pipelines.engine.sql.steps import SourceRows
+from pipelines.formats.records import Records
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.aggregate.groups import flags
+from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.columns import ERROR, ROW, ROWTIME, SOURCE_PARTITION
+from pipelines.operators.flow.rows import META, SERIAL, TURN, assembled, columns_of, with_meta
+from statestore.log.batch_log import slot_of
+
+
+@dataclass(frozen=True)
+class FlowSource:
+    """Input `number` of the first stage. `identity` is empty for a stream.
+
+    reports: false where another branch reads the same source and writes its dead letters.
+    """
+
+    rows: SourceRows
+    number: int
+    identity: tuple[str, ...]
+    max_future_ms: int | None
+    reports: bool
+
+    @property
+    def schema(self) -> pa.Schema:
+        return with_meta(field for field in self.rows.schema if field.name not in META.names)
+
+    def decode(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
+        """See `Branch.decode`."""
+        turns: dict[int, int] = {}
+        for rows in (each for each in self.rows.decode(blocks, reading) if len(each)):
+            count, partition, errors = len(rows), rows[SOURCE_PARTITION][0].as_py(), rows[ERROR]
+            if self.max_future_ms is not None:
+                ahead = pc.greater(rows[ROWTIME], reading.time.processing_ms + self.max_future_ms)
+                errors = pc.coalesce(errors, pc.if_else(ahead, TOO_FAR_AHEAD, None))
+            deleted = flags(pc.equal(errors, NULL_VALUE)) & bool(self.identity)
+            good = flags(errors.is_null())
+            # A tombstone has no timestamp column.
+            is_timed = good | (deleted & (self.rows.source.timestamp is None))
+            times = np.where(is_timed, rows[ROWTIME].fill_null(-1).to_numpy(), -1)
+            turn = np.maximum(np.maximum.accumulate(times), turns.get(partition, -1))
+            turns[partition] = int(turn[-1])
+            columns = columns_of(rows) | {ERROR: errors, TURN: turn, SERIAL: np.zeros(count, np.int64)}
+            columns[SOURCE_PARTITION] = np.full(count, slot_of(self.number, partition))
+            kept = good | deleted | self.reports
+            if self.identity:
+                parts = [rows[name] for name in self.identity]
+                columns[ROW] = encode_keys(parts, count)
+                has_key = flags(functools.reduce(pc.or_, (part.is_valid() for part in parts)))
+                kept &= has_key | ~(good | deleted)
+            found = assembled(self.schema, columns, count)
+            yield found if kept.all() else found.filter(kept)

@@ -1,0 +1,1 @@
+"""The operators of flows (`plan/flow.py`)."""

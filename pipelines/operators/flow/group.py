@@ -1,0 +1,179 @@
+"""The aggregation of a flow, without a window or with tumbling and hopping ones.
+
+It runs the aggregation operator over the named store `groups`. A window's state is deleted when the window closes,
+which is also when its final result is made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.aggregate.aggregation import Aggregation
+from pipelines.operators.aggregate.groups import Ints
+from pipelines.operators.aggregate.keying import value_column
+from pipelines.operators.aggregate.operator import AggregateOperator
+from pipelines.operators.aggregate.order import ORDER
+from pipelines.operators.aggregate.retractions import RowChanges
+from pipelines.operators.aggregate.update import Updater
+from pipelines.operators.base import TaskContext
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
+from pipelines.operators.flow.rows import (
+    META,
+    ORIGIN,
+    TURN,
+    assembled,
+    columns_of,
+    key_columns,
+    no_origin,
+    schema_of,
+    tombstones,
+    with_meta,
+)
+from pipelines.operators.flow.task import NOW, due_keys, idle_keys, with_primary
+from pipelines.operators.keys import joined
+from pipelines.operators.overlay import Overlay
+from pipelines.operators.stores import RawState
+from pipelines.operators.windows import SUFFIX_BYTES, window_ends
+from pipelines.plan import ON_COMMIT, GroupKey, Output, Query
+from pipelines.plan.flow import Group
+from pipelines.sql.names import WINDOW_BOUNDS
+from statestore.layouts.named import store_prefix
+
+START, END = WINDOW_BOUNDS
+
+
+def arguments_of(aggregation: Aggregation) -> list[Output | None]:
+    """What to compute for each aggregate. The name appears in the reason of a dead letter."""
+    return [each.argument(f"{each.call.function.upper()}#{each.call.name}") for each in aggregation.aggregators]
+
+
+def values_of(aggregation: Aggregation, rows: pa.RecordBatch) -> list[pa.Array]:
+    """`Rows.values` of each aggregate."""
+    pairs = zip(aggregation.aggregators, arguments_of(aggregation), strict=True)
+    return [pa.nulls(len(rows)) if given is None else each.prepare(rows[given.name]) for each, given in pairs]
+
+
+def group_schema(node: Group, aggregation: Aggregation) -> pa.Schema:
+    """Of the node's rows."""
+    bounds = [pa.field(name, pa.int64()) for name in (WINDOW_BOUNDS if node.window else ())]
+    results = [pa.field(each.call.name, each.result_type) for each in aggregation.aggregators]
+    return with_meta(key_schema(node), bounds, results)
+
+
+def key_schema(node: Group) -> pa.Schema:
+    """Of the group keys."""
+    return schema_of(node.inputs[0].key or ())
+
+
+class _Named:
+    """A named store as a `RawState` without scans."""
+
+    def __init__(self, name: str, state: RawState) -> None:
+        self._prefix, self._state = store_prefix(name), state
+
+    def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        return self._state.get(joined(self._prefix, keys))
+
+    def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
+        raise NotImplementedError("an aggregation does not scan")
+
+    def put(self, keys: pa.BinaryArray, values: pa.BinaryArray, times_ms: pa.Int64Array) -> None:
+        self._state.put(joined(self._prefix, keys), values, times_ms)
+
+
+class GroupStep:
+    """`query` gives the emission and what becomes of late records. If it `follows`, only the batch's mark closes windows."""
+
+    def __init__(self, node: Group, query: Query, *, follows: bool, stops: bool) -> None:
+        self._node, self._follows = node, follows
+        aggregation = Aggregation.of(node.aggregates)
+        if node.window is not None or node.ttl_ms is not None:
+            # A set that is part of the state expires with it.
+            aggregation = Aggregation(each.for_merging() if each.store else each for each in aggregation.aggregators)
+        self._aggregation = aggregation
+        self.schema = group_schema(node, aggregation)
+        # Carried like key columns, so that an update knows the record that caused it.
+        origin = tuple(GroupKey(name, "", "int" if name == SOURCE_PARTITION else "bigint") for name in ORIGIN)
+        is_table, emission = node.inputs[0].is_table, ON_COMMIT if node.final else query.emission
+        query = replace(
+            query,
+            group_by=origin,
+            aggregates=node.aggregates,
+            window=node.window,
+            changelog=is_table,
+            emission=emission,
+        )
+        given = [each for each in aggregation.aggregators if each.call.argument is not None]
+        values = [(value_column(each.call.name), each.value_type) for each in given]
+        changes = RowChanges(pa.schema([(KEY, pa.binary()), *map(META.field, ORIGIN), *values])) if is_table else None
+        updater = Updater(query, aggregation, ORIGIN, keeps_before=False)
+        self._operator = AggregateOperator(query, updater, changes=changes, stops=stops)
+
+    def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        (rows,), node, before = sides, self._node, context.stream_time_ms
+        groups = _Named("groups", context.primary)
+        inputs = [(0, self._records(rows))] if len(rows) else []
+        computed = self._operator.compute(inputs, with_primary(context, groups))
+        if self._follows:
+            context.stream_time_ms = max(before, context.time.marks.get(NOW, -1))
+        state, updates = computed.state, computed.updates
+        if updates is None:
+            updates = pa.RecordBatch.from_pylist([], self._operator.schema)
+        if not node.final:
+            yield self._rows(updates[KEY], columns_of(updates) | {ROWTIME: updates[TIME]})
+        if node.window is not None:
+            yield from self._close(updates, state, groups, context)
+        elif node.ttl_ms is not None:
+            idle = idle_keys(context, updates[KEY], updates[TIME].to_numpy(), node.ttl_ms)
+            _delete(state, idle, context)
+            now = np.full(len(idle), context.stream_time_ms)
+            deleted = tombstones(np.ones(len(idle), np.bool_))
+            yield self._rows(idle, {ROWTIME: now, ERROR: deleted, **no_origin(len(idle), now)})
+        state.flush()
+
+    def _records(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        order = np.full(len(rows), -1) if self._follows else np.maximum.accumulate(rows[ROWTIME].to_numpy())
+        columns = {name: rows[name] for name in (KEY, ROW, SOURCE_PARTITION, OFFSET, TURN)}
+        named = zip(self._node.aggregates, values_of(self._aggregation, rows), strict=True)
+        columns |= {value_column(call.name): values for call, values in named if call.argument is not None}
+        return pa.record_batch({**columns, TIME: rows[ROWTIME], ORDER: order})
+
+    def _close(
+        self, updates: pa.RecordBatch, state: Overlay, groups: RawState, context: TaskContext
+    ) -> Iterator[pa.RecordBatch]:
+        window = self._node.window
+        assert window is not None
+        touched = updates[KEY].unique()
+        new = touched.filter(groups.get(touched).is_null()) if len(touched) else touched
+        deadlines, closed = due_keys(context, _starts(new) + window.size_ms + window.grace_ms - 1, new)
+        state.seal()
+        if self._node.final and len(closed):
+            times, states = self._aggregation.decode(state.get(closed))
+            starts = _starts(closed)
+            columns = {ROWTIME: times, START: pa.array(starts), END: window_ends(starts, window.size_ms)}
+            yield self._rows(closed, columns | self._aggregation.results(states) | no_origin(len(closed), deadlines))
+        _delete(state, closed, context)
+
+    def _rows(self, stored: pa.BinaryArray, columns: dict[str, pa.Array]) -> pa.RecordBatch:
+        keys = identity = stored
+        if self._node.window is not None:
+            keys = pc.binary_slice(stored, 0, -SUFFIX_BYTES)
+            identity = joined(keys, encode_keys([columns[START]], len(keys)))
+        return assembled(self.schema, columns | key_columns(keys, key_schema(self._node)) | {ROW: identity}, len(keys))
+
+
+def _starts(stored: pa.BinaryArray) -> Ints:
+    raw = b"".join(pc.binary_slice(stored, -SUFFIX_BYTES, -4).to_pylist())
+    return np.frombuffer(raw, ">i8").astype(np.int64)
+
+
+def _delete(state: Overlay, keys: pa.BinaryArray, context: TaskContext) -> None:
+    if len(keys):
+        now = pa.repeat(pa.scalar(max(1, context.time.processing_ms), pa.int64()), len(keys))
+        state.put(keys, pa.nulls(len(keys), pa.binary()), now)

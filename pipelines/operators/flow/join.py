@@ -1,0 +1,108 @@
+"""The joins of `operators/joins` as steps of a flow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import Operator, TaskContext
+from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
+from pipelines.operators.flow.rows import (
+    GONE,
+    SERIAL,
+    TURN,
+    assembled,
+    columns_of,
+    key_columns,
+    order_of,
+    schema_of,
+    tombstones,
+    whole_keys,
+    with_meta,
+)
+from pipelines.operators.flow.task import NOW
+from pipelines.operators.joins.as_of import AsOfJoin
+from pipelines.operators.joins.foreign_key import FOREIGN_KEY, MatchReferences, TrackReferences
+from pipelines.operators.joins.rows import HEAD
+from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin, StreamSide
+from pipelines.operators.joins.tables import StreamTableJoin, TableTableJoin
+from pipelines.plan import flow
+from pipelines.sql.names import WINDOW_BOUNDS
+
+
+@dataclass(frozen=True)
+class JoinStep:
+    """Runs `operators` one after the other.
+
+    key: the columns that a result's key is decoded to.
+    foreign: the parts of the left side's foreign key, if the operator needs it.
+    """
+
+    operators: tuple[Operator, ...]
+    key: pa.Schema
+    window_ms: int = 0
+    foreign: pa.Schema | None = None
+
+    @property
+    def schema(self) -> pa.Schema:
+        own = [field for field in self.operators[-1].schema if field.name not in HEAD.names]
+        return with_meta(own, self.key, [pa.field(WINDOW_BOUNDS[1], pa.int64())] if self.window_ms else [])
+
+    def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        both = pa.concat_batches([rows.select([TURN, SERIAL, SOURCE_PARTITION, OFFSET]) for rows in sides])
+        sizes = [len(rows) for rows in sides]
+        order = order_of(both, -np.repeat(np.arange(len(sides)), sizes))
+        # The operators sort by turn, so each row gets its position as its turn.
+        positions = np.split(np.argsort(order), np.cumsum(sizes)[:-1])
+        turns = both[TURN].to_numpy()[order]
+        turns = np.append(turns, turns.max(initial=context.stream_time_ms))
+        inputs = iter([(side, self._headed(rows, positions[side])) for side, rows in enumerate(sides)])
+        for operator in self.operators:
+            inputs = ((0, rows) for rows in operator.process(inputs, context))
+        for _, rows in inputs:
+            columns = columns_of(rows) | key_columns(rows[KEY], self.key)
+            if self.window_ms:
+                columns[WINDOW_BOUNDS[1]] = pc.add(columns[WINDOW_BOUNDS[0]], self.window_ms)
+            columns |= {ROW: rows[KEY], ROWTIME: rows[TIME], SOURCE_PARTITION: rows["__slot"]}
+            columns[ERROR] = tombstones(rows["__deleted"])
+            columns[TURN] = turns[np.minimum(rows[TURN].to_numpy(), len(order))]
+            yield assembled(self.schema, columns, len(rows))
+
+    def _headed(self, rows: pa.RecordBatch, positions: np.ndarray) -> pa.RecordBatch:
+        head = {TIME: rows[ROWTIME], "__deleted": rows[GONE], "__slot": rows[SOURCE_PARTITION], TURN: positions}
+        if self.foreign is not None:
+            head[FOREIGN_KEY.name] = whole_keys([rows[name] for name in self.foreign.names], len(rows))
+        return pa.record_batch(columns_of(rows) | head)
+
+
+def references_step(node: flow.References) -> JoinStep:
+    """Its rows have the foreign key as their `ROW`."""
+    (left,) = node.inputs
+    return JoinStep((TrackReferences(schema_of(left.kept), "references"),), pa.schema([]), 0, schema_of(left.computed))
+
+
+def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bool, follows: bool) -> JoinStep:
+    """`late_topics` are as `StreamJoin.topics`. If it `follows`, only the batch's mark expires rows."""
+    left, right = (schema_of(each.kept) for each in node.inputs)
+    operators: tuple[Operator, ...]
+    if node.kind == flow.STREAM_TABLE:
+        operators = (StreamTableJoin(left, right, "right", node.keeps_left),)
+    elif node.kind == flow.AS_OF:
+        operators = (AsOfJoin(left, right, "right", node.retention_ms, node.keeps_left),)
+    elif node.kind == flow.TABLE_TABLE:
+        operators = (TableTableJoin(left, right, ("left", "right"), node.keeps_left, node.keeps_right, every_change),)
+    elif node.kind == flow.FOREIGN_KEY:
+        operators = (MatchReferences(left, right, ("left", "right"), node.keeps_left),)
+    else:
+        mark = NOW if follows else None
+        sides = (
+            StreamSide(left, "left", node.after_ms + node.grace_ms, mark, node.keeps_left),
+            StreamSide(right, "right", node.before_ms + node.grace_ms, mark, node.keeps_right),
+        )
+        join = StreamJoin(sides, node.before_ms, node.after_ms, topics=late_topics)
+        operators = (FindPairs(join), SettlePairs(join))
+    return JoinStep(operators, schema_of(node.key), node.window_ms)

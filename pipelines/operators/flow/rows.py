@@ -1,0 +1,181 @@
+"""The rows that pass between the nodes of a flow, and how they reach a node's tasks.
+
+Beside its own columns a row has those of `META`:
+
+    ROWTIME              its event time
+    __source_partition   the slot (input and partition) and
+    __offset             the offset of the record that caused it; -1 if the passing of time did
+    __turn               the largest event time so far in that partition, within the batch
+    __o_serial           orders a task's changes of a table, whatever caused them; 0 elsewhere
+    __row                the canonical bytes of a table row's identity
+    __dead, __error      as in a decoded source; a table's tombstone has the error `NULL_VALUE`, and its key columns
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.aggregate.groups import Bools, Ints, flags
+from pipelines.operators.base import BatchTime
+from pipelines.operators.canonical import decode_rows, encode_keys
+from pipelines.operators.columns import DEAD, ERROR, KEY, OFFSET, PASSED, ROW, ROWTIME, SOURCE_PARTITION, TASK
+from pipelines.operators.dead_letters import NO_KEY
+from pipelines.operators.row_codec import flat
+from pipelines.plan import Column, Output
+from statestore.columnar.murmur3 import tasks_of
+
+TURN, SERIAL = "__turn", "__o_serial"
+ORIGIN = (SOURCE_PARTITION, OFFSET, TURN)
+META = pa.schema(
+    [
+        (ROWTIME, pa.int64()),
+        (SOURCE_PARTITION, pa.int32()),
+        (OFFSET, pa.int64()),
+        (TURN, pa.int64()),
+        (SERIAL, pa.int64()),
+        (ROW, pa.binary()),
+        (DEAD, pa.string()),
+        (ERROR, pa.string()),
+    ]
+)
+# What a segment of expressions keeps; it adds `ERROR` itself.
+CARRIED = tuple(name for name in META.names if name != ERROR)
+# In place of `ERROR` on the way to a task.
+GONE = "__o_gone"
+
+
+def schema_of(columns: Iterable[Column | Output]) -> pa.Schema:
+    """The Arrow schema of typed columns."""
+    return pa.schema([(each.name, arrow_type(each.type)) for each in columns])
+
+
+def with_meta(*schemas: Iterable[pa.Field]) -> pa.Schema:
+    """The schema of rows with these columns."""
+    return pa.schema([*(field for schema in schemas for field in schema), *META])
+
+
+def assembled(schema: pa.Schema, columns: Mapping[str, pa.Array | np.ndarray], count: int) -> pa.RecordBatch:
+    """Rows of the schema; columns that are not given are null."""
+    found = [columns[each.name] if each.name in columns else pa.nulls(count, each.type) for each in schema]
+    arrays = [pa.array(each) if isinstance(each, np.ndarray) else flat(each) for each in found]
+    return pa.record_batch([each.cast(field.type) for each, field in zip(arrays, schema, strict=True)], schema=schema)
+
+
+def columns_of(rows: pa.RecordBatch) -> dict[str, pa.Array]:
+    """The columns by name."""
+    return dict(zip(rows.schema.names, rows.columns, strict=True))
+
+
+def key_columns(keys: pa.BinaryArray, schema: pa.Schema) -> dict[str, pa.Array]:
+    """The columns that canonical keys were made from; null where the key is."""
+    known = flags(keys.is_valid())
+    at = pa.array(np.cumsum(known) - 1, mask=~known)
+    return {n: each.take(at) for n, each in zip(schema.names, decode_rows(keys.drop_null(), schema.types), strict=True)}
+
+
+def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
+    """Canonical keys; null where any part is, since such a key equals no other."""
+    keys = encode_keys(columns, count)
+    for column in columns:
+        keys = pc.if_else(column.is_valid(), keys, None) if column.null_count else keys
+    return keys
+
+
+def tombstones(deleted: Bools | pa.BooleanArray) -> pa.StringArray:
+    """`ERROR` for rows of which these are deleted."""
+    return pc.if_else(pa.array(deleted, pa.bool_()), NULL_VALUE, pa.scalar(None, pa.string()))
+
+
+def no_origin(count: int, turns: Ints) -> dict[str, np.ndarray]:
+    """`ORIGIN` for rows that the passing of time causes."""
+    return {SOURCE_PARTITION: np.full(count, -1), OFFSET: np.full(count, -1), TURN: turns}
+
+
+def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> Ints:
+    """The order in which a task takes rows. Within a turn, a lower priority comes first."""
+    offset, slot, serial, turn = (rows[name].to_numpy() for name in (OFFSET, SOURCE_PARTITION, SERIAL, TURN))
+    return np.lexsort((offset, slot, serial, *([] if priority is None else [priority]), turn))
+
+
+@dataclass(frozen=True)
+class Reshape:
+    """The function of an Arrow segment that gives rows exactly `schema`.
+
+    identity: restored from `ROW`, since expressions give null for a deleted row. Rows that have not `PASSED` are deleted.
+    copies: further columns, each a copy of another.
+    """
+
+    schema: pa.Schema
+    identity: pa.Schema | None = None
+    copies: tuple[tuple[str, str], ...] = ()
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        for rows in batches:
+            columns = columns_of(rows)
+            if self.identity is not None:
+                columns |= key_columns(rows[ROW].cast(pa.binary()), self.identity)
+            if PASSED in columns:
+                columns[ERROR] = pc.coalesce(rows[ERROR].cast(pa.string()), tombstones(~flags(rows[PASSED])))
+            columns |= {name: columns[of] for name, of in self.copies}
+            yield assembled(self.schema, columns, len(rows))
+
+
+@dataclass(frozen=True)
+class Route:
+    """The function of the last segment before a shuffle. It yields rows of `schema`, and bad rows, which have `ERROR`.
+
+    key: the key's columns; None to route by `ROW`.
+    null_parts: a key with a null part is a key like any other. Otherwise it is null.
+    needs_key: a stream's row with a null key is bad.
+    to_all: a table's change goes to every task, since any may hold its old version. Only one gets its key.
+    """
+
+    key: pa.Schema | None
+    columns: pa.Schema
+    tasks: int
+    is_table: bool
+    null_parts: bool = False
+    needs_key: bool = False
+    to_all: bool = False
+
+    @property
+    def schema(self) -> pa.Schema:
+        meta = [field for field in META if field.name not in (DEAD, ERROR)]
+        return pa.schema([(KEY, pa.binary()), (GONE, pa.bool_()), *self.columns, *meta, (TASK, pa.int32())])
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        for rows in (each for each in batches if len(each)):
+            errors, keys = rows[ERROR].cast(pa.string()), self._keys(rows)
+            gone = flags(pc.equal(errors, NULL_VALUE)) & self.is_table
+            if self.needs_key and not self.is_table:
+                errors = pc.coalesce(errors, pc.if_else(keys.is_null(), NO_KEY, None))
+            bad = flags(errors.is_valid()) & ~gone
+            spread = (rows[OFFSET].to_numpy() % self.tasks).astype(np.int32)
+            if bad.any():
+                places = {name: rows[name] for name in (SOURCE_PARTITION, OFFSET, DEAD)}
+                yield pa.record_batch({TASK: spread, ERROR: errors, **places}).filter(bad)
+            if PASSED in rows.schema.names:
+                gone = ~flags(rows[PASSED])
+            if self.to_all:
+                keys = pc.if_else(pa.array(gone), None, keys)
+            owners = np.where(flags(keys.is_valid()), tasks_of(keys.fill_null(b""), self.tasks), spread)
+            columns = {**columns_of(rows), KEY: keys, GONE: gone, TASK: owners}
+            if not self.to_all:
+                yield assembled(self.schema, columns, len(rows)).filter(~bad)
+                continue
+            for task in range(self.tasks):
+                mine = {KEY: pc.if_else(pa.array(owners == task), keys, None), TASK: np.full(len(rows), task)}
+                yield assembled(self.schema, columns | mine, len(rows)).filter(~bad)
+
+    def _keys(self, rows: pa.RecordBatch) -> pa.BinaryArray:
+        if self.key is None:
+            return rows[ROW].cast(pa.binary())
+        parts = [rows[field.name].cast(field.type) for field in self.key]
+        return (encode_keys if self.null_parts else whole_keys)(parts, len(rows))

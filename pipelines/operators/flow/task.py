@@ -1,0 +1,171 @@
+"""What all operators of a flow share: a task's rows in order, its time, and dead letters by their source record."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, cast
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.base import PENDING, Inputs, Operator, TaskContext
+from pipelines.operators.columns import ERROR, ROWTIME
+from pipelines.operators.dead_letters import BadRows
+from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, order_of
+from pipelines.operators.keys import Ints, number_at, sortable
+from pipelines.operators.stores import RawState
+from statestore.log.batch_log import split_slot
+
+# The note of a task's largest event time, and the mark of the time that all tasks have reached.
+NEWEST, NOW = "newest", "now"
+# The topic of a rejected record whose partition is given as a slot.
+BY_SLOT = ""
+EXPIRED_MAX = 200_000
+
+
+class _Changed:
+    """A task's context with some attributes of its own."""
+
+    def __init__(self, context: TaskContext, **own: object) -> None:
+        vars(self).update(_context=context, **own)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._context, name, value)
+
+
+class _BySlot(_Changed):
+    def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
+        if topic != BY_SLOT:
+            self._context.reject(topic, partitions, offsets, reasons)
+            return
+        by_input: dict[int, list[tuple[int, int, str]]] = {}
+        for slot, offset, reason in zip(partitions, offsets, reasons, strict=True):
+            if slot < 0:
+                # No single record caused the row, so its letter has none.
+                place = {"topic": self._topics[0], "partition": -1, "offset": -1}
+                text = json.dumps({"reason": reason, **place, "timestamp_ms": self.time.processing_ms})
+                self._context.dead_letters(pa.array([text]))
+            else:
+                number, partition = split_slot(slot)
+                by_input.setdefault(number, []).append((partition, offset, reason))
+        for number, places in by_input.items():
+            self._context.reject(self._topics[number], *zip(*places, strict=True))
+
+
+def flow_context(context: TaskContext, topics: Sequence[str]) -> TaskContext:
+    """The context that also rejects records `BY_SLOT`. `topics` are the first stage's inputs."""
+    return cast(TaskContext, _BySlot(context, _topics=topics))
+
+
+def with_primary(context: TaskContext, primary: RawState) -> TaskContext:
+    """The context with another store as its primary one."""
+    return cast(TaskContext, _Changed(context, primary=primary))
+
+
+class Step(Protocol):
+    """What one stateful node does in a task."""
+
+    @property
+    def schema(self) -> pa.Schema: ...
+
+    def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        """Take each input's rows, which are in order, and yield the node's rows."""
+        ...
+
+
+@dataclass(frozen=True)
+class FlowOperator:
+    """Runs a step. `inputs` are the schemas of its branches, which come first in the program.
+
+    is_table: its rows are changes, so they get serial numbers.
+    shares_time: the task's stream time is at least that of all tasks after the previous batch.
+    """
+
+    step: Step
+    inputs: tuple[pa.Schema, ...]
+    topics: tuple[str, ...]
+    is_table: bool
+    shares_time: bool = False
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.step.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        context = flow_context(context, self.topics)
+        bad = BadRows(BY_SLOT, context)
+        batches = [[pa.RecordBatch.from_pylist([], schema)] for schema in self.inputs]
+        for branch, rows in inputs:
+            if ERROR in rows.schema.names:
+                bad.add(rows)
+            else:
+                batches[branch].append(rows)
+        bad.stage()
+        sides = [rows.take(order_of(rows)) for rows in map(pa.concat_batches, batches)]
+        batches.clear()
+        if self.shares_time:
+            context.stream_time_ms = max(context.stream_time_ms, context.time.marks.get(NOW, -1))
+            times = [pc.max(rows[ROWTIME]).as_py() for rows in sides if len(rows)]
+            context.notes[NEWEST] = max([context.notes.get(NEWEST, -1), *times])
+        count, turn = 0, -1
+        for rows in (each for each in self.step.run(sides, context) if len(each)):
+            order: dict[str, pa.Array | np.ndarray] = {SERIAL: np.zeros(len(rows), np.int64)}
+            if self.is_table:
+                turns = np.maximum(np.maximum.accumulate(rows[TURN].to_numpy()), turn)
+                order = {SERIAL: count + np.arange(len(rows)), TURN: turns}
+                count, turn = count + len(rows), int(turns[-1])
+            yield assembled(self.schema, columns_of(rows) | order, len(rows))
+
+
+@dataclass(frozen=True)
+class RejectingBySlot:
+    """An operator whose rows have slots as their source partitions."""
+
+    operator: Operator
+    topics: tuple[str, ...]
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.operator.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        return self.operator.process(inputs, flow_context(context, self.topics))
+
+
+def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
+    """List new keys in the store `expiry`. Gives those, old or new, whose deadlines the stream time has passed."""
+    index, now = ExpiryIndex(context, "expiry"), context.stream_time_ms
+    old_deadlines, old_keys, more = index.pop(now, max(EXPIRED_MAX, 2 * len(keys)))
+    due = deadlines < now
+    index.add(deadlines[~due], keys.filter(~due))
+    if more or PENDING in context.notes:
+        context.notes[PENDING] = int(more)
+    found = np.concatenate([old_deadlines, deadlines[due]])
+    order = np.argsort(found, kind="stable")
+    return found[order], pa.concat_arrays([old_keys, keys.filter(due)]).take(order)
+
+
+def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: int) -> pa.BinaryArray:
+    """Note the batch's keys with their times. Gives the keys whose newest row is older than the TTL, and forgets them."""
+    store, encoded = context.store("last-seen"), keys.dictionary_encode()
+    seen, newest = encoded.dictionary, np.full(len(encoded.dictionary), -1)
+    np.maximum.at(newest, encoded.indices.to_numpy(), times)
+    stored = store.get(seen)
+    is_new = stored.is_null().to_numpy(zero_copy_only=False)
+    newest[~is_new] = np.maximum(newest[~is_new], number_at(stored.drop_null(), 8))
+    store.put(seen, sortable(newest))
+    context.stream_time_ms = max(context.stream_time_ms, int(newest.max(initial=-1)))
+    _, due = due_keys(context, newest[is_new] + ttl_ms, seen.filter(is_new))
+    last = pc.coalesce(sortable(newest).take(pc.index_in(due, value_set=seen)), store.get(due))
+    deadlines = number_at(last, 8) + ttl_ms
+    idle = deadlines < context.stream_time_ms
+    ExpiryIndex(context, "expiry").add(deadlines[~idle], due.filter(~idle))
+    store.delete(due.filter(idle))
+    return due.filter(idle)

@@ -1,0 +1,261 @@
+"""The plan of a SQL query that is more than one `Query`: joins, subqueries, ranking, sessions and final results.
+
+A flow is a tree of nodes below a stateless `Query`, which writes the result. Each stateful node is one stage, and the
+stages run in post-order. Every stage's definition holds the whole flow and the stage's position.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, fields, is_dataclass, replace
+from typing import Any
+
+from pipelines import names
+from pipelines.plan.expressions import Expression, tree_from_json, tree_to_json
+from pipelines.plan.query import Aggregate, Column, Output, Query, Source, Window, query_from_json, query_to_json
+from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fingerprint_of
+
+SQL_FLOW = "sql-flow"
+STREAM_TABLE, AS_OF, STREAM_STREAM = "stream-table", "as-of", "stream-stream"
+TABLE_TABLE, FOREIGN_KEY = "table-table", "foreign-key"
+SESSION = "session"
+
+
+@dataclass(frozen=True)
+class Read:
+    """A topic. In every node, `identity` lists the columns that identify a table's row; a stream has none."""
+
+    source: Source
+    identity: tuple[Column, ...] = ()
+
+
+@dataclass(frozen=True)
+class Compute:
+    """A filter and new columns. With an `identity` the filter deletes rows. `kept` columns pass unchanged."""
+
+    rows: Node
+    columns: tuple[Output, ...]
+    where: str | None = None
+    identity: tuple[Column, ...] = ()
+    kept: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Keyed:
+    """An input of a stateful node. `key` routes its rows; None stands for the identity of a table's row.
+
+    The node gets the columns `kept` and `computed`.
+    """
+
+    rows: Node
+    key: tuple[Output, ...] | None
+    is_table: bool
+    kept: tuple[Column, ...] = ()
+    computed: tuple[Output, ...] = ()
+    where: str | None = None
+
+
+@dataclass(frozen=True)
+class References:
+    """The first stage of a foreign-key join. Its input computes the parts of the foreign key."""
+
+    inputs: tuple[Keyed]
+
+
+@dataclass(frozen=True)
+class Join:
+    """Its rows have the kept columns of both inputs, and the result's `key`.
+
+    retention_ms: how long an as-of join keeps old versions.
+    window_ms: the size of the window whose start is in the key, or 0.
+    """
+
+    inputs: tuple[Keyed, Keyed]
+    kind: str
+    key: tuple[Column, ...]
+    keeps_left: bool = False
+    keeps_right: bool = False
+    before_ms: int = 0
+    after_ms: int = 0
+    grace_ms: int = 0
+    retention_ms: int = 0
+    window_ms: int = 0
+
+
+@dataclass(frozen=True)
+class Group:
+    """An aggregation. Its rows have the keys, the window bounds and the aggregates. A session's size is its gap."""
+
+    inputs: tuple[Keyed]
+    aggregates: tuple[Aggregate, ...]
+    window: Window | None = None
+    final: bool = False
+    ttl_ms: int | None = None
+
+
+@dataclass(frozen=True)
+class Rank:
+    """The first `most` rows of each key, numbered in the column `number`. Its input computes the sort values.
+
+    first_only: the first row to arrive stays, so no result ever changes.
+    """
+
+    inputs: tuple[Keyed]
+    descending: tuple[bool, ...]
+    most: int
+    number: str
+    first_only: bool = False
+    ttl_ms: int | None = None
+
+    @property
+    def number_is_key(self) -> bool:
+        """Whether a result is identified by its number too."""
+        return self.most > 1 or not self.inputs[0].key
+
+
+Stateful = References | Join | Group | Rank
+Node = Read | Compute | Stateful
+_CLASSES = {
+    each.__name__: each
+    for each in (Read, Compute, Keyed, References, Join, Group, Rank, Source, Column, Output, Aggregate, Window)
+}
+
+
+@dataclass(frozen=True)
+class Flow:
+    """`query` reads `rows`; its source has their columns and no topic. `mechanism` is as in `NamedStore`."""
+
+    query: Query
+    rows: Node
+    mechanism: str = ""
+
+    @property
+    def stateful(self) -> list[Stateful]:
+        """The nodes that are stages, in their order."""
+        return [node for node in nodes_of(self.rows) if not isinstance(node, Read | Compute)]
+
+    @property
+    def reads(self) -> list[Read]:
+        """From left to right."""
+        return [node for node in nodes_of(self.rows) if isinstance(node, Read)]
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """The inputs of the first stage."""
+        return tuple(dict.fromkeys(read.source.topic for read in self.reads))
+
+
+def nodes_of(node: Node) -> Iterator[Node]:
+    """The tree in post-order."""
+    if isinstance(node, Compute):
+        yield from nodes_of(node.rows)
+    elif not isinstance(node, Read):
+        for each in node.inputs:
+            yield from nodes_of(each.rows)
+    yield node
+
+
+def stores_of(node: Stateful) -> tuple[str, ...]:
+    """The names of a node's stores."""
+    if isinstance(node, References):
+        return ("references",)
+    if isinstance(node, Join):
+        if node.kind == STREAM_STREAM:
+            return tuple(f"{side}{part}" for side in ("left", "right") for part in ("", "-matched", "-expiry"))
+        return ("right",) if node.kind in (STREAM_TABLE, AS_OF) else ("left", "right")
+    idle = () if node.ttl_ms is None else ("last-seen", "expiry")
+    if isinstance(node, Group):
+        return ("groups", *(idle if node.window is None else ("expiry",)))
+    return ("ranked", *(("places",) if node.inputs[0].is_table else idle))
+
+
+def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
+    """The chain. The last stage has the query's name, and the others a number after it."""
+    query, nodes = flow.query, flow.stateful
+    stored = {"query": json.loads(query_to_json(query)), "rows": _plain(flow.rows)}
+    inputs = tuple(_input(topic, flow.reads) for topic in flow.topics)
+    is_timed = len(inputs) > 1 or any(_is_timed(node) for node in nodes)
+    stages: list[Stage] = []
+    for number, node in enumerate(nodes or [None]):
+        is_last = number >= len(nodes) - 1
+        name = query.name if is_last else f"{query.name}_{number + 1}"
+        result = [query.key_format, query.key_delimiter, query.value_format, [key.type for key in query.group_by]]
+        stage = Stage(
+            name=name,
+            query=query.name,
+            kind=SQL_FLOW,
+            definition={**stored, "position": number},
+            inputs=(StageInput(stages[-1].output.topic),) if stages else inputs,
+            output=StageOutput(query.output_topic, query.output_partitions, compacted=query.changelog)
+            if is_last
+            else StageOutput(names.internal_topic(pipeline, name), internal=True),
+            tasks=query.tasks,
+            upstream=stages[-1].name if stages else "",
+            stores=() if node is None else tuple(NamedStore(store, flow.mechanism) for store in stores_of(node)),
+            aligns_time=is_timed and not stages,
+            on_error=query.on_error,
+            state_schema="" if node is None else fingerprint_of([_state(node), is_last and result]),
+        )
+        stages.append(stage)
+    return stages
+
+
+def flow_of(stage: Stage) -> Flow | None:
+    """The flow that the stage is part of; None for a stage of another kind."""
+    if stage.kind != SQL_FLOW or not isinstance(stage.definition, dict):
+        return None
+    query = query_from_json(json.dumps(stage.definition["query"]))
+    return Flow(query, _loaded(stage.definition["rows"]), stage.stores[0].mechanism if stage.stores else "")
+
+
+def result_query(stage: Stage) -> Query | None:
+    """The SQL query whose result topic the stage writes. That of a flow is given the flow's first source."""
+    if isinstance(stage.definition, Query):
+        return stage.definition
+    flow = None if stage.output.internal else flow_of(stage)
+    if flow is None:
+        return None
+    of_column = next((read.source.timestamp for read in flow.reads if read.source.timestamp), None)
+    return replace(flow.query, source=replace(flow.reads[0].source, timestamp=of_column))
+
+
+def _input(topic: str, reads: list[Read]) -> StageInput:
+    sources = [read.source for read in reads if read.source.topic == topic]
+    return StageInput(topic, headers=any(source.headers for source in sources), source=sources[0])
+
+
+def _is_timed(node: Stateful) -> bool:
+    if isinstance(node, Group) and node.window is not None:
+        return True
+    return isinstance(node, Join) or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
+
+
+def _state(node: Stateful) -> Any:
+    """What the node's stores depend on: everything but its filters and where its rows come from."""
+    plain = _plain(node)
+    for each in plain["inputs"]:
+        del each["rows"], each["where"]
+    return plain
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Expression):
+        return {"tree": json.loads(json.dumps(tree_to_json(value.tree)))}
+    if isinstance(value, tuple):
+        return [_plain(each) for each in value]
+    if not is_dataclass(value):
+        return value
+    used = (each.name for each in fields(value) if getattr(value, each.name) != each.default)
+    found = {name: _plain(getattr(value, name)) for name in used}
+    return {"is": type(value).__name__, **({"where": None} if isinstance(value, Keyed) else {}), **found}
+
+
+def _loaded(value: Any) -> Any:
+    if isinstance(value, list):
+        return tuple(map(_loaded, value))
+    if not isinstance(value, dict):
+        return value
+    if "tree" in value:
+        return Expression(tree_from_json(value["tree"]))
+    return _CLASSES[value["is"]](**{name: _loaded(each) for name, each in value.items() if name != "is"})

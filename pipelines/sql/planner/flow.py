@@ -1,0 +1,182 @@
+"""Plans a query that needs a flow (`plan/flow.py`): its sources, then each SELECT from the inside out."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from pipelines.plan import GroupKey, Output, Source
+from pipelines.plan.flow import AS_OF, SESSION, STREAM_STREAM, Compute, Group, Join, Keyed, Node, Rank, nodes_of
+from pipelines.sql.codes import Code
+from pipelines.sql.error import reject
+from pipelines.sql.expressions.compiler import RowExpressions
+from pipelines.sql.names import WINDOW_BOUNDS, Name
+from pipelines.sql.parser import nodes
+from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, AllColumns, From, Item, Select
+from pipelines.sql.planner.catalog import Catalogue, Relation, require
+from pipelines.sql.planner.clauses import check_clauses
+from pipelines.sql.planner.group_by import DAY_MS, Computation, plan_table
+from pipelines.sql.planner.joins import plan_joins
+from pipelines.sql.planner.projection import plan_projection
+from pipelines.sql.planner.properties import Properties, duration_ms, one_of, text_property
+from pipelines.sql.planner.ranking import plan_rank, row_numbers
+from pipelines.sql.planner.rows import Rows, column_node, computed_source, copied, identity_of, rows_of
+from statestore.store import TransactionalMechanism
+
+_MECHANISMS = tuple(each.value for each in TransactionalMechanism)
+
+
+@dataclass(frozen=True)
+class FlowOptions:
+    """The WITH properties that only flows have."""
+
+    ttl_ms: int | None = None
+    history_ms: int = DAY_MS
+    mechanism: str = ""
+
+
+def read_flow_options(properties: Properties) -> FlowOptions:
+    """STATE_TTL, HISTORY_RETENTION and STORE_MECHANISM."""
+    ttl, history = (
+        None if (given := text_property(properties, name)) is None else duration_ms(name, *given)
+        for name in ("STATE_TTL", "HISTORY_RETENTION")
+    )
+    return FlowOptions(ttl, DAY_MS if history is None else history, one_of(properties, "STORE_MECHANISM", _MECHANISMS))
+
+
+def require_applied(properties: Properties, rows: Node | None) -> None:
+    """Reject a property of `FlowOptions` that no node uses."""
+    found = [] if rows is None else list(nodes_of(rows))
+    applies = {
+        "STATE_TTL": (
+            "GROUP BY without a window or ROW_NUMBER() over a stream",
+            any(isinstance(each, Group | Rank) and each.ttl_ms is not None for each in found),
+        ),
+        "HISTORY_RETENTION": (
+            "FOR SYSTEM_TIME AS OF",
+            any(isinstance(each, Join) and each.kind == AS_OF for each in found),
+        ),
+        "STORE_MECHANISM": ("a join, a subquery, SESSION, EMIT FINAL or STATE_TTL", rows is not None),
+    }
+    for name, (what, is_used) in applies.items():
+        if name in properties and not is_used:
+            message = f"{name} applies only to a query with {what}"
+            raise reject(Code.CONFLICTING_PROPERTIES, properties[name].at, message, f"remove {name}")
+
+
+def can_be_late(rows: Node) -> bool:
+    """Whether the flow has windows that close."""
+    found = list(nodes_of(rows))
+    return any(isinstance(each, Group) and each.window is not None for each in found) or any(
+        isinstance(each, Join) and each.kind == STREAM_STREAM for each in found
+    )
+
+
+def needs_flow(select: Select, catalogue: Catalogue, options: FlowOptions) -> bool:
+    """Whether one `Query` cannot do it."""
+    if select.joins or select.source.query is not None or row_numbers(select):
+        return True
+    if select.group_by is None:
+        return False
+    relation = require(catalogue, select.source.name)
+    is_session = select.window is not None and select.window.kind == SESSION.upper()
+    regroups = relation.kind == TABLE and bool(relation.source.window_type)
+    return is_session or regroups or select.emit == FINAL or options.ttl_ms is not None
+
+
+class FlowPlanner:
+    """`target` is what errors call the result."""
+
+    def __init__(self, catalogue: Catalogue, options: FlowOptions, target: str) -> None:
+        self.catalogue, self.options, self.target = catalogue, options, target
+
+    def plan(self, select: Select, kind: str) -> tuple[Computation, Rows]:
+        """The stateless computation of a result of this kind, and the rows that it reads."""
+        select, alias, rows = self._from(select, None)
+        rows = rows.read_as(STREAM if select.group_by is not None else kind)
+        check_clauses(select, kind, _relation(rows))
+        if select.group_by is not None:
+            rows = self._grouped(select, alias, rows, self.target)
+            select, alias = Select((AllColumns(None),), select.source, at=select.at), ""
+        compiler = RowExpressions(rows.source, alias)
+        computed = plan_projection(select, compiler, target=self.target)
+        if compiler.places:
+            rows.with_places(select.at)
+        return computed, rows
+
+    def _from(self, select: Select, outer: Select | None) -> tuple[Select, str, Rows]:
+        """The rows after joins and ranking, the rest of the query, and the name by which it may call them."""
+        sides = [self._source(each, select) for each in (select.source, *(join.source for join in select.joins))]
+        if row_numbers(select):
+            rest, rows = plan_rank(select, *sides[0], outer, self.options.ttl_ms)
+        elif select.joins:
+            target = self.target if outer is None else None
+            rest, rows = plan_joins(select, sides, retention_ms=self.options.history_ms, target=target)
+        else:
+            return select, sides[0][0].text, sides[0][1]
+        return rest, "", rows
+
+    def _source(self, source: From, outer: Select) -> tuple[Name, Rows]:
+        alias = source.alias or source.name
+        if source.query is None:
+            return alias, rows_of(require(self.catalogue, source.name))
+        select, inner_alias, rows = self._from(source.query, outer)
+        is_grouped = select.group_by is not None
+        rows = rows.read_as(STREAM) if is_grouped else rows
+        check_clauses(select, TABLE if is_grouped else rows.kind, _relation(rows))
+        rows = (self._grouped if is_grouped else _projected)(select, inner_alias, rows, "the subquery")
+        return alias, replace(rows, source=replace(rows.source, name=alias.text))
+
+    def _grouped(self, select: Select, alias: str, rows: Rows, target: str) -> Rows:
+        compiler = RowExpressions(rows.source, alias)
+        computed = plan_table(select, compiler, target=target)
+        rows = rows.with_places(select.at) if compiler.places else rows
+        window, is_final = computed.window, select.emit == FINAL
+        if any("map<" in key.type for key in computed.keys):
+            raise reject(Code.INVALID_KEY, computed.key_at[0], "a MAP cannot be a group key", "group by its elements")
+        keys = tuple(Output(key.name, key.expression, key.type) for key in computed.keys)
+        ttl_ms = None if window is not None or rows.changes else self.options.ttl_ms
+        keyed = Keyed(rows.node, keys, rows.changes, where=computed.where)
+        node = Group((keyed,), computed.aggregates, window, is_final, ttl_ms)
+        size_ms = 0 if window is None or window.kind == SESSION else window.size_ms
+        source = computed_source(rows.source, computed.columns, "" if window is None else window.kind, size_ms)
+        own = [GroupKey(each.name, copied("", each).expression, each.type) for each in computed.columns if each.key]
+        selected = replace(computed, keys=tuple(own), where=computed.having)
+        return _computed(Rows(node, source, TABLE, is_final), selected, source)
+
+
+def _relation(rows: Rows) -> Relation:
+    return Relation(rows.source.name, rows.kind, rows.source, rows.source.key_format, "")
+
+
+def _projected(select: Select, alias: str, rows: Rows, target: str) -> Rows:
+    """A subquery need not select its key: a stream then has none, and a table gets the missing columns."""
+    selected = [nodes.unwrapped(item.expression) for item in select.items if isinstance(item, Item)]
+    names = {each.name.text for each in selected if isinstance(each, nodes.Column)}
+    has_star = any(isinstance(item, AllColumns) and item.of is None for item in select.items)
+    missing = [each.name for each in rows.source.columns if each.key and each.name not in names and not has_star]
+    if rows.kind == TABLE:
+        select = replace(select, items=(*select.items, *(Item(column_node(n, select.at), None) for n in missing)))
+    elif missing:
+        columns = tuple(replace(column, key=False) for column in rows.source.columns)
+        rows = replace(rows, source=replace(rows.source, columns=columns), appends=False)
+    compiler = RowExpressions(rows.source, alias)
+    computed = plan_projection(select, compiler, target=target, is_subquery=True)
+    rows = rows.with_places(select.at) if compiler.places else rows
+    by_name = {column.name: column for column in computed.columns}
+    ordered = [by_name[each.name] for each in (*computed.keys, *computed.outputs)]
+    if select.partition_by is not None:
+        return _computed(replace(rows, appends=False), computed, computed_source(rows.source, ordered))
+    return _computed(
+        rows, computed, computed_source(rows.source, ordered, rows.source.window_type, rows.source.window_ms)
+    )
+
+
+def _computed(rows: Rows, computed: Computation, source: Source) -> Rows:
+    """The rows after a filter and new columns, which `source` describes."""
+    types = {column.name: column.type for column in source.columns}
+    columns = tuple(
+        Output(each.name, each.expression, types[each.name]) for each in (*computed.keys, *computed.outputs)
+    )
+    identity = identity_of(source) if rows.changes else ()
+    node = Compute(rows.node, columns, computed.where, identity, WINDOW_BOUNDS if source.window_type else ())
+    return replace(rows, node=node, source=source)

@@ -1,0 +1,249 @@
+"""The rows of a flow's node as the planner sees them, and the names by which a query with several sources reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, fields, replace
+from itertools import count
+from typing import Any
+
+from pipelines.plan import Column, Output, Source
+from pipelines.plan.flow import SESSION, Compute, Node, Read
+from pipelines.sql.codes import Code
+from pipelines.sql.error import nearest, reject
+from pipelines.sql.expressions.compiler import ROW_COLUMNS, RowExpressions
+from pipelines.sql.expressions.trees import column_of
+from pipelines.sql.limits import STEP, check_columns, spend
+from pipelines.sql.names import PSEUDO_COLUMNS, WINDOW_BOUNDS, Name, require_free
+from pipelines.sql.parser import nodes
+from pipelines.sql.parser.tree import STREAM, TABLE, AllColumns, Item, Select
+from pipelines.sql.planner.catalog import Relation
+from pipelines.sql.types import parse_type
+
+PLACES = ("ROWPARTITION", "ROWOFFSET")
+
+
+@dataclass(frozen=True)
+class Rows:
+    """`source` has the columns, with the key columns in the key's order, and the window.
+
+    appends: each key has one row, which never changes. So the rows can be read as a stream or as a table.
+    """
+
+    node: Node
+    source: Source
+    kind: str
+    appends: bool = False
+
+    @property
+    def identity(self) -> tuple[Column, ...]:
+        """The key columns and the window bounds that tell rows apart."""
+        return identity_of(self.source)
+
+    @property
+    def changes(self) -> bool:
+        """Whether rows are updated and deleted."""
+        return self.kind == TABLE and not self.appends
+
+    def read_as(self, kind: str) -> Rows:
+        """As a stream or a table, if they can be either."""
+        return replace(self, kind=kind) if self.appends else self
+
+    def with_places(self, at: int) -> Rows:
+        """With ROWPARTITION and ROWOFFSET, which only a topic has."""
+        if not isinstance(self.node, Read):
+            message = "ROWPARTITION and ROWOFFSET are columns of a topic, not of a join or a subquery"
+            raise reject(Code.UNKNOWN_COLUMN, at, message, "qualify them with a source, or select them in the subquery")
+        return replace(self, node=replace(self.node, source=replace(self.node.source, places=True)))
+
+
+def rows_of(relation: Relation) -> Rows:
+    """The rows of a stream or table."""
+    source = relation.source
+    return Rows(Read(source, () if relation.kind == STREAM else identity_of(source)), source, relation.kind)
+
+
+def bounds_in_key(source: Source) -> tuple[str, ...]:
+    """The window bounds that are part of a row's identity."""
+    return WINDOW_BOUNDS[: {"": 0, SESSION: 2}.get(source.window_type, 1)]
+
+
+def identity_of(source: Source) -> tuple[Column, ...]:
+    """See `Rows.identity`."""
+    keys = (column for column in source.columns if column.key)
+    return (*keys, *(named(name, "bigint", key=True) for name in bounds_in_key(source)))
+
+
+def named(name: str, type_: str, *, key: bool = False) -> Column:
+    """A column that no topic holds."""
+    return Column(name, name, type_, key)
+
+
+def copied(name: str, of: Column) -> Output:
+    """A column under another name."""
+    return Output(name, column_of(of.name, parse_type(of.type)), of.type)
+
+
+def column_node(name: str, at: int) -> nodes.Column:
+    """A reference to the column."""
+    return nodes.Column(Name(name, name, at), at=at)
+
+
+def computed_source(like: Source, columns: Iterable[Column], window_type: str = "", window_ms: int = 0) -> Source:
+    """A source without a topic, with the formats of `like`, which a result inherits."""
+    found = replace(like, topic="", columns=tuple(columns), timestamp=None, timestamp_format=None, places=False)
+    return replace(found, window_type=window_type, window_ms=window_ms, headers=())
+
+
+def key_names(taken: Iterable[str], number: int) -> list[str]:
+    """Names for key columns that no source has: ROWKEY, ROWKEY_1 and so on."""
+    used = {name.upper() for name in taken}
+    free = (name for n in count() if (name := f"ROWKEY_{n}" if n else "ROWKEY") not in used)
+    return [next(free) for _ in range(number)]
+
+
+class Scope:
+    """The sources of a query by their aliases. In the combined rows, column C of alias A is called A_C."""
+
+    def __init__(self, sides: Sequence[tuple[Name, Rows]]) -> None:
+        self.sides: dict[str, Rows] = {}
+        self.columns: dict[str, dict[str, Column]] = {}
+        # The alias and the column behind each combined name.
+        self.origins: dict[str, tuple[str, Column]] = {}
+        for alias, rows in sides:
+            if alias.text in self.sides:
+                message = f"two sources of the query are called {alias.text}"
+                raise reject(Code.INVALID_JOIN, alias.at, message, "give each its own alias")
+            source = rows.source
+            pseudo = [named(name, type_.spark) for name, type_ in ROW_COLUMNS.items()]
+            pseudo += [named(name, "bigint") for name in (WINDOW_BOUNDS if source.window_type else ())]
+            self.sides[alias.text] = rows
+            self.columns[alias.text] = {each.name: each for each in (*source.columns, *source.headers, *pseudo)}
+            spend(STEP * len(source.columns), alias.at)
+            taken = {name.upper() for name in self.origins}
+            for column in self.columns[alias.text].values():
+                name = f"{alias.text}_{column.name}"
+                require_free(name, alias.at)
+                if name.upper() in taken:
+                    message = f"columns of two sources would both be called {name}"
+                    raise reject(Code.DUPLICATE_COLUMN, alias.at, message, f"give {alias.text} another alias")
+                self.origins[name] = (alias.text, column)
+
+    @property
+    def names(self) -> set[str]:
+        """The names of all columns, as the sources have them and combined."""
+        return {*self.origins, *(column.name for _, column in self.origins.values())}
+
+    def having(self, name: str) -> list[str]:
+        """The aliases that have a column of this name."""
+        return [alias for alias, columns in self.columns.items() if name in columns]
+
+    def resolved(self, part: Any, hidden: frozenset[str] = frozenset()) -> Any:
+        """A tree with its columns under their combined names. `hidden` are the parameters of lambdas."""
+        if isinstance(part, tuple):
+            return tuple(self.resolved(each, hidden) for each in part)
+        if not isinstance(part, nodes.Node):
+            return part
+        spend(STEP, part.at)
+        if isinstance(part, nodes.Column):
+            return part if part.source is None and part.name.text in hidden else self._column(part)
+        if isinstance(part, nodes.Lambda):
+            hidden |= {name.text for name in part.names}
+        return replace(part, **{each.name: self.resolved(getattr(part, each.name), hidden) for each in fields(part)})
+
+    def _column(self, node: nodes.Column) -> nodes.Column:
+        name = node.name.text
+        if node.source is not None:
+            columns = self.columns[self._alias(node.source)]
+            if name not in columns:
+                message = f"{node.source.text} has no column {name}"
+                raise reject(Code.UNKNOWN_COLUMN, node.at, message, nearest(name, columns))
+            return column_node(f"{node.source.text}_{name}", node.at)
+        aliases = self.having(name)
+        if not aliases or (name in PSEUDO_COLUMNS and len(self.sides) > 1):
+            return node
+        if len(aliases) > 1:
+            hint = f"write {' or '.join(f'{alias}.{name}' for alias in aliases)}"
+            raise reject(Code.AMBIGUOUS_COLUMN, node.at, f"several sources have a column {name}", hint)
+        return column_node(f"{aliases[0]}_{name}", node.at)
+
+    def _alias(self, alias: Name) -> str:
+        if alias.text not in self.sides:
+            hint = f"the sources are called {', '.join(self.sides)}; a STRUCT field is read with ->"
+            raise reject(Code.UNKNOWN_QUALIFIER, alias.at, f"{alias.text} is not a source of this query", hint)
+        return alias.text
+
+    def resolved_select(self, select: Select) -> Select:
+        """The query over the combined rows, with `*` spelled out."""
+        items: list[Item | AllColumns] = []
+        for item in select.items:
+            if isinstance(item, AllColumns) and item.of is None:
+                items += self._all(item)
+            else:
+                items.append(self._item(item) if isinstance(item, Item) else self.resolved(item))
+            check_columns(len(items), item.at)
+        clauses = {
+            name: self.resolved(getattr(select, name)) for name in ("where", "group_by", "partition_by", "having")
+        }
+        return replace(select, items=tuple(items), joins=(), **clauses)
+
+    def _item(self, item: Item) -> Item:
+        """A column keeps its own name, unless several sources have it."""
+        bare, alias = nodes.unwrapped(item.expression), item.alias
+        if alias is None and isinstance(bare, nodes.Column) and len(self.having(bare.name.text)) == 1:
+            alias = None if bare.name.text in PSEUDO_COLUMNS and len(self.sides) > 1 else bare.name
+        return Item(self.resolved(item.expression), alias, at=item.at)
+
+    def _all(self, item: AllColumns) -> list[Item]:
+        found = []
+        for alias in self.sides if item.source is None else [self._alias(item.source)]:
+            source = self.sides[alias].source
+            for column in (*sorted(source.columns, key=lambda column: not column.key), *source.headers):
+                own = Name(column.name, column.name, item.at) if len(self.sides) == 1 else None
+                found.append(Item(column_node(f"{alias}_{column.name}", item.at), own, at=item.at))
+        return found
+
+    def used(self, *trees: nodes.Node | None) -> set[str]:
+        """The combined names in resolved trees."""
+        parts = (part for tree in trees if tree is not None for part in nodes.walk(tree))
+        return {part.name.text for part in parts if isinstance(part, nodes.Column)} & self.origins.keys()
+
+    def combined(self, names: Iterable[str]) -> tuple[Column, ...]:
+        """These columns of the combined rows, in the order of the sources."""
+        wanted = set(names)
+        return tuple(named(name, column.type) for name, (_, column) in self.origins.items() if name in wanted)
+
+    def renamed(self, alias: str, used: set[str], at: int) -> tuple[Compute, tuple[Column, ...]]:
+        """The node that gives a source's `used` columns their combined names, and its identity under those names."""
+        rows = self.sides[alias]
+        identity = tuple(named(f"{alias}_{each.name}", each.type, key=True) for each in rows.identity)
+        wanted = used | {each.name for each in identity}
+        columns = [
+            copied(name, column) for name, (of, column) in self.origins.items() if of == alias and name in wanted
+        ]
+        if any(f"{alias}_{name}" in used for name in PLACES):
+            rows = rows.with_places(at)
+        return Compute(rows.node, tuple(columns), identity=identity if rows.changes else ()), identity
+
+    def expressions(self, columns: Iterable[Column], place: str) -> RowExpressions:
+        """The compiler for these columns."""
+        first = next(iter(self.sides.values())).source
+        found = RowExpressions(replace(computed_source(first, columns), name=" or ".join(self.sides)), "")
+        found.place = place
+        return found
+
+
+def with_keys(select: Select, keys: Sequence[tuple[str, Sequence[nodes.Node]]]) -> Select:
+    """The query in which, for each key column, the first selected of the expressions that stand for it reads it."""
+    items = list(select.items)
+    for name, expressions in keys if select.group_by is None and select.partition_by is None else ():
+        selected = [nodes.unwrapped(item.expression) if isinstance(item, Item) else None for item in items]
+        for expression in (column_node(name, 0), *expressions):
+            if expression in selected:
+                at = selected.index(expression)
+                item = items[at]
+                assert isinstance(item, Item)
+                own = expression.name if isinstance(expression, nodes.Column) else None
+                items[at] = Item(column_node(name, item.at), item.alias or own, at=item.at)
+                break
+    return replace(select, items=tuple(items))
