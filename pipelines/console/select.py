@@ -24,6 +24,7 @@ from pipelines.sql.error import reject
 from pipelines.sql.parser import tree as t
 from pipelines.sql.planner.catalog import Catalogue, Relation, require
 from pipelines.sql.planner.defaults import OFFSET_RESET
+from pipelines.sql.planner.ranking import row_numbers
 from statestore.store import Isolation
 
 _PRINTED = ("partition", "offset", "time_ms", "key", "value", "headers")
@@ -39,6 +40,9 @@ class Selects:
 
     def select(self, select: t.Select, properties: dict[str, str], catalogue: Catalogue) -> Result:
         """A pull query, or with EMIT CHANGES a push query."""
+        if select.joins or select.source.query is not None or row_numbers(select):
+            message = "a pull or push query cannot have a join, a subquery or ROW_NUMBER()"
+            raise reject(Code.UNSUPPORTED_FEATURE, select.at, message, "create a stream or table from it, and query that")
         relation = require(catalogue, select.source.name)
         if select.source.alias is None:
             select = replace(

@@ -165,12 +165,12 @@ CLAUSES = [
     (query("▼s.*, COUNT(*)"), "UNGROUPED_COLUMN: column K is neither grouped nor aggregated"),
     (query("▼DISTINCT a, COUNT(*)"), "UNSUPPORTED_FEATURE: DISTINCT is not supported"),
     (query("a, COUNT(▼DISTINCT b)"), "UNSUPPORTED_FEATURE: DISTINCT is not supported"),
-    (query("a, SUM(b) ▼OVER (PARTITION BY a)"), "UNSUPPORTED_FEATURE: window functions are not supported"),
+    (query("a, SUM(b) ▼OVER (PARTITION BY a)"), "UNSUPPORTED_FEATURE: the only window function is ROW_NUMBER()"),
     (query("a, (▼SELECT 1)"), "UNSUPPORTED_FEATURE: subqueries are not supported"),
     (query("a COUNT▼(*)"), "SYNTAX_ERROR: expected , or FROM, found ("),
     (
-        query("a, COUNT(*)", "FROM ▼(SELECT a FROM s) GROUP BY a EMIT CHANGES;"),
-        "UNSUPPORTED_FEATURE: subqueries are not supported",
+        query("a, COUNT(*)", "FROM (SELECT a FROM ▼ss) GROUP BY a EMIT CHANGES;"),
+        "UNKNOWN_SOURCE",
     ),
     (query("a, COUNT(*)", "FROM ▼ss GROUP BY a EMIT CHANGES;"), "UNKNOWN_SOURCE: did you mean S?"),
     (query("a, COUNT(*)", "FROM s▼, s GROUP BY a EMIT CHANGES;"), "UNSUPPORTED_FEATURE"),
@@ -179,12 +179,12 @@ CLAUSES = [
         "AGGREGATE_NOT_RETRACTABLE",
     ),
     (
-        query("a, COUNT(*)", "FROM s ▼JOIN s ON 1 GROUP BY a EMIT CHANGES;"),
-        "UNSUPPORTED_FEATURE: joins are not supported",
+        query("a, COUNT(*)", "FROM s JOIN ▼s ON 1 GROUP BY a EMIT CHANGES;"),
+        "INVALID_JOIN",
     ),
     (
-        query("a, COUNT(*)", "FROM s x ▼LEFT JOIN s GROUP BY a EMIT CHANGES;"),
-        "UNSUPPORTED_FEATURE: joins are not supported",
+        query("a, COUNT(*)", "FROM s x LEFT JOIN s ▼GROUP BY a EMIT CHANGES;"),
+        "SYNTAX_ERROR: expected ON",
     ),
     (query("a, ▼COUNT(*)", "FROM s PARTITION BY a EMIT CHANGES;"), "GROUP_BY_REQUIRED"),
     (query("a, b", "FROM s ▼PARTITION BY a EMIT CHANGES;"), "WRONG_RESULT_KIND"),
@@ -447,7 +447,7 @@ WINDOWS = [
             "INVALID_WINDOW: RETENTION is shorter",
         ),
         ("WINDOW TUMBLING (SIZE 1 HOUR, GRACE ▼1 SECOND)", "SYNTAX_ERROR: expected PERIOD"),
-        ("▼WINDOW SESSION (1 HOUR)", "UNSUPPORTED_FEATURE"),
+        ("WINDOW SESSION (▼0 HOURS)", "INVALID_WINDOW"),
         ("WINDOW TUMBLING (SIZE 1 HOUR ▼FOO 1 DAY)", "SYNTAX_ERROR: expected , or )"),
     ]
 ] + [

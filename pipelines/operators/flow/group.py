@@ -42,7 +42,7 @@ from pipelines.operators.stores import RawState
 from pipelines.operators.windows import SUFFIX_BYTES, window_ends
 from pipelines.plan import ON_COMMIT, GroupKey, Output, Query
 from pipelines.plan.flow import Group
-from pipelines.sql.names import WINDOW_BOUNDS
+from pipelines.plan.names import WINDOW_BOUNDS
 from statestore.layouts.named import store_prefix
 
 START, END = WINDOW_BOUNDS

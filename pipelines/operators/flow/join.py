@@ -31,7 +31,7 @@ from pipelines.operators.joins.rows import HEAD
 from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin, StreamSide
 from pipelines.operators.joins.tables import StreamTableJoin, TableTableJoin
 from pipelines.plan import flow
-from pipelines.sql.names import WINDOW_BOUNDS
+from pipelines.plan.names import WINDOW_BOUNDS
 
 
 @dataclass(frozen=True)
