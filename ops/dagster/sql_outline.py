@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
 from pipelines import names
 from pipelines.delivery.sql.target import columns_of
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
+from pipelines.plan import Source as PlanSource
+from pipelines.plan.flow import Flow, flow_of
 from pipelines.plan.sink import SinkPlan, sink_plan
 from pipelines.plan.stage import Stage
 
@@ -20,9 +23,31 @@ _COMPUTED = "computed"
 def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Sequence[Stage] = ()) -> Outline:
     """One result for each query, and one for each external sink among the stages."""
     results = [_result(pipeline, query) for query in queries]
+    results += [
+        _of_flow(pipeline, flow, [each for each in stages if each.query == stage.query])
+        for stage in stages
+        if not stage.output.internal and (flow := flow_of(stage))
+    ]
     writers = {result.topic: result for result in reversed(results)}
     results += [_sink(stage, plan, writers[plan.source.topic]) for stage in stages if (plan := sink_plan(stage))]
     return Outline(pipeline, Program("sql", sql), tuple(results))
+
+
+def _of_flow(pipeline: str, flow: Flow, chain: Sequence[Stage]) -> Result:
+    """A query of several sources or stages. Each stage's stores share one changelog."""
+    sources = {read.source.topic: read.source for read in flow.reads}
+    return replace(
+        _result(pipeline, flow.query),
+        sources=tuple(_source(source) for source in sources.values()),
+        stores=tuple(Store(stage.name, names.changelog_topic(pipeline, stage.name), ()) for stage in chain),
+        version=chain[-1].fingerprint[:12],
+        rows=Rows.UNKNOWN if flow.query.changelog else Rows.WRITTEN,
+    )
+
+
+def _source(source: PlanSource) -> Source:
+    columns = tuple(Column(c.name, c.type, "key" if c.key else "") for c in source.columns)
+    return Source(source.topic, source.value_format, columns)
 
 
 def _sink(stage: Stage, plan: SinkPlan, upstream: Result) -> Result:
@@ -44,15 +69,13 @@ def _sink(stage: Stage, plan: SinkPlan, upstream: Result) -> Result:
 
 
 def _result(pipeline: str, query: Query) -> Result:
-    source = query.source
-    source_columns = tuple(Column(c.name, c.type, "key" if c.key else "") for c in source.columns)
     keys = tuple(Column(key.name, key.type, "key") for key in query.group_by)
     state = () if query.stateless else (*keys, *(Column(a.name, a.type, _call(a)) for a in query.aggregates))
     return Result(
         name=query.name,
         is_table=query.changelog or not query.stateless,
         topic=query.output_topic,
-        sources=(Source(source.topic, source.value_format, source_columns),),
+        sources=(_source(query.source),),
         stores=(Store(query.store, names.changelog_topic(pipeline, query.store), state),),
         columns=(*keys, *_values(query)),
         program=Program("sql", query.sql),

@@ -66,8 +66,9 @@ class WholeCatalogue(SnapshotCatalogue):
             return super().users(relation)
         return [
             query_id
-            for query_id, _, query in self.queries()
-            if query_id != relation.query and relation.source.topic in (query.source.topic, query.output_topic)
+            for query_id, pipeline, query in self.queries()
+            if query_id != relation.query
+            and relation.source.topic in (query.output_topic, *(each.topic for each in self.sources(pipeline, query)))
         ]
 
 
@@ -77,6 +78,6 @@ def file_relations(pipeline: str, sql: str) -> tuple[Relation, ...]:
     parsed, scope = parse_pipeline(sql, pipeline=pipeline), pipeline.upper()
 
     def query_id(query: str) -> str:
-        return query and (scope if len(parsed.queries) == 1 else f"{scope}.{query.upper()}")
+        return query and (scope if len(parsed.results) == 1 else f"{scope}.{query.upper()}")
 
     return tuple(replace(each, name=f"{scope}.{each.name}", query=query_id(each.query)) for each in parsed.relations)

@@ -14,6 +14,7 @@ from pipelines.engine.runners import program_of
 from pipelines.formats.decode import bounds_of
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.aggregate.aggregation import python_values
+from pipelines.plan.flow import stages_of
 from pipelines.plan.stage import stage_of
 from pipelines.reads.expressions import Spark
 from pipelines.reads.topic_rows import RowDecoder
@@ -44,8 +45,10 @@ def aggregated(
     statement = parse_statement(_TRANSIENT).statement
     assert isinstance(statement, CreateAs)
     planned = plan_create(replace(statement, query=replace(select, limit=None)), catalogue, topic="transient", tasks=1)
-    stage, result, topic = stage_of(planned.query), planned.relation.source, planned.query.source.topic
-    memory, decode = MemoryQuery([(stage, program_of(stage))], spark), RowDecoder(result, tombstones=True)
+    stages = [stage_of(planned.query)] if planned.flow is None else stages_of(planned.flow, "transient")
+    result, topic = planned.relation.source, stages[0].inputs[0].topic
+    memory = MemoryQuery([(stage, program_of(stage)) for stage in stages], spark)
+    decode = RowDecoder(result, tombstones=True)
     keys = [column.name for column in result.columns if column.key]
     names = (*keys, *bounds_of(result), *(column.name for column in result.columns if not column.key))
 

@@ -1,0 +1,78 @@
+"""SQL joins from deploy to their result topics, with real Kafka and store servers."""
+
+import json
+
+import pytest
+
+from ops.dagster.sql_outline import sql_outline
+from pipelines.console.explain import explain_flow
+from pipelines.deploy import DeployedQuery, KafkaWorld
+from pipelines.metastore.decide import decide
+from pipelines.metastore.statement import deploy_script
+from pipelines.metastore.validate import planned_stages
+from pipelines.plan.flow import flow_of
+from pipelines.plan.stage import stage_from_json
+from pipelines.testing.definitions import EveryTopic, Memory
+from statestore.errors import InvalidInput
+from statestore.kafka.producer import TransactionalProducer
+from tests.support.chains import ChainWorld
+
+SQL = """
+CREATE TABLE books (id STRING PRIMARY KEY, shelf STRING, pages INT) WITH (kafka_topic='{0}-a', value_format='json');
+CREATE TABLE shelves (code STRING PRIMARY KEY, room STRING) WITH (kafka_topic='{0}-b', value_format='json');
+CREATE TABLE rooms WITH (kafka_topic='{0}-out', store_mechanism='secondary_store') AS
+  SELECT room, SUM(pages) AS pages FROM books JOIN shelves ON shelf = code WHERE pages > 0 GROUP BY room;
+"""
+
+
+def test_a_join_is_deployed_once_and_replaced_only_if_its_state_fits():
+    memory, world, sql = Memory(), EveryTopic(), SQL.format("p")
+    memory.apply(decide(deploy_script(sql, "p"), memory, world).changes)
+    stages = planned_stages(memory.get("pipeline", "p"))
+    assert [stage.name for stage in stages] == ["rooms_1", "rooms_2", "rooms"]
+    assert decide(deploy_script(sql, "p"), memory, world).changes == ()
+    assert decide(deploy_script(sql, "p", replaces=True), memory, world).changes == ()
+    filtered = sql.replace("pages > 0", "pages > 1")
+    with pytest.raises(InvalidInput, match="different SQL"):
+        decide(deploy_script(filtered, "p"), memory, world)
+    assert decide(deploy_script(filtered, "p", replaces=True), memory, world).changes
+    with pytest.raises(InvalidInput, match="cannot continue"):
+        decide(deploy_script(sql.replace(" JOIN", " LEFT JOIN"), "p", replaces=True), memory, world)
+
+    (result,) = sql_outline("p", sql, (), stages).results
+    assert [source.topic for source in result.sources] == ["p-a", "p-b"]
+    explained = dict(explain_flow(flow_of(stages[0]), "p"))
+    assert explained["stage rooms_2"].startswith("inner foreign-key join")
+
+
+@pytest.mark.full
+def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(settings, unique, monkeypatch):
+    name = unique
+    world = ChainWorld(settings, name, monkeypatch)
+    producer = TransactionalProducer(world.kafka, f"{name}-input", transactions=False)
+
+    def send(source, **rows):
+        for key, row in rows.items():
+            value = row and json.dumps(row).encode()
+            producer.produce(world.sources[source], key=key.encode(), value=value, partition=ord(key[-1]) % 2)
+        producer.flush()
+
+    try:
+        memory, kafka = Memory(), KafkaWorld(world.settings.model_copy(update={"tasks": 2}))
+        memory.apply(decide(deploy_script(SQL.format(name), name), memory, kafka).changes)
+        for entry in memory.get("pipeline", name)["queries"]:
+            world.stages.append((DeployedQuery(name, stage_from_json(entry.pop("plan")), **entry), None))
+        send(1, a={"room": "attic"}, b={"room": "cellar"})
+        send(0, b1={"shelf": "a", "pages": 1}, b2={"shelf": "a", "pages": 10}, b3={"shelf": "b", "pages": "many"})
+        world.run()
+        send(0, b1={"shelf": "b", "pages": 100}, b3={"shelf": "b", "pages": 1000})
+        world.run_killed("chain.between-stages", passes=1)
+        world.run()
+        totals = sorted((record.key.decode(), json.loads(record.value)["PAGES"]) for record in world.records())
+        assert totals == [("attic", 10), ("attic", 11), ("cellar", 1100)]
+        (letter,) = (json.loads(record.value) for record in world.records(f"{name}-dead-letters"))
+        assert letter["topic"] == world.sources[0]
+        assert world.admin.configs(world.output)["cleanup.policy"] == "compact"
+    finally:
+        producer.close()
+        world.close()
