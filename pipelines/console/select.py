@@ -42,7 +42,9 @@ class Selects:
         """A pull query, or with EMIT CHANGES a push query."""
         if select.joins or select.source.query is not None or row_numbers(select):
             message = "a pull or push query cannot have a join, a subquery or ROW_NUMBER()"
-            raise reject(Code.UNSUPPORTED_FEATURE, select.at, message, "create a stream or table from it, and query that")
+            raise reject(
+                Code.UNSUPPORTED_FEATURE, select.at, message, "create a stream or table from it, and query that"
+            )
         relation = require(catalogue, select.source.name)
         if select.source.alias is None:
             select = replace(
