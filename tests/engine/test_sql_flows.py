@@ -16,6 +16,7 @@ from pipelines.testing.definitions import EveryTopic, Memory
 from statestore.errors import InvalidInput
 from statestore.kafka.producer import TransactionalProducer
 from tests.support.chains import ChainWorld
+from tests.support.pipeline import settings_for
 
 SQL = """
 CREATE TABLE books (id STRING PRIMARY KEY, shelf STRING, pages INT) WITH (kafka_topic='{0}-a', value_format='json');
@@ -46,9 +47,9 @@ def test_a_join_is_deployed_once_and_replaced_only_if_its_state_fits():
 
 
 @pytest.mark.full
-def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(settings, unique, monkeypatch):
+def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(kafka, unique, tmp_path, monkeypatch):
     name = unique
-    world = ChainWorld(settings, name, monkeypatch)
+    world = ChainWorld(settings_for(tmp_path / "home", kafka), name, monkeypatch)
     producer = TransactionalProducer(world.kafka, f"{name}-input", transactions=False)
 
     def send(source, **rows):
@@ -58,8 +59,8 @@ def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(settin
         producer.flush()
 
     try:
-        memory, kafka = Memory(), KafkaWorld(world.settings.model_copy(update={"tasks": 2}))
-        memory.apply(decide(deploy_script(SQL.format(name), name), memory, kafka).changes)
+        memory, deploying = Memory(), KafkaWorld(world.settings.model_copy(update={"tasks": 2}))
+        memory.apply(decide(deploy_script(SQL.format(name), name), memory, deploying).changes)
         for entry in memory.get("pipeline", name)["queries"]:
             world.stages.append((DeployedQuery(name, stage_from_json(entry.pop("plan")), **entry), None))
         send(1, a={"room": "attic"}, b={"room": "cellar"})
