@@ -173,8 +173,8 @@ class Code(StrEnum):
     )
     NOT_QUERYABLE = (
         auto(),
-        "A pull query reads a stream or table that has no state store.",
-        "Query a table created with GROUP BY, or consume the topic.",
+        "A key look-up names a table that has no state store.",
+        "Read the table with SELECT.",
     )
     NO_QUERY = auto(), "A pipeline file contains no query.", "Add CREATE ... AS SELECT or INSERT INTO ... SELECT."
     NO_VALUE_COLUMNS = (
@@ -294,8 +294,8 @@ class Code(StrEnum):
     )
     UNSUPPORTED_PULL_QUERY = (
         auto(),
-        "A pull query needs a computation that pull queries cannot do.",
-        "Select stored columns and compare them with literals, or consume the topic.",
+        "A pull or push query has a clause or a table function that needs a continuous query.",
+        "Use it in CREATE ... AS SELECT, and query the result.",
     )
     UNTYPED_VALUE = (
         auto(),

@@ -60,7 +60,7 @@ def test_every_code_is_raised_and_no_error_is_made_without_one():
         (f"INSERT INTO orders VALUES ('a', {'9' * 5_000});", "NUMBER_OUT_OF_RANGE", SqlError),
         ("INSERT INTO orders VALUES ('${shop}', 1);", "UNKNOWN_VARIABLE", SqlError),
         ("DEFINE v = 'a b'; DROP STREAM ${v};", "SYNTAX_ERROR", SqlError),
-        ("CREATE TABLE t AS SELECT shop_id, COUNT(*) FROM totals GROUP BY shop_id;", "UNSUPPORTED_FEATURE", SqlError),
+        ("CREATE TABLE t AS SELECT * FROM totals UNION SELECT * FROM totals;", "UNSUPPORTED_FEATURE", SqlError),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
 )

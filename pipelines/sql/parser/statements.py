@@ -78,6 +78,34 @@ def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -
         raise error
 
 
+def without_variables(text: str) -> str:
+    """The script with its variables replaced and its DEFINE statements blanked out. Raises SqlError.
+
+    A script without DEFINE is unchanged, so `${...}` in its strings stays text.
+    """
+    pieces = [(start, end) for start, end, _ in _pieces(text)] if "DEFINE" in text.upper() else []
+    if len(text) > SCRIPT_LENGTH_MAX or not any(_defines(text, start) for start, _ in pieces):
+        return text
+    variables: dict[str, str] = {}
+    # This finds every error, at its place in the text as written, and enforces the limits.
+    definitions = iter([each.statement for each in parse_script(text) if isinstance(each.statement, Define)])
+    parts = []
+    for start, end in pieces:
+        if _defines(text, start):
+            _define(next(definitions), variables)
+            parts.append(re.sub(r"[^\r\n]", " ", text[start:end]))
+        else:
+            parts.append(_substituted(text, start, end, variables)[0])
+    return "".join(parts)
+
+
+def _defines(text: str, at: int) -> bool:
+    """Whether the statement that starts here, after any comments, is DEFINE or UNDEFINE."""
+    while (piece := PIECE.match(text, at)) is not None and piece.lastgroup == "space":
+        at = piece.end()
+    return piece is not None and piece.group().upper() in ("DEFINE", "UNDEFINE")
+
+
 def parse_statement(text: str) -> Parsed:
     """The one statement of the text. Raises SqlError for none or more than one."""
     if len(text) > SCRIPT_LENGTH_MAX:

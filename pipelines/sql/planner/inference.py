@@ -13,6 +13,7 @@ from pipelines.formats.registry import FORMATS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, locate, reject
 from pipelines.sql.parser.statement import read_statement
+from pipelines.sql.parser.statements import without_variables
 from pipelines.sql.parser.tokens import BOM, Cursor, read_statements
 from pipelines.sql.parser.tree import STREAM, CreateAs, CreateSource
 from pipelines.sql.planner.formats import Formats, read_formats
@@ -29,9 +30,10 @@ def with_inferred_columns(text: str) -> str:
     Raises `SqlError`, and `InvalidConfig` if a format needs a registry and none is configured.
     """
     named = re.compile("|".join(f"'{name}'" for name, form in FORMATS.items() if form.schema_type), re.IGNORECASE)
-    if not named.search(text):
+    expanded = without_variables(text.removeprefix(BOM))
+    if not named.search(expanded):
         return text
-    text, insertions = text.removeprefix(BOM), []
+    text, insertions = expanded, []
     try:
         for cursor in read_statements(text):
             if cursor.word() == "CREATE":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pipelines import names
 from pipelines.plan import Query, Source
@@ -15,6 +15,7 @@ from pipelines.sql.limits import PLAN_BYTES_MAX, QUERIES_MAX, SPLIT_HINT, planni
 from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.statement import NOT_YET, READERS, read_statement
+from pipelines.sql.parser.statements import without_variables
 from pipelines.sql.parser.tokens import BOM, Cursor, read_statements
 from pipelines.sql.parser.tree import CreateAs, CreateSource, CreateType, InsertSelect, SetProperty
 from pipelines.sql.planner.catalog import Relation, Relations
@@ -31,7 +32,6 @@ TOPIC_HINT = "choose another topic with KAFKA_TOPIC"
 SHELL_HINT = "run it in `rollforward sql`"
 OTHER_STATEMENTS = {
     "ALTER": SHELL_HINT,
-    "DEFINE": "variables work only in `rollforward sql`",
     "DROP": "use `rollforward drop`, or run it in `rollforward sql`",
     "SELECT": "put CREATE STREAM name AS or CREATE TABLE name AS before it",
 }
@@ -68,7 +68,7 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
         raise ValueError(f"a pipeline name may contain only a-z, 0-9 and _, pipeline={pipeline!r}")
     if default_tasks < 1:
         raise ValueError(f"a query needs at least one task, default_tasks={default_tasks}")
-    text = text.removeprefix(BOM)
+    text = without_variables(text.removeprefix(BOM))
     try:
         with planning_budget():
             return _Reader(pipeline, default_tasks).read(text)
@@ -79,7 +79,8 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
 
 def notices_of(text: str) -> list[str]:
     """What to tell the user about the SET statements of a valid pipeline that have no effect."""
-    statements = (read_statement(each) for each in read_statements(text.removeprefix(BOM)) if each.word() == "SET")
+    text = without_variables(text.removeprefix(BOM))
+    statements = (read_statement(each) for each in read_statements(text) if each.word() == "SET")
     found = (apply_setting(each, {}) for each in statements if isinstance(each, SetProperty))
     return list(dict.fromkeys(filter(None, found)))
 
@@ -144,7 +145,11 @@ class _Reader:
             )
         name = statement.name
         if self.relations.find(name.text) is not None:
+            if statement.if_not_exists:
+                return
             raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
+        # A file is deployed as a whole, so these words must not make it another plan.
+        statement = replace(statement, or_replace=False, if_not_exists=False)
         if isinstance(statement, CreateAs):
             self._create_as(statement)
         else:
@@ -154,6 +159,8 @@ class _Reader:
 
     def _type(self, statement: CreateType) -> None:
         name = statement.name
+        if statement.if_not_exists and name.text in self.types:
+            return
         if name.text in self.types or name.text in OWN:
             raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
         named_type(statement.type)
@@ -263,21 +270,4 @@ def _check_words(cursor: Cursor) -> None:
     if word == "INSERT" and "VALUES" in (cursor.word(ahead) for ahead in range(len(cursor.tokens))):
         raise reject(
             Code.STATEMENT_NOT_ALLOWED, at, "INSERT INTO ... VALUES is not allowed in a pipeline file", SHELL_HINT
-        )
-    if cursor.word(1) == "OR":
-        place = cursor.tokens[1].start
-        raise reject(
-            Code.STATEMENT_NOT_ALLOWED,
-            place,
-            "OR REPLACE is not allowed in a pipeline file",
-            "remove it; a file is always deployed as a whole",
-        )
-    after_kind = 3 if cursor.word(1) == "SOURCE" else 2
-    if cursor.word(after_kind) == "IF" and cursor.word(after_kind + 1) == "NOT":
-        place = cursor.tokens[after_kind].start
-        raise reject(
-            Code.STATEMENT_NOT_ALLOWED,
-            place,
-            "IF NOT EXISTS is not allowed in a pipeline file",
-            "remove it; deploying the same file again changes nothing",
         )
