@@ -1,12 +1,15 @@
 """SQL joins from deploy to their result topics, with real Kafka and store servers."""
 
 import json
+import pickle
 
 import pytest
+from pyspark import cloudpickle
 
 from ops.dagster.sql_outline import sql_outline
 from pipelines.console.explain import explain_flow
 from pipelines.deploy import DeployedQuery, KafkaWorld
+from pipelines.engine.runners import program_of
 from pipelines.metastore.decide import decide
 from pipelines.metastore.statement import deploy_script
 from pipelines.metastore.validate import planned_stages
@@ -40,6 +43,7 @@ def test_a_join_is_deployed_once_and_replaced_only_if_its_state_fits():
     with pytest.raises(InvalidInput, match="cannot continue"):
         decide(deploy_script(sql.replace(" JOIN", " LEFT JOIN"), "p", replaces=True), memory, world)
 
+    assert all(pickle.loads(cloudpickle.dumps(program_of(stage))).steps for stage in stages)
     (result,) = sql_outline("p", sql, (), stages).results
     assert [source.topic for source in result.sources] == ["p-a", "p-b"]
     explained = dict(explain_flow(flow_of(stages[0]), "p"))
@@ -71,8 +75,8 @@ def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(kafka,
         world.run()
         totals = sorted((record.key.decode(), json.loads(record.value)["PAGES"]) for record in world.records())
         assert totals == [("attic", 10), ("attic", 11), ("cellar", 1100)]
-        (letter,) = (json.loads(record.value) for record in world.records(f"{name}-dead-letters"))
-        assert letter["topic"] == world.sources[0]
+        (letter,) = world.records(f"{name}-dead-letters")
+        assert (letter.key, dict(letter.headers)["source-topic"]) == (b"b3", world.sources[0].encode())
         assert world.admin.configs(world.output)["cleanup.policy"] == "compact"
     finally:
         producer.close()
