@@ -163,7 +163,7 @@ def _projected(select: Select, alias: str, rows: Rows, target: str) -> Rows:
     computed = plan_projection(select, compiler, target=target, is_subquery=True)
     rows = rows.with_places(select.at) if compiler.places else rows
     by_name = {column.name: column for column in computed.columns}
-    ordered = [by_name[each.name] for each in (*computed.keys, *computed.outputs)]
+    ordered = [by_name[each.name] for each in _keys_and_outputs(computed)]
     if select.partition_by is not None:
         return _computed(replace(rows, appends=False), computed, computed_source(rows.source, ordered))
     return _computed(
@@ -171,12 +171,14 @@ def _projected(select: Select, alias: str, rows: Rows, target: str) -> Rows:
     )
 
 
+def _keys_and_outputs(computed: Computation) -> list[GroupKey | Output]:
+    return [*computed.keys, *computed.outputs]
+
+
 def _computed(rows: Rows, computed: Computation, source: Source) -> Rows:
     """The rows after a filter and new columns, which `source` describes."""
     types = {column.name: column.type for column in source.columns}
-    columns = tuple(
-        Output(each.name, each.expression, types[each.name]) for each in (*computed.keys, *computed.outputs)
-    )
+    columns = tuple(Output(each.name, each.expression, types[each.name]) for each in _keys_and_outputs(computed))
     identity = identity_of(source) if rows.changes else ()
     node = Compute(rows.node, columns, computed.where, identity, WINDOW_BOUNDS if source.window_type else ())
     return replace(rows, node=node, source=source)

@@ -265,6 +265,7 @@ class _Joiner:
 
     def _part(self, pair: _Pair, type_: str) -> _Part:
         known = self.left.part(pair.left)
+        ours: tuple[str, ...]
         ours, theirs = (
             (name,) if name in self.scope.origins else () for name in map(_column_name, (pair.left, pair.right))
         )

@@ -131,7 +131,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
     )
     windowed = bool(result.window_type)
     relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
-    return Planned(query, relation, rows and Flow(query, rows, options.mechanism))
+    return Planned(query, relation, None if rows is None else Flow(query, rows, options.mechanism))
 
 
 def _retention(properties: Properties, kind: str, computed: Computation, kept_window: str) -> int | None:
@@ -222,7 +222,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tas
         from_latest=read_from_latest(properties),
     )
     check_plan(query, statement.query.at)
-    return Planned(query, target, rows and Flow(query, rows, options.mechanism))
+    return Planned(query, target, None if rows is None else Flow(query, rows, options.mechanism))
 
 
 def _in_base64(key_format: str, computed: Computation) -> bool:

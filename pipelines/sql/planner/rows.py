@@ -8,12 +8,13 @@ from itertools import count
 from typing import Any
 
 from pipelines.plan import Column, Output, Source
+from pipelines.plan.budget import STEP, spend
 from pipelines.plan.flow import SESSION, Compute, Node, Read
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.expressions.compiler import ROW_COLUMNS, RowExpressions
 from pipelines.sql.expressions.trees import column_of
-from pipelines.sql.limits import STEP, check_columns, spend
+from pipelines.sql.limits import check_columns
 from pipelines.sql.names import PSEUDO_COLUMNS, WINDOW_BOUNDS, Name, require_free
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import STREAM, TABLE, AllColumns, Item, Select
