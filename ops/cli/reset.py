@@ -58,7 +58,7 @@ def reset(
 ) -> None:
     """Delete a stopped pipeline's state and choose where its input starts again.
 
-    Every key of a SQL aggregation gets a tombstone in the result topic. A script's earlier results stay in its sink.
+    Every key of a plain SQL aggregation gets a tombstone in the result topic. Earlier results of other queries stay.
     """
     from ops.reset import reset_all
 
