@@ -82,7 +82,7 @@ def test_nothing_is_said_to_be_committed_only_where_that_is_known(chain_of, figu
 
     (driver,) = chain_of(figures).stages
     driver.stager.stage = lambda _planned: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
-    driver.services.servers.commit = commit
+    driver.services.servers.commit, driver.services.servers.commit_load = commit, lambda *_, **__: 0.0
     with pytest.raises(Unavailable) as given_up:
         driver.run(PLANNED)
     assert given_up.value.hint == f"{known}; fix the cause and start the pipeline again"
