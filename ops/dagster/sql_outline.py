@@ -8,11 +8,10 @@ from dataclasses import replace
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
 from pipelines import names
-from pipelines.delivery.sql.target import columns_of
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
 from pipelines.plan import Source as PlanSource
 from pipelines.plan.flow import Flow, flow_of
-from pipelines.plan.sink import SinkPlan, sink_plan
+from pipelines.plan.sink import SinkPlan, columns_of, sink_plan
 from pipelines.plan.stage import Stage
 
 _QUOTED = re.compile(r"`([^`]*)`")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.query import Source
 from pipelines.plan.stage import Stage, StageInput, StageOutput
+from pipelines.plan.types import SqlType, parse_type
 
 SQL_SINK = "sql-sink"
 
@@ -48,3 +50,20 @@ def sink_plan(stage: Stage) -> SinkPlan | None:
 def sink_column(name: str) -> str:
     """A column's name in a sink. Unquoted names are upper case in our SQL, and lower case in the sinks' own."""
     return name.lower() if name == name.upper() else name
+
+
+@dataclass(frozen=True)
+class SinkColumn:
+    """`source` is its name in the decoded rows. `key`: rows are upserted and deleted by it."""
+
+    name: str
+    source: str
+    type: SqlType
+    key: bool
+
+
+def columns_of(plan: SinkPlan) -> list[SinkColumn]:
+    """The relation's columns, and the bounds of its window."""
+    found = [(column.name, parse_type(column.type), column.key) for column in plan.source.columns]
+    found += [(name, SqlType("timestamp"), True) for name in WINDOW_BOUNDS if plan.source.window_type]
+    return [SinkColumn(sink_column(name), name, kind, key and plan.is_table) for name, kind, key in found]

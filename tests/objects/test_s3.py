@@ -222,16 +222,18 @@ def test_a_server_that_is_away_is_unavailable(s3proxy: S3ProxyServer) -> None:
 
 
 class _Meeting:
-    """Lets requests of an operation go in pairs only: one that is alone for too long is an error."""
+    """Lets requests of an operation go in pairs only: one that is alone for too long is an error, after the first `alone`."""
 
-    def __init__(self, store: S3Objects, operation: str) -> None:
+    def __init__(self, store: S3Objects, operation: str, *, alone: int = 0) -> None:
         self.ranges: list[str] = []
+        self._alone = alone
         self._pair = threading.Barrier(2, timeout=30)
         store._client.meta.events.register(f"before-send.s3.{operation}", self._meet)
 
     def _meet(self, request: Any, **_: Any) -> None:
         self.ranges.append(_text(request.headers.get("Range", "")))
-        self._pair.wait()
+        if len(self.ranges) > self._alone:
+            self._pair.wait()
 
 
 def _counted(store: S3Objects) -> Counter[str]:
@@ -246,15 +248,16 @@ def _counted(store: S3Objects) -> Counter[str]:
 
 def test_a_large_file_goes_in_parts_several_at_once(server: RunningServer, tmp_path: Path) -> None:
     store = store_of(server, part_bytes=PART, parallel=1)
-    body = os.urandom(4 * PART)
+    body = os.urandom(5 * PART)
     (tmp_path / "in").write_bytes(body)
     counts = _counted(store)
-    _Meeting(store, "UploadPart")
+    _Meeting(store, "UploadPart", alone=1)
     store.upload(tmp_path / "in", "large")
-    assert {"CreateMultipartUpload": 1, "UploadPart": 4, "CompleteMultipartUpload": 1} == counts
-    got = _Meeting(store, "GetObject")
+    assert {"CreateMultipartUpload": 1, "UploadPart": 5, "CompleteMultipartUpload": 1} == counts
+    # The first part's answer tells the size.
+    got = _Meeting(store, "GetObject", alone=1)
     store.download("large", tmp_path / "out", len(body))
-    assert [f"bytes={n * PART}-{'' if n == 3 else (n + 1) * PART - 1}" for n in range(4)] == sorted(
+    assert [f"bytes={n * PART}-{'' if n == 4 else (n + 1) * PART - 1}" for n in range(5)] == sorted(
         got.ranges, key=lambda text: int(text[6:].partition("-")[0])
     )
     assert body == (tmp_path / "out").read_bytes()
@@ -366,9 +369,8 @@ def test_a_bucket_that_stays_throttled_is_unavailable_in_bounded_time(s3proxy: S
     # Two pauses of at most one and two seconds; a conditional put reads back.
     assert time.monotonic() - started < 30
     assert all("is throttling" in message and "snapshot_parallel" in message for message in messages), messages
-    # Put and the conditional one; get and its reading back; head, and the download's question.
-    twice = dict.fromkeys(("PutObject", "GetObject", "HeadObject"), 6)
-    assert dict.fromkeys(OPERATIONS, 3) | twice == slow.refused
+    # Put and the conditional one; get, the reading back, and the download.
+    assert dict.fromkeys(OPERATIONS, 3) | {"PutObject": 6, "GetObject": 9} == slow.refused
 
 
 def _begin(store: S3Objects, key: str) -> str:

@@ -9,10 +9,10 @@ from itertools import chain
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected, SinkColumn
+from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected
 from pipelines.formats.decode import PLACES, Count, decoder
 from pipelines.formats.value_decoder import NULL_VALUE
-from pipelines.plan.sink import SinkPlan
+from pipelines.plan.sink import SinkColumn, SinkPlan
 from pipelines.sources.parts import SourcePart
 
 _DAY_MS = 86_400_000

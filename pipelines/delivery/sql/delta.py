@@ -9,15 +9,8 @@ import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 
 from pipelines.delivery.ledger import later_batch_error
-from pipelines.delivery.sql.target import (
-    DELETED,
-    Changes,
-    Rejected,
-    SinkColumn,
-    Target,
-    schema_problems,
-    stored_type,
-)
+from pipelines.delivery.sql.target import DELETED, Changes, Rejected, Target, schema_problems, stored_type
+from pipelines.plan.sink import SinkColumn
 from statestore.config import ObjectsConfig
 from statestore.failpoints import reach
 

@@ -15,16 +15,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from pipelines.delivery.sql.target import (
-    DELETED,
-    OFFSET,
-    Changes,
-    Rejected,
-    SinkColumn,
-    Target,
-    schema_problems,
-    stored_type,
-)
+from pipelines.delivery.sql.target import DELETED, OFFSET, Changes, Rejected, Target, schema_problems, stored_type
+from pipelines.plan.sink import SinkColumn
 from statestore.config import ObjectsConfig
 from statestore.failpoints import reach
 from statestore.objects.base import ObjectMissing, ObjectStore

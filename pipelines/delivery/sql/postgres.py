@@ -25,12 +25,12 @@ from pipelines.delivery.sql.target import (
     PARTITION,
     Changes,
     Rejected,
-    SinkColumn,
     Target,
     stored_type,
     stored_values,
 )
 from pipelines.formats.json.writer import json_texts
+from pipelines.plan.sink import SinkColumn
 from statestore.failpoints import reach
 
 # A server that vanishes without closing the connection is noticed within a minute.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pipelines.delivery.ledger import Statements
-from pipelines.delivery.sql.target import SinkColumn
+from pipelines.plan.sink import SinkColumn
 from pipelines.plan.types import SqlType
 
 # The types that hold every value of ours. A new table gets the first.

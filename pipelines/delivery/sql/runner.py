@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from pipelines.delivery.base import error_text
 from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.sql.changes import read_changes
-from pipelines.delivery.sql.target import Changes, Rejected, Target, columns_of
+from pipelines.delivery.sql.target import Changes, Rejected, Target
 from pipelines.delivery.stage import stage_identity
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
@@ -17,7 +17,7 @@ from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import At
 from pipelines.engine.sink_runner import RetryLater, SinkRunner
 from pipelines.engine.task_context import AttemptContext
-from pipelines.plan.sink import SinkPlan, sink_plan
+from pipelines.plan.sink import SinkPlan, columns_of, sink_plan
 from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvariantBroken

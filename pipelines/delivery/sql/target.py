@@ -10,9 +10,8 @@ import pyarrow.compute as pc
 
 from pipelines.delivery.ledger import WriteKey
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.decode import bounds_of
-from pipelines.plan.sink import SinkPlan, sink_column
-from pipelines.plan.types import SqlType, parse_type
+from pipelines.plan.sink import SinkColumn
+from pipelines.plan.types import SqlType
 from statestore.errors import InvalidConfig
 
 # Columns of `Changes.rows` besides the sink's own, whose names are never in upper case.
@@ -20,23 +19,6 @@ PARTITION, OFFSET, DELETED = "__PARTITION", "__OFFSET", "__DELETED"
 _TIMES = {"timestamp": pa.timestamp("us", "UTC"), "date": pa.date32(), "time": pa.time32("ms")}
 # A source record's partition and offset, and why the sink cannot take it.
 Rejected = tuple[int, int, str]
-
-
-@dataclass(frozen=True)
-class SinkColumn:
-    """`source` is its name in the decoded rows. `key`: rows are upserted and deleted by it."""
-
-    name: str
-    source: str
-    type: SqlType
-    key: bool
-
-
-def columns_of(plan: SinkPlan) -> list[SinkColumn]:
-    """The relation's columns, and the bounds of its window."""
-    found = [(column.name, parse_type(column.type), column.key) for column in plan.source.columns]
-    found += [(name, SqlType("timestamp"), True) for name in bounds_of(plan.source)]
-    return [SinkColumn(sink_column(name), name, kind, key and plan.is_table) for name, kind, key in found]
 
 
 def stored_type(kind: SqlType, *, has_time: bool = True) -> pa.DataType:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from pipelines import names
 from pipelines.plan import Query, Source
@@ -47,9 +47,9 @@ class Pipeline:
     name: str
     sources: tuple[Source, ...]
     queries: tuple[Query, ...]
-    relations: tuple[Relation, ...] = ()
+    relations: tuple[Relation, ...] = field(default=(), compare=False)
     sinks: tuple[Stage, ...] = ()
-    plans: tuple[Query | Stage, ...] = ()
+    plans: tuple[Query | Stage, ...] = field(default=(), compare=False)
 
     @property
     def results(self) -> dict[str, str]:
