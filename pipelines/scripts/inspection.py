@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -99,7 +100,7 @@ class Inspector:
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))
         stages = tuple(stage for each in self._planned for stage in each.stages)
-        values = {name: self._environment[name] for name in script.variables}
+        values = self._variables(bundle)
         return Inspection(script, stages, bundle.packed(), values, (*self._notices, *self._unstored(bundle)))
 
     def _main(self) -> None:
@@ -107,7 +108,7 @@ class Inspector:
         os.environ.update(request.variables)
         sys.path.insert(0, str(request.script.parent))
         bundle = self._collect()
-        self._secrets.learn(variables.mentioned(bundle, self._environment) | dict(request.variables))
+        self._secrets.learn(self._variables(bundle))
         folder = self.work / "code"
         script = program.enter(bundle, folder, program.unpack(bundle, folder)[1:])
         self._loaded = set(sys.modules)
@@ -115,6 +116,8 @@ class Inspector:
         intercept_queries(self._queries, self._start, self._secrets.learn)
         sleep = time.sleep
 
+        # Under the same name, so that a UDF that has imported it is pickled with a reference and not with this object.
+        @wraps(sleep)
         def pause_or_sleep(seconds: float) -> None:
             if self._planned and threading.current_thread().name == "script" and self._is_user_code():
                 self._pause()
@@ -123,6 +126,12 @@ class Inspector:
         time.sleep = pause_or_sleep  # type: ignore[assignment]
         sys.addaudithook(self._audit)
         program.run_main(bundle, script)
+
+    def _variables(self, bundle: Bundle) -> dict[str, str]:
+        """Those to save: what the files mention, what `--env` names, and what an earlier deploy saved."""
+        named = {*self._request.variables, *(self._deployed.variables if self._deployed else ())}
+        found = {name: value for name, value in self._environment.items() if name in named}
+        return variables.mentioned(bundle, self._environment) | found
 
     def _is_user_code(self) -> bool:
         """Whether the caller of our caller is neither a library nor Rollforward."""
@@ -175,7 +184,7 @@ class Inspector:
             file=request.script.name,
             code=bundle.fingerprint,
             files=bundle.names,
-            variables=tuple(sorted({*variables.mentioned(bundle, self._environment), *request.variables})),
+            variables=tuple(sorted(self._variables(bundle))),
             packages=self._context.packages,
             tasks=self._settings.tasks,
             require=request.require,

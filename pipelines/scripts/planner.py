@@ -23,7 +23,7 @@ from pipelines.scripts.catalyst import compile_query, kafka_sources
 from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, QueryRecord, Script
 from pipelines.scripts.live import Queries
 from pipelines.scripts.offsets import read_checkpoint, with_starts
-from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.variables import Secrets
 from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvalidInput
@@ -97,9 +97,11 @@ class Planner:
             self._is_service_kafka,
             self._script.deterministic,
         )
+        if known is not None and not self._replaces:
+            self._require_guarantee(name, known.guarantee, known.guarantee_reason)
         # A query stays on Spark, where its checkpoint is, even if a later release could run it.
         if known is not None and known.engine == SPARK:
-            record = self._record(request, known.reason, ()) if self._replaces else known
+            record = self._record(request, _why_still_on_spark(known, request), ()) if self._replaces else known
             return PlannedQuery(record, writer, None, (), is_new=False)
         compiled = compile_query(request)
         if known is not None and not self._replaces:
@@ -157,14 +159,7 @@ class Planner:
             exactly_once_writes=self._settings.exactly_once_writes,
             delivered=any(stage.kind == DELIVERY for stage in stages),
         )
-        if self._script.require == EXACTLY_ONCE and not guarantee.is_exactly_once:
-            raise InvalidInput(
-                "the query's sink is not exactly-once",
-                query=request.name,
-                guarantee=guarantee.level,
-                reason=guarantee.reason,
-                hint="change the sink, or deploy without --require",
-            )
+        self._require_guarantee(request.name, guarantee.level, guarantee.reason)
         ours = [each for each in kafka_sources(request.frame) if self._is_service_kafka(each.get(_SERVERS, ""))]
         topics = (topic.strip() for each in ours for topic in each.get("subscribe", "").split(","))
         to_kafka = writer.format.lower() == "kafka" and self._is_service_kafka(writer.options.get(_SERVERS, ""))
@@ -180,10 +175,20 @@ class Planner:
             topic=writer.options.get("topic", "").strip() if to_kafka else "",
             output_mode=writer.output_mode,
             checkpoint=_checkpoint_hash(writer),
-            columns=tuple((field.name, field.dataType.simpleString()) for field in request.frame.schema),
+            columns=tuple((masked(field.name), field.dataType.simpleString()) for field in request.frame.schema),
             stages=tuple(stage.name for stage in stages),
             is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
         )
+
+    def _require_guarantee(self, query: str, level: str, reason: str) -> None:
+        if self._script.require == EXACTLY_ONCE and level != EXACTLY_ONCE:
+            raise InvalidInput(
+                "the query's sink is not exactly-once",
+                query=query,
+                guarantee=level,
+                reason=reason,
+                hint="change the sink, or deploy without --require",
+            )
 
     def _state(self, request: QueryRequest, stages: Sequence[Stage]) -> str:
         if stages:
@@ -218,6 +223,20 @@ def _addresses(servers: str) -> set[tuple[str, str]]:
         is_local = host.strip("[]") in ("localhost", "127.0.0.1", "::1", "0.0.0.0", socket.gethostname().lower())
         found.add(("localhost" if is_local else host, port))
     return found
+
+
+def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
+    """For the new version of a query on Spark. Raises `InvalidInput` if it has gained state or our Kafka as its sink."""
+    compiled = compile_query(request)
+    if isinstance(compiled, RunsOnSpark):
+        return compiled.reason
+    if known.reason == STATELESS.reason:
+        raise InvalidInput(
+            "the deployed query runs on Spark, and its new version needs Rollforward's engine",
+            query=known.name,
+            hint="give it a new queryName; if it sets checkpointLocation, it continues from the offsets there",
+        )
+    return "its checkpoint is there; give it a new queryName to move it"
 
 
 def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:

@@ -57,3 +57,7 @@ class RunsOnSpark:
     """A query that Spark runs as written, and why."""
 
     reason: str
+
+
+# Stored in the records of such queries, and compared at a replacement.
+STATELESS = RunsOnSpark("it has no state, and does not write to the service's Kafka")

@@ -17,7 +17,7 @@ from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.kafka import kafka_sources
 from pipelines.scripts.catalyst.stages import SCRIPT, Layout
 from pipelines.scripts.catalyst.stored_aggregate import evaluate_buffers
-from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 
 __all__ = ["SCRIPT", "compile_query", "evaluate_buffers", "kafka_sources"]
 
@@ -44,7 +44,7 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
                 kafka.kafka_sink(plan, names, writer, cutter) if to_kafka else kafka.delivered_sink(plan, names, cutter)
             )
             if not (to_kafka or cutter.nodes or stateless_too):
-                return RunsOnSpark("it has no state, and does not write to the service's Kafka")
+                return STATELESS
             cutter.nodes.append(sink)
             layout = Layout(request, cutter)
         except jvm.Unsupported as missing:

@@ -1,0 +1,61 @@
+"""What a repeated deploy keeps and checks. Nothing here needs Spark or Kafka."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from pipelines.delivery.writer import Writer
+from pipelines.scripts import planner
+from pipelines.scripts.bundle import collect
+from pipelines.scripts.definition import SPARK, QueryRecord, Request, Script
+from pipelines.scripts.inspection import Inspector
+from pipelines.scripts.live import Queries
+from pipelines.scripts.query import STATELESS, CompiledQuery, RunsOnSpark
+from pipelines.scripts.variables import Secrets
+from pipelines.settings import Settings
+from statestore.errors import InvalidInput
+
+KNOWN = QueryRecord("out", SPARK, STATELESS.reason, "", "foreach", "at-least-once", "rows come again")
+
+
+@pytest.fixture
+def plan(monkeypatch, tmp_path):
+    """Plans the query `known` again; the compiler answers `compiled`."""
+    monkeypatch.setattr(planner, "Admin", lambda _config: None)
+    monkeypatch.setattr(planner, "kafka_sources", lambda _frame: [])
+    settings = Settings(home=tmp_path, bootstrap_servers="unused.invalid:9092")
+    frame = SimpleNamespace(sparkSession=SimpleNamespace(conf={}), schema=[])
+
+    def planned(known, compiled, *, replaces=False, require=""):
+        monkeypatch.setattr(planner, "compile_query", lambda _request: compiled)
+        script = Script("job.py", "code", require=require, queries=(known,))
+        made = planner.Planner("p", script, {}, settings, Secrets(), replaces=replaces)
+        return made.plan(frame, Writer("foreach", query_name="out"), Queries()).record
+
+    return planned
+
+
+def test_require_also_rejects_a_deployed_query(plan):
+    assert plan(KNOWN, STATELESS) == KNOWN
+    with pytest.raises(InvalidInput, match="not exactly-once"):
+        plan(KNOWN, STATELESS, require="exactly-once")
+
+
+def test_a_replacement_does_not_put_new_state_on_spark(plan):
+    on_engine = CompiledQuery((), ())
+    with pytest.raises(InvalidInput, match="new queryName"):
+        plan(KNOWN, on_engine, replaces=True)
+    assert plan(KNOWN, RunsOnSpark("it samples"), replaces=True).reason == "it samples"
+    kept = plan(replace(KNOWN, reason="it samples"), on_engine, replaces=True)
+    assert (kept.engine, "new queryName" in kept.reason) == (SPARK, True)
+
+
+def test_a_variable_that_only_env_named_is_kept(monkeypatch, tmp_path):
+    script = tmp_path / "job.py"
+    script.write_text("pass")
+    # The deploy gives its process the saved values.
+    monkeypatch.setenv("PGPASSWORD", "saved")
+    deployed = Script("job.py", "code", variables=("PGPASSWORD",))
+    inspector = Inspector(Request("p", script), Settings(home=tmp_path), lambda _packages: [], deployed, {})
+    assert inspector._variables(collect(script, (), [])) == {"PGPASSWORD": "saved"}
