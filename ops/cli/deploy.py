@@ -64,10 +64,11 @@ def deploy(
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.earliest import check_start
     from ops.replace import current_body
-    from pipelines.deploy import deployed_queries, sql_queries
+    from pipelines.deploy import deployed_queries
     from pipelines.formats import schemas
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.replacement import sql_changes
+    from pipelines.plan.flow import flow_of, result_query
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
     from pipelines.sql.planner.inference import with_inferred_columns
@@ -108,13 +109,14 @@ def deploy(
     warnings = [*notices_of(sql), *warnings]
     queries = [
         {
-            "query": deployed.query.name,
-            "source": deployed.query.source.topic,
-            "output_topic": deployed.query.output_topic,
-            "store": deployed.query.store,
-            "tasks": deployed.query.tasks,
+            "query": query.name,
+            "source": ", ".join(flow.topics) if (flow := flow_of(deployed.stage)) else query.source.topic,
+            "output_topic": query.output_topic,
+            "store": query.store,
+            "tasks": query.tasks,
         }
-        for deployed in sql_queries(row)
+        for deployed in deployed_queries(row)
+        if (query := result_query(deployed.stage))
     ]
     sinks = [
         {"query": deployed.stage.name, "source": plan.source.topic, "sink": plan.sink, "table": plan.table}
