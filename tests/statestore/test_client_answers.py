@@ -42,6 +42,9 @@ class NoOffset:
     def result(self) -> NoOffset:
         return self
 
+    def exception(self) -> None:
+        return None
+
 
 @pytest.fixture
 def config(kafka: str) -> KafkaConfig:
