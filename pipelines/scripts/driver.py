@@ -40,6 +40,7 @@ from pipelines.settings import Settings
 from pipelines.spark.background import beside
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
+from statestore.runtime import logs
 
 log = structlog.get_logger()
 _POLL_S = 0.1
@@ -60,6 +61,7 @@ class ScriptDriver(PipelineDriver):
         assert pipeline.script is not None
         self._script = Script.from_json(pipeline.script)
         self._queries, self._secrets = Queries(), variables.Secrets()
+        logs.mask_with(self._secrets.masked)
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
         services = Services(settings, self._servers, self._spark, self._traces)

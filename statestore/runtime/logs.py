@@ -1,6 +1,7 @@
 """Where the lines of the structured log go: to the stderr of the moment, since stdout is for answers and for the wire."""
 
 import sys
+from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 from typing import Any, TextIO
 
@@ -22,6 +23,22 @@ def to_stderr(*lines: Any) -> None:
 def json_to_stderr() -> None:
     """As `to_stderr`, one JSON object a line; a traceback is a text of it, without local variables, which may be secrets."""
     to_stderr(structlog.processors.format_exc_info, structlog.processors.JSONRenderer())
+
+
+def mask_with(masked: Callable[[str], str]) -> None:
+    """From now on, every text in this process's log lines passes through `masked` just before the line is rendered."""
+
+    def mask(_logger: object, _level: str, fields: MutableMapping[str, Any]) -> dict[str, Any]:
+        return {name: _masked(value, masked) for name, value in fields.items()}
+
+    *steps, render = structlog.get_config()["processors"]
+    structlog.configure(processors=[*steps, mask, render])
+
+
+def _masked(value: Any, masked: Callable[[str], str]) -> Any:
+    if isinstance(value, dict):
+        return {name: _masked(each, masked) for name, each in value.items()}
+    return masked(value) if isinstance(value, str) else value
 
 
 def _stderr_logger(*_: object) -> structlog.PrintLogger:

@@ -57,7 +57,7 @@ def spilling_loses_what_memory_held(patch: pytest.MonkeyPatch) -> None:
         self._active = self._large
         self._small = IndexedBatchTransaction(self.store, self.base)
 
-    patch.setattr(AutoTransaction, "_spill", lossy)
+    patch.setattr(AutoTransaction, "spill", lossy)
 
 
 def no_commit_file_is_written(patch: pytest.MonkeyPatch) -> None:
