@@ -1,4 +1,4 @@
-"""What an attempt of a batch has sent for one task. None of it is visible before the task commits."""
+"""The rows that one attempt of a batch has staged for one task. Nothing is visible until the task commits."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from statestore.server.spool import SpillFile, Spool
 from statestore.server.staging import ADDRESSED, EMIT_NOTHING
 
 _DEAD = pa.schema([("dead", pa.string())])
-# Unfinished attempts that a task keeps. Tasks of a failed Spark job may still be sending beside the retry.
+# The limit on a task's incomplete attempts. Tasks of a failed Spark job may still be sending while the retry runs.
 _UNFINISHED_MAX = 3
 Live = Callable[[pa.BinaryArray], npt.NDArray[np.bool_]]
 
 
 class Staged:
-    """One attempt. It holds about `bytes_max` of rows in memory and the rest in a file in `folder`.
+    """The rows of one attempt. About `bytes_max` of them stay in memory, and the rest spill to a file in `folder`.
 
     order: the task's stream time after the attempt, and its number of late records.
-    changes: state changes as `RECORDS`. Each value begins with its timestamp, and null deletes.
-    expired: tombstones of the windows that the batch expires.
-    outputs, addressed: records for the result topic, and rows that name their own topic.
+    changes: state changes as `RECORDS`. Each value begins with its timestamp, and a null value is a delete.
+    expired: tombstones for the windows that expire in this batch.
+    outputs, addressed: records for the result topic, and records that name their own topic.
     """
 
     def __init__(
@@ -42,13 +42,13 @@ class Staged:
         self.notes: dict[str, int] = {}
         self.rows = 0
         self.rows_with_headers = 0
-        # The parts whose streams have begun, and those that are complete.
+        # An attempt arrives in parts, one WRITE stream each. These are the parts that have started and finished.
         self.begun: set[int] = set()
         self.ended: set[int] = set()
         self._live: Live | None = None
         self._bytes_max = bytes_max
         self._held_bytes = 0
-        # Parts are sent at the same time.
+        # Parts arrive concurrently.
         self._lock = Lock()
 
     @property
@@ -57,13 +57,13 @@ class Staged:
         return self.changes, self.expired, self.outputs, self.addressed, self.dead
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Take one Arrow batch of `SCHEMA` or `ADDRESSED`. Raises `InvalidInput` for a malformed dead letter."""
+        """Add one Arrow batch of `SCHEMA` or `ADDRESSED`. Raises `InvalidInput` for a malformed dead letter."""
         with self._lock:
             self.rows += len(rows)
-            self._separate(rows)
-            self._hold(rows.nbytes)
+            self._split_by_destination(rows)
+            self._spill_if_full(rows.nbytes)
 
-    def _separate(self, rows: pa.RecordBatch) -> None:
+    def _split_by_destination(self, rows: pa.RecordBatch) -> None:
         if "topic" in rows.schema.names and rows.column("topic").null_count < len(rows):
             named = rows.column("topic").is_valid()
             addressed = rows.filter(pc.and_(named, pc.not_equal(rows.column("emit"), EMIT_NOTHING)))
@@ -81,19 +81,19 @@ class Staged:
             keys, states, times, emits, values = (c.filter(live) for c in (keys, states, times, emits, values))
         if states.null_count < len(states):
             changed = states.is_valid()
-            self._change(*(c.filter(changed) if states.null_count else c for c in (keys, states, times)))
+            self._add_changes(*(c.filter(changed) if states.null_count else c for c in (keys, states, times)))
         results = pc.not_equal(emits, EMIT_NOTHING)
         if results.true_count:
             columns = [c if results.true_count == len(c) else c.filter(results) for c in (keys, values, times)]
             self.outputs.append(pa.RecordBatch.from_arrays(columns, schema=RECORDS))
 
-    def _change(self, keys: pa.BinaryArray, states: pa.BinaryArray, times: pa.Int64Array) -> None:
+    def _add_changes(self, keys: pa.BinaryArray, states: pa.BinaryArray, times: pa.Int64Array) -> None:
         deleted = pc.equal(pc.binary_length(states), 0)
         if deleted.true_count:
             states = pc.if_else(deleted, pa.scalar(None, pa.binary()), states)
         self.changes.append(pa.RecordBatch.from_arrays([keys, states, times], schema=RECORDS))
 
-    def _hold(self, size: int) -> None:
+    def _spill_if_full(self, size: int) -> None:
         self._held_bytes += size
         if self._held_bytes > self._bytes_max:
             for spool in self.spools:
@@ -101,7 +101,7 @@ class Staged:
             self._held_bytes = 0
 
     def end_part(self, part: int, order: Order | None, notes: Mapping[str, int]) -> None:
-        """A part is complete. Its changed notes, stream time and late records join those of the other parts."""
+        """Mark a part as complete, and merge its operator notes, stream time and late count into the attempt's."""
         with self._lock:
             self.notes |= notes
             if order is not None:
@@ -114,14 +114,14 @@ class Staged:
         times = pa.repeat(pa.scalar(time_ms, pa.int64()), len(keys))
         tombstones = pa.RecordBatch.from_arrays([keys, pa.nulls(len(keys), pa.binary()), times], schema=RECORDS)
         self.expired.append(tombstones)
-        self._hold(tombstones.nbytes)
+        self._spill_if_full(tombstones.nbytes)
 
     def keep(self, live: Live) -> None:
-        """Leave out the state changes of keys that are not `live`. Their results stay."""
+        """Drop the state changes of keys for which `live` is false. Their output records are still sent."""
         self._live = live
 
     def live_changes(self) -> Iterator[pa.RecordBatch]:
-        """The changes that count, in their order. No batch is empty."""
+        """The state changes that pass the filter given to `keep`, in order, as non-empty Arrow batches."""
         for rows in self.changes:
             kept = None if self._live is None else self._live(rows.column(0))
             if kept is None or kept.all():
@@ -130,13 +130,13 @@ class Staged:
                 yield rows.filter(pa.array(kept))
 
     def changelog(self) -> Iterator[pa.RecordBatch]:
-        """The records for the changelog. No batch is empty."""
+        """The changelog records, as non-empty Arrow batches: state changes, then tombstones of expired windows."""
         yield from self.live_changes()
         yield from self.expired
 
     @property
     def is_empty(self) -> bool:
-        """Whether committing it would change nothing."""
+        """Whether committing this attempt would change nothing."""
         return not self.rows and not self.notes and self.order is None
 
     @property
@@ -146,16 +146,16 @@ class Staged:
 
 
 class Unfinished:
-    """A task's attempts that are being sent. Each part of an attempt has its own stream. Not thread-safe."""
+    """A task's attempts that workers are still sending. Each part of an attempt has its own stream. Not thread-safe."""
 
     def __init__(self) -> None:
         self._attempts: dict[tuple[int, int], Staged] = {}
 
     def join(self, new: Staged, part: int) -> Staged:
-        """The attempt that the part belongs to: the one with the same numbers, or else `new`.
+        """Register a part, and return the open attempt with the batch and attempt number of `new`, or else `new`.
 
-        Attempt numbers start again with a new JVM. So a part that begins twice is of another attempt, which replaces the
-        first: joining them would count rows twice.
+        Attempt numbers restart with a new JVM. A part that starts twice therefore belongs to a different attempt, which
+        replaces the first. Merging the two would count rows twice.
         """
         key = (new.batch, new.attempt)
         staged = self._attempts.pop(key, new)

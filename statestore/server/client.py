@@ -1,4 +1,4 @@
-"""The other end of a store server: used by Spark's Python workers (`read`, `write`) and by the driver (the rest)."""
+"""The store server's client. Spark's Python workers call `read`, `scan` and `write`; the driver calls the rest."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from statestore.log.batch_log import Order
 from statestore.server import protocol, transport
 from statestore.server.staging import SCANNED, SCHEMA
 
-_LOOK_TIMEOUT_S = 1.0
+_PROGRESS_TIMEOUT_S = 1.0
 _KEYS = pa.schema([("key", pa.binary())])
-# What a call raises. A stream that ends under its client is an OSError of Arrow's, or one without the answer.
+# What a Flight call can raise. A stream that is cut off raises OSError, or StopIteration if the reply is missing.
 _CALL_ERRORS = (flight.FlightError, pa.ArrowException, OSError, StopIteration)
 
 
 @contextmanager
-def _ours() -> Iterator[None]:
-    """Errors of a call as ours."""
+def _translated_errors() -> Iterator[None]:
+    """Translate the errors of a Flight call into `RollforwardError`s."""
     try:
         yield
     except _CALL_ERRORS as error:
@@ -33,10 +33,11 @@ def _ours() -> Iterator[None]:
 
 
 class StoreClient:
-    """A connection to one server. Errors are ours: `Unavailable` when the server is gone.
+    """A connection to one store server. Calls raise `RollforwardError`s, and `Unavailable` if the server is down.
 
-    `address` is a socket's path or `tls://host:port`, see `server/transport.py`; `timeout_s` bounds every call. Tasks are those of
-    `pipeline`, or of any if it is empty.
+    address: the path of a Unix socket, or `tls://host:port`; see `server/transport.py`.
+    pipeline: only tasks of this pipeline are addressed. Empty matches any pipeline.
+    timeout_s: the timeout of each call.
     """
 
     def __init__(self, address: Path | str, *, pipeline: str = "", timeout_s: float | None = None) -> None:
@@ -55,15 +56,15 @@ class StoreClient:
         self._client.close()
 
     def act(self, action: str, **command: Any) -> dict[str, Any]:
-        """Run one action and give its answer."""
+        """Run one Flight action and return its reply."""
         return self._act(action, command, self._options)
 
     def look(self, action: str, *, timeout_s: float) -> dict[str, Any]:
-        """Run one action that only looks, in that time whatever bounds the other calls."""
+        """Run one read-only Flight action, with a timeout that overrides the client's."""
         return self._act(action, {}, transport.options(self._address, timeout_s))
 
     def _act(self, action: str, command: dict[str, Any], options: flight.FlightCallOptions) -> dict[str, Any]:
-        with _ours():
+        with _translated_errors():
             results = list(self._client.do_action((action, self._command(**command)), options))
             return protocol.loads(results[0].body)
 
@@ -71,26 +72,30 @@ class StoreClient:
         return protocol.dumps(**{"pipeline": self._pipeline, **fields})
 
     def open_task(self, spec: TaskSpec, epoch: int) -> dict[str, Any]:
-        """Make the server own the task; gives how its recovery went."""
+        """Open the task on the server, which fences its previous owner and recovers its store.
+
+        Returns a recovery report.
+        """
         return self.act("open", task=protocol.task_to_fields(spec), epoch=epoch)
 
     def close_task(self, spec: TaskSpec, epoch: int) -> bool:
-        """Make the server let the task go, unless a newer driver has opened it; gives whether it had it."""
+        """Close the task on the server, unless a newer driver has opened it. Returns whether it was closed."""
         closed: bool = self.act("close", task=spec.name, pipeline=spec.pipeline, epoch=epoch)["closed"]
         return closed
 
     def restoring(self) -> list[dict[str, Any]]:
-        """How far the tasks are that are being restored now: `RestoreMeter`'s figures, and `task`."""
-        # A heartbeat asks, which must not wait for a server that hangs.
-        found: list[dict[str, Any]] = self.look("restoring", timeout_s=_LOOK_TIMEOUT_S)["restoring"]
+        """The progress of each task that is being restored: `RestoreMeter`'s metrics and the `task` name."""
+        # The heartbeat calls this, and must not block on a server that hangs.
+        found: list[dict[str, Any]] = self.look("restoring", timeout_s=_PROGRESS_TIMEOUT_S)["restoring"]
         return found
 
     def commit(
         self, task: str, *, epoch: int, batch: int, attempt: int, plan: str, ends: Mapping[str, int]
     ) -> dict[str, Any]:
-        """Commit a staged attempt; gives whether it was not committed before (`committed_now`), and the seconds of applying it.
+        """Commit a staged attempt. `ends` holds the source offsets after the batch.
 
-        `ends` is where the input stands then.
+        The reply has `committed_now`, which is false if the batch was already committed, and `apply_s`, the time taken
+        to write it to RocksDB.
         """
         return self.act("commit", task=task, epoch=epoch, batch=batch, attempt=attempt, plan=plan, ends=dict(ends))
 
@@ -100,13 +105,14 @@ class StoreClient:
         return load
 
     def snapshot(self, task: str) -> dict[str, Any]:
-        """Take a snapshot of the task's committed version now; gives how it went."""
+        """Snapshot the task's committed state now, and return a report."""
         return self.act("snapshot", task=task)
 
     def read(self, task: str, *, epoch: int, batch: int, after: int = -1) -> Reading:
-        """Open a stream that answers keys with committed states. `epoch` is that of the driver whose batch it is.
+        """Open a stream that looks up the committed state of keys. `epoch` is that of the driver that runs the batch.
 
-        Waits for the commit of batch `after`, if that is staged; raises `Unavailable` if it will not come.
+        If batch `after` is staged, this waits for its commit. Raises `Unavailable` if that batch does not get
+        committed.
         """
         command = self._command(op="read", task=task, epoch=epoch, batch=batch, after=after)
         return Reading(self._client, self._options, command)
@@ -123,13 +129,10 @@ class StoreClient:
         part: tuple[int, int] = (0, 1),
         schema: pa.Schema = SCHEMA,
     ) -> Writing:
-        """Open a stream that stages rows. `order` is the stream time after them and how many records came too late.
-
-        `part` is the stream's number and the number of streams that make up the attempt. The last one completes it.
-        """
-        said = None if order is None else (order.stream_time_ms, order.dropped)
+        """Open a stream that stages rows. `order` holds the stream time after them and the number of late records."""
+        order_fields = None if order is None else (order.stream_time_ms, order.dropped)
         command = self._command(
-            op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=said, part=part
+            op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=order_fields, part=part
         )
         return Writing(self._client, self._options, command, schema)
 
@@ -141,7 +144,7 @@ class StoreClient:
             return SCANNED.empty_table()
         command = self._command(op="scan", task=task, epoch=epoch, token=token, limit=limit)
         ranges = pa.record_batch([lowers, uppers], names=["lower", "upper"])
-        with _ours():
+        with _translated_errors():
             writer, reader = self._client.do_exchange(flight.FlightDescriptor.for_command(command), self._options)
             writer.begin(ranges.schema)
             writer.write_batch(ranges)
@@ -153,8 +156,8 @@ class StoreClient:
         return found if is_ordered else _in_range_order(found, limit)
 
     def entries(self, task: str, **command: Any) -> Iterator[pa.RecordBatch]:
-        """Entries of the task's store as batches of key and stored value."""
-        with _ours():
+        """Stream entries of the task's store as Arrow batches of key and stored value."""
+        with _translated_errors():
             reader = self._client.do_get(flight.Ticket(self._command(task=task, **command)), self._options)
             for chunk in reader:
                 yield chunk.data
@@ -170,17 +173,20 @@ def _in_range_order(found: pa.Table, limit: int | None) -> pa.Table:
 
 
 def require_answer(address: Path | str, timeout_s: float) -> None:
-    """Raise `Unavailable` unless the server gives a sign of life: a machine that is frozen or cut off keeps connections."""
+    """Ping the server, and raise `Unavailable` without a reply.
+
+    Connections to a frozen or unreachable host stay open.
+    """
     with StoreClient(address, timeout_s=timeout_s) as client:
         client.act("ping")
 
 
 class Reading:
-    """One READ stream of one task. `stream_time_ms` is that of the version of the newest answer."""
+    """One READ stream of one task. `stream_time_ms` is the committed stream time as of the latest reply."""
 
     def __init__(self, client: Any, options: Any, command: bytes) -> None:
         self.stream_time_ms = -1
-        with _ours():
+        with _translated_errors():
             self._writer, self._reader = client.do_exchange(flight.FlightDescriptor.for_command(command), options)
             self._writer.begin(_KEYS)
             answer = protocol.loads(self._reader.read_chunk().app_metadata)
@@ -188,8 +194,8 @@ class Reading:
         self.notes: dict[str, int] = answer.get("notes", {})
 
     def states(self, keys: pa.Array) -> tuple[pa.Array, int]:
-        """Committed states of the keys, null where there is none, and the version's token."""
-        with _ours():
+        """Return the keys' committed values, null for a missing key, and the token that identifies the state version."""
+        with _translated_errors():
             self._writer.write_batch(pa.record_batch([keys], schema=_KEYS))
             answer = self._reader.read_chunk()
         version = protocol.loads(answer.app_metadata)
@@ -198,34 +204,34 @@ class Reading:
 
     def close(self) -> None:
         """End the stream."""
-        with _ours():
+        with _translated_errors():
             self._writer.close()
 
 
 class Writing:
-    """One WRITE stream of one task. Nothing counts until `close` has returned."""
+    """One WRITE stream of one task. The rows are not staged until `close` has returned."""
 
     def __init__(self, client: Any, options: Any, command: bytes, schema: pa.Schema) -> None:
-        with _ours():
+        with _translated_errors():
             self._writer, self._reader = client.do_exchange(flight.FlightDescriptor.for_command(command), options)
             self._writer.begin(schema)
 
     def add(self, rows: pa.RecordBatch) -> None:
         """Send rows of `staging.SCHEMA`."""
-        with _ours():
+        with _translated_errors():
             self._writer.write_batch(rows)
 
     def close(self) -> int:
-        """Say that the attempt is complete; gives the number of rows the server has staged."""
+        """Complete the stream, and return the number of rows that the server has staged for the attempt."""
         rows: int = self.finish()["rows"]
         return rows
 
     def finish(self, *, order: Order | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
-        """`close`, with the stream time and the changed notes; gives the server's figures of the attempt."""
-        with _ours():
-            said = None if order is None else (order.stream_time_ms, order.dropped)
-            self._writer.write_metadata(protocol.dumps(order=said, notes=dict(notes or {})))
+        """Like `close`, but also sends the stream time and changed operator notes. Returns the attempt's metrics."""
+        with _translated_errors():
+            order_fields = None if order is None else (order.stream_time_ms, order.dropped)
+            self._writer.write_metadata(protocol.dumps(order=order_fields, notes=dict(notes or {})))
             self._writer.done_writing()
-            figures = protocol.loads(self._reader.read_chunk().app_metadata)
+            metrics = protocol.loads(self._reader.read_chunk().app_metadata)
             self._writer.close()
-            return figures
+            return metrics

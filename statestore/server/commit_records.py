@@ -19,15 +19,12 @@ from statestore.server.attempts import Staged
 from statestore.server.dead_letter import dead_letter
 from statestore.server.spool import footprint, split
 
-# A record of this size fits every topic whose limit nobody has lowered. For a larger one the limit is looked up.
-_SURELY_TAKEN = 500_000
+# A record of this size fits any topic with Kafka's default size limit. For a larger one the limit is looked up.
+_SAFE_RECORD_BYTES = 500_000
 
 
 class RecordSender:
-    """For one transaction. It waits for delivery whenever `bytes_max` are queued.
-
-    `changelog_offset` is the offset after the last changelog record, once the producer has been flushed.
-    """
+    """Produces the records of one transaction, and flushes the producer whenever `bytes_max` are queued."""
 
     def __init__(
         self, spec: TaskSpec, producer: TransactionalProducer, admin: Admin, *, changelog_offset: int, bytes_max: int
@@ -36,8 +33,8 @@ class RecordSender:
         self._queued_bytes = 0
         self.changelog_offset = changelog_offset
 
-    def _paced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """The rows, each batch once the queue has room for it."""
+    def _with_backpressure(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Yield the rows in batches, flushing the producer first if the next batch would exceed `bytes_max`."""
         for rows in split(batches, self._bytes_max):
             size = footprint(rows)
             if self._queued_bytes + size > self._bytes_max:
@@ -51,7 +48,7 @@ class RecordSender:
         """Queue the state changes. Only the last record, which gets the highest offset, has a delivery report."""
         topic, partition = self._spec.store.changelog_topic, self._spec.number
         last: pa.RecordBatch | None = None
-        for rows in self._paced(staged.changelog()):
+        for rows in self._with_backpressure(staged.changelog()):
             if last is not None:
                 self._producer.produce_many(topic, last, partition=partition, skip=timestamped.SIZE)
             self._producer.produce_many(topic, rows.slice(0, len(rows) - 1), partition=partition, skip=timestamped.SIZE)
@@ -69,14 +66,14 @@ class RecordSender:
     def outputs(self, staged: Staged, result_partitions: int) -> None:
         """Queue the results. `result_partitions` matters only for a windowed store."""
         placement = Placement(self._spec.store)
-        for outputs in self._paced(staged.outputs):
+        for outputs in self._with_backpressure(staged.outputs):
             for partition, records in placement.results(outputs, result_partitions).items():
                 self._producer.produce_many(self._spec.output_topic, records, partition=partition)
-        for rows in self._paced(staged.addressed):
+        for rows in self._with_backpressure(staged.addressed):
             self._addressed(rows)
 
     def _addressed(self, rows: pa.RecordBatch) -> None:
-        """Rows with the same topic and partition keep their order."""
+        """Queue rows that name their own topic. Rows for the same topic and partition keep their order."""
         topics, partitions = rows.column("topic"), rows.column("partition").fill_null(-1)
         if len(rows.column("headers").values):
             for row, partition in zip(rows.to_pylist(), partitions.to_pylist(), strict=True):
@@ -92,9 +89,9 @@ class RecordSender:
                 self._producer.produce_many(topic.as_py(), chosen, partition=partition.as_py())
 
     def dead_letters(self, staged: Staged) -> None:
-        """Queue the dead letters, cut to fit: a source topic may take larger records, or compress them better."""
-        for rows in self._paced(staged.dead):
-            fits = min(_SURELY_TAKEN, message_bytes(self._admin.config) // 2)
+        """Queue the dead letters, truncated to fit. The source topic may allow larger records, or compress better."""
+        for rows in self._with_backpressure(staged.dead):
+            fits = min(_SAFE_RECORD_BYTES, message_bytes(self._admin.config) // 2)
             for whole in map(dead_letter, rows.column(0).to_pylist()):
                 dead = whole if whole.size < fits else whole.cut(self._letter_bytes_max)
                 self._producer.produce(

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from statestore.server.attempts import Staged
 
-# Rates that a busy machine reaches. Measured transactions correct them.
+# Conservative initial rates. They are corrected by measured transactions.
 _RECORDS_PER_S = 200_000
 _BYTES_PER_S = 20_000_000
 # Dead letters and records with headers are produced one by one.
 _SINGLE_RECORDS_PER_S = 20_000
-# The share of the timeout that a transaction is planned to take at most.
-_SHARE = 0.5
-# A transaction that is far from the limit says more about fixed costs than about rates.
-_TELLING_LOAD = 0.05
-_TELLING_S = 0.01
+# A transaction is planned to take at most this fraction of the timeout.
+_TIMEOUT_FRACTION = 0.5
+# Transactions below these thresholds are not used as samples, because fixed costs dominate them.
+_SAMPLE_LOAD_MIN = 0.05
+_SAMPLE_MIN_S = 0.01
 _SLOWDOWN_MIN, _SLOWDOWN_MAX = 0.25, 20.0
 
 
 class CommitTime:
-    """For one task."""
+    """Estimates the duration of one task's transactions, and learns from the measured ones."""
 
     def __init__(self, transaction_timeout_ms: int) -> None:
-        self._limit_s = _SHARE * transaction_timeout_ms / 1000
+        self._limit_s = _TIMEOUT_FRACTION * transaction_timeout_ms / 1000
         self._slowdown = 1.0
 
     def load(self, staged: Staged) -> float:
@@ -29,9 +29,9 @@ class CommitTime:
         return self._slowdown * _nominal_s(staged) / self._limit_s
 
     def observe(self, staged: Staged, seconds: float, *, is_committed: bool) -> None:
-        """Learn from a transaction. One that failed would have taken at least this long."""
+        """Update the estimate with a measured duration. For a failed transaction the duration is only a lower bound."""
         nominal_s = _nominal_s(staged)
-        if nominal_s < _TELLING_S or max(self.load(staged), seconds / self._limit_s) < _TELLING_LOAD:
+        if nominal_s < _SAMPLE_MIN_S or max(self.load(staged), seconds / self._limit_s) < _SAMPLE_LOAD_MIN:
             return
         slowdown = min(max(seconds / nominal_s, _SLOWDOWN_MIN), _SLOWDOWN_MAX)
         if slowdown > self._slowdown:

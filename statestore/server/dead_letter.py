@@ -1,4 +1,4 @@
-"""A dead letter: a record that could not be used, with where it came from and why, in its headers."""
+"""A dead letter: a record that could not be processed, with its origin and the reason in its headers."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from statestore.errors import InvalidInput
 from statestore.kafka.producer import Headers
 from statestore.server.dead_letter_reasons import readable_reason
 
-# An error may quote the value.
+# The reason is truncated, because an error message may quote the whole value.
 _REASON_MAX = 500
 _ORIGIN = ("topic", "partition", "offset", "timestamp_ms")
-# Of what a record's own fields and headers take.
-_ROOM = 4096
+# Bytes reserved for the record's headers and Kafka's own fields.
+_OVERHEAD_BYTES = 4096
 
 
 @dataclass(frozen=True)
 class DeadLetter:
-    """The record's key, value and time as they were."""
+    """The source record's original key, value and timestamp, and headers that give its origin and the reason."""
 
     key: bytes | None
     value: bytes | None
@@ -28,15 +28,16 @@ class DeadLetter:
 
     @property
     def size(self) -> int:
-        """In bytes, without the headers."""
+        """The size of the key and value in bytes."""
         return len(self.key or b"") + len(self.value or b"")
 
     def cut(self, most: int) -> DeadLetter:
-        """The letter in a record of no more than `most` bytes; if something is cut off a header has the size it had.
+        """The dead letter, truncated to fit a Kafka record of `most` bytes.
 
-        The whole record is in the source: headers say where.
+        If it is truncated, the header `cut-from-bytes` has the original size. The other headers locate the whole record
+        in the source topic.
         """
-        room = most - _ROOM
+        room = most - _OVERHEAD_BYTES
         if self.size <= room:
             return self
         key = None if self.key is None else self.key[: room // 2]
@@ -45,7 +46,7 @@ class DeadLetter:
 
 
 def dead_letter(text: str) -> DeadLetter:
-    """From its JSON, as rows have it. Raises `InvalidInput` for one that does not say where the record came from."""
+    """Parse the JSON in a staged row's `dead` column. Raises `InvalidInput` if it lacks the record's origin."""
     fields = json.loads(text)
     if any(fields.get(name) is None for name in _ORIGIN):
         raise InvalidInput(

@@ -1,10 +1,12 @@
-"""Taking a transactional id over without evicting a newer owner.
+"""Takes over a transactional id without fencing a newer owner.
 
-`init_transactions` fences whoever held the id, newer or not. So the newest `driver started` is read before it, to
-leave a newer owner alone, and after it, because one may have come in between; that one will take the id back.
+`init_transactions` fences the current holder of the id, even a newer one. So the latest "driver started" record is read
+twice: before the call, to leave a newer owner alone, and after it, because a newer driver may have started in between.
+That driver will take the id back.
 
-Epochs are offsets, so after Kafka was put back to an earlier state the newest driver's may be smaller than that of one
-which started in the time that is lost, and still runs. Only the driver whose start is the newest owns anything.
+A driver's epoch is the offset of its start record. If Kafka was restored to an earlier state, the latest driver's epoch
+may be lower than that of a driver whose start record was lost and which still runs. So the owner is the driver with the
+latest start record in the log, not the one with the highest epoch.
 """
 
 from __future__ import annotations
@@ -19,15 +21,15 @@ from statestore.log.batch_log import BatchesLog, Standing
 
 
 def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
-    """Raise `Fenced` unless the driver of `epoch` is the newest that the log knows."""
+    """Raise `Fenced` unless the latest start record in the batches topic is that of `epoch`."""
     _require(log.newest_epoch(), epoch, who)
 
 
 def require_newest_at_once(log: BatchesLog, epoch: int, who: str) -> None:
-    """`require_newest` for whoever may have left a transaction open on the driver's partition.
+    """`require_newest` for a caller that may have left a transaction open on the driver's partition.
 
-    Until a new producer of the id has ended that one, nobody can read the log to its end. Whether another owner lives is
-    looked at without that first, and is waited for only where one shows.
+    A `read_committed` read blocks until a new producer with the same id aborts that transaction. So this first reads
+    uncommitted, and does the blocking read only if that shows a different epoch.
     """
     if log.driver_log(uncommitted=True).epoch != epoch:
         require_newest(log, epoch, who)
@@ -55,12 +57,12 @@ def _require(newest: int, epoch: int, who: str) -> None:
 def own(
     config: KafkaConfig, spec: TaskSpec, log: BatchesLog, epoch: int, *, transactions: bool = True
 ) -> tuple[TransactionalProducer, Standing]:
-    """A producer that holds the task's id, every older transaction of it finished, and where task and query stand then.
+    """Take over the task's transactional id, which completes or aborts its earlier transactions. Raises `Fenced`.
 
-    Raises `Fenced`.
+    Returns the new producer, and the query's progress and the task's commit record as read after the takeover.
     """
     transactional_id = spec.transactional_id
-    # It connects meanwhile.
+    # Created first, so that it connects while the epoch is checked.
     producer = TransactionalProducer(config, transactional_id, transactions=transactions)
     with ExitStack() as undo:
         undo.callback(producer.close)

@@ -1,4 +1,7 @@
-"""What a store server on its own machine does with a task's folder for the command line, whether or not it hosts the task."""
+"""Inspects, verifies and deletes a task's directory on a remote store server, on behalf of the command line.
+
+The task does not have to be open on that server.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ from statestore.recovery.facts import UNUSABLE, unusable, why_not_opened
 
 
 def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
-    """The checkpoint of the store in the task's folder, or why there is none to use. Owns and writes nothing."""
+    """The checkpoint of the task's local store, or None and the reason it is unusable.
+
+    Takes no lock, writes nothing.
+    """
     problem = why_not_opened(spec.folder)
     if problem or not spec.folder.exists():
         return None, problem
@@ -32,13 +38,13 @@ def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
 
 
 def describe_folder(spec: TaskSpec) -> dict[str, Any]:
-    """`stored_version` as plain values."""
+    """`stored_version` as a JSON object."""
     checkpoint, problem = stored_version(spec)
     return {"exists": spec.folder.exists(), "checkpoint": checkpoint and asdict(checkpoint), "problem": problem}
 
 
 def verify_folder(spec: TaskSpec, config: ServerConfig, command: dict[str, Any]) -> dict[str, Any]:
-    """Compare the store as `command` says."""
+    """Verify the task's local store with the comparison that `command` specifies."""
     with TemporaryDirectory(dir=spec.folder.parent, prefix=f"{spec.name}.verify-") as work:
         check = StoreCheck(config.kafka, config.snapshots, lambda _spec: Path(work, "other"))
         verified = check.run(spec, Comparison(**command["how"]), has_committed=command["has_committed"])
@@ -46,7 +52,7 @@ def verify_folder(spec: TaskSpec, config: ServerConfig, command: dict[str, Any])
 
 
 def require_dropped(spec: TaskSpec, config: ServerConfig) -> None:
-    """Raises `InvalidInput` unless the task's folder is one of the server's and its changelog is gone."""
+    """Raise `InvalidInput` unless the task's directory is under this server's root and its changelog was deleted."""
     if config.states is None or spec.folder.resolve().parent.parent != config.states.resolve():
         raise InvalidInput("the folder is not one of this store server's", task=spec.name, pipeline=spec.pipeline)
     if Admin(config.kafka).describe([spec.store.changelog_topic]):
@@ -54,7 +60,7 @@ def require_dropped(spec: TaskSpec, config: ServerConfig) -> None:
 
 
 def delete_folder(spec: TaskSpec) -> dict[str, Any]:
-    """Delete a closed task's store with the files beside it, and the pipeline's folder once it is empty."""
+    """Delete a closed task's store and its sibling files, and the pipeline's directory if it is then empty."""
     existed = spec.folder.exists()
     for path in (spec.folder, *spec.folder.parent.glob(f"{spec.folder.name}.*")):
         if path.is_dir():

@@ -20,7 +20,7 @@ from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
 
 
 class Mechanisms:
-    """The mechanisms of one task's stores. Raises `InvalidConfig` for an unknown one."""
+    """The transactional mechanism configured for each of a task's stores. Raises `InvalidConfig` for an unknown one."""
 
     def __init__(self, store: StoreSpec, config: UncommittedConfig) -> None:
         self._bytes_max = config.bytes_max

@@ -1,4 +1,4 @@
-"""Brings a task's local store to the committed version, once the task owns its transactional id."""
+"""Recovers a task's local store to the last commit, once the task owns its transactional id."""
 
 from __future__ import annotations
 
@@ -25,19 +25,18 @@ from statestore.snapshots.service import Snapshots
 
 @dataclass(frozen=True)
 class Opened:
-    """How an opening went."""
+    """The result of opening a task: its recovery plan, the number of records replayed and the time taken."""
 
     plan: RecoveryPlan
     records: int
     seconds: float
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {**self.plan.to_json(), "records": self.records, "seconds": round(self.seconds, 3)}
 
 
 def lock_folder(spec: TaskSpec) -> FolderLock:
-    """Lock the task's folder, and end a zombie server of ours if it holds the lock."""
+    """Lock the task's directory. If a zombie store server holds the lock, kill it first."""
     try:
         return FolderLock(spec.folder)
     except LockHeld:
@@ -59,7 +58,11 @@ class Recovery:
     transactions: bool
 
     def run(self, standing: Standing, asked: Moment, listener: RestoreListener) -> tuple[BroughtUp, Repository | None]:
-        """The open store and the task's snapshots. `asked` is before `standing` was read. An error leaves nothing open."""
+        """Recover the store. Returns it, open, with the task's snapshot repository. After an error nothing is left
+        open.
+
+        `asked` must have been taken before `standing` was read.
+        """
         with ExitStack() as undo:
             found, database = self._facts(undo, standing, asked)
             repository = None
@@ -67,18 +70,18 @@ class Recovery:
                 found = replace(found, snapshots_problem="snapshots are turned off")
             else:
                 repository = self.snapshots.repository(self.spec, found.batches_topic_id)
-                if patience_s := patience_with_snapshots_s(self.spec, found):
-                    found = with_snapshots(found, repository, patience_s=patience_s)
-            way = BringUp(self.spec, self.reader, repository, self._open, self.rocks, listener, epoch=self.epoch)
+                if timeout_s := patience_with_snapshots_s(self.spec, found):
+                    found = with_snapshots(found, repository, patience_s=timeout_s)
+            executor = BringUp(self.spec, self.reader, repository, self._open, self.rocks, listener, epoch=self.epoch)
             if self.snapshots is not None:
-                way.pin_life_s = self.snapshots.config.pin_life_s
-            undo.callback(way.close)
-            brought = way.run(found, database)
+                executor.pin_life_s = self.snapshots.config.pin_life_s
+            undo.callback(executor.close)
+            recovered = executor.run(found, database)
             undo.pop_all()
-        return brought, repository
+        return recovered, repository
 
     def _facts(self, undo: ExitStack, standing: Standing, asked: Moment) -> tuple[Found, TaskDatabase | None]:
-        """What the disk and Kafka say. The database is left open if it can be opened, and closed by `undo`."""
+        """Collect the facts for the recovery plan from disk and Kafka. If the database opens, `undo` will close it."""
         spec, database = self.spec, None
         settle(spec.folder)
         checkpoint, problem = None, why_not_opened(spec.folder)

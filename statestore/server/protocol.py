@@ -1,4 +1,4 @@
-"""What travels between a store server and its clients beside Arrow data: commands and errors, as JSON."""
+"""The JSON encoding of commands, replies and errors between a store server and its clients."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _KINDS: dict[str, type[errors.RollforwardError]] = {
 
 
 def dumps(**fields: Any) -> bytes:
-    """A command or an answer."""
+    """Encode a command or a reply."""
     return json.dumps(fields, separators=(",", ":"), default=str).encode()
 
 
@@ -40,14 +40,14 @@ def loads(raw: Any) -> dict[str, Any]:
 
 
 def to_flight(error: errors.RollforwardError) -> flight.FlightServerError:
-    """Our error as one that Flight carries."""
+    """Wrap an error in a Flight error, from which the client can rebuild it."""
     fields = {name: str(value) for name, value in error.fields.items()}
     detail = dumps(kind=type(error).__name__, message=error.message, hint=error.hint, fields=fields)
     return flight.FlightServerError(str(error), detail)
 
 
 def from_flight(error: Exception) -> errors.RollforwardError:
-    """What a Flight call raised as our error; `Unavailable` for a server that is gone."""
+    """Rebuild the server's error from a Flight error. Any other failure becomes `Unavailable`."""
     detail = getattr(error, "extra_info", b"")
     if detail:
         try:
@@ -61,7 +61,7 @@ def from_flight(error: Exception) -> errors.RollforwardError:
 
 
 def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
-    """A task as plain values."""
+    """A `TaskSpec` as a JSON object."""
     store = {
         "name": spec.store.name,
         "topic": spec.store.changelog_topic,

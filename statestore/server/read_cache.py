@@ -1,11 +1,11 @@
-"""Committed entries in memory, in front of RocksDB: what a task has written lately, as sorted columns.
+"""A cache of a task's recently committed entries in front of RocksDB, held as sorted runs of Arrow columns.
 
-    put      a batch's changes, sorted, are the newest run; it is merged with those before it that are not much larger
-    states   each run is walked through beside the keys, the newest first; what none has is read from the store
+`put` adds a batch's changes as the newest run, and merges it with older runs that are not much larger. `states`
+merge-joins the requested keys with each run, newest first, and reads the misses from the store.
 
-RocksDB looks a key up in some hundred nanoseconds a level, each step of them somewhere else in memory. Here a batch of
-keys in order takes some tens of nanoseconds a key. A run holds deletions, too: that a key has no entry is as good to
-know. The oldest run is dropped when all of them are too large.
+A RocksDB lookup takes a few hundred nanoseconds per level, with random memory access. Here a sorted batch takes a few
+tens of nanoseconds per key. Runs hold tombstones too, so a deleted key is also a hit. When the cache is full, the
+oldest run is evicted.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ import pyarrow.compute as pc
 from statestore.columnar.search import ascending, find, gathered, merged
 
 Read = Callable[[pa.BinaryArray], pa.BinaryArray]
-# A run is merged with the one before it unless that is so much larger: each entry is copied a few times, not each batch.
-_MERGED_FACTOR = 4
+# A run is merged with the next older one unless that is this many times larger. So an entry is copied only a few times,
+# not in every batch.
+_MERGE_SIZE_RATIO = 4
 
 
 @dataclass(frozen=True)
 class _Run:
-    """Entries in ascending order of their keys, null where one was deleted."""
+    """Entries sorted by key. A null value is a tombstone."""
 
     keys: pa.BinaryArray
     values: pa.BinaryArray
@@ -37,12 +38,12 @@ class _Run:
         return size
 
     def over(self, older: _Run) -> _Run:
-        """Both as one; nothing of them is kept."""
+        """Merge with an older run; this run's values win. The result shares no buffers with either."""
         return _Run(*merged((self.keys, self.values), (older.keys, older.values)))
 
 
 class EntryCache:
-    """For one thread at a time. Holds at most `bytes_max`, and while runs are merged as much again."""
+    """Caches at most `bytes_max` of entries, and needs up to twice that during a merge. Not thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -51,17 +52,16 @@ class EntryCache:
 
     @property
     def bytes(self) -> int:
-        """Of keys and values, bookkeeping included."""
+        """The size of the cached keys and values, including Arrow's offsets and validity bitmaps."""
         return sum(run.bytes for run in self._runs)
 
     def clear(self) -> None:
-        """Forget everything."""
         self._runs = []
 
     def put(self, pieces: Sequence[tuple[pa.BinaryArray, pa.BinaryArray]]) -> None:
-        """The store has these keys and values now, null for deleted. No key comes twice.
+        """Cache the entries that were just committed. Keys must be distinct, and a null value is a delete.
 
-        More than there is room for is not held, and nothing else is then.
+        If the entries exceed the cache's size, the whole cache is cleared instead.
         """
         if sum(keys.nbytes + values.nbytes for keys, values in pieces) > self._bytes_max:
             self.clear()
@@ -75,23 +75,23 @@ class EntryCache:
             rows = pc.sort_indices(keys)
             keys, values = keys.take(rows), values.take(rows)
         newest = _Run(keys, values)
-        while self._runs and self._merges(newest, self._runs[0]):
+        while self._runs and self._should_merge(newest, self._runs[0]):
             newest = newest.over(self._runs.pop(0))
         if newest.keys is keys:
-            # What comes is a part of what else a worker has sent.
+            # Copy the arrays: they may be slices that keep a worker's whole message in memory.
             newest = newest.over(_Run(keys.slice(0, 0), values.slice(0, 0)))
         self._runs.insert(0, newest)
-        # From the oldest on: what is behind a run that is gone must not be found any more.
+        # Evict the oldest run first. Otherwise its outdated values would become visible again.
         while self.bytes > self._bytes_max:
             self._runs.pop()
 
-    def _merges(self, newest: _Run, older: _Run) -> bool:
-        """Up to half of the room: a run that had all of it would go as a whole."""
+    def _should_merge(self, newest: _Run, older: _Run) -> bool:
+        """Whether to merge two runs. A run may take half of the cache at most, because it is evicted as a whole."""
         both = newest.bytes + older.bytes
-        return older.bytes <= _MERGED_FACTOR * newest.bytes and both <= self._bytes_max // 2
+        return older.bytes <= _MERGE_SIZE_RATIO * newest.bytes and both <= self._bytes_max // 2
 
     def states(self, keys: pa.BinaryArray, read: Read) -> pa.BinaryArray:
-        """The values of the keys, null where there is none. What is not known here `read` gives, and it is not kept."""
+        """The values of the keys, null for a missing key. Cache misses are fetched with `read`, and are not cached."""
         pieces = []
         wanted = np.ones(len(keys), np.bool_)
         for run in self._runs:

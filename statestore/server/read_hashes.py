@@ -1,8 +1,8 @@
-"""Hashes of a task's committed entries: of those that were read for a batch, in the order in which they were read.
+"""Remembers the hashes of the committed entries that a batch has read, in read order.
 
-The digest of the batch needs the hash of each entry that it changes, and it mostly writes what it has read, in that order:
-then the two are walked through side by side. From the first key on that is elsewhere, as in record order, they are looked
-up.
+Updating the store's checksum needs the old hash of each entry that the batch changes. A batch usually writes the keys
+that it read, in the same order, so the two lists are matched in one pass. From the first key that is out of order, as
+when records are processed one by one, the rest are looked up in a hash table.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Read = Callable[[pa.BinaryArray], pa.BinaryArray]
 
 
 class CommittedHashes:
-    """Those of the keys that `add` was given, up to `bytes_max` of them."""
+    """The entry hashes of the keys passed to `add`, in at most `bytes_max` of memory."""
 
     def __init__(self, bytes_max: int = 1 << 30) -> None:
         self._bytes_max, self._bytes = bytes_max, 0
@@ -27,20 +27,20 @@ class CommittedHashes:
         self._hashes: list[Hashes] = []
 
     def clear(self) -> None:
-        """Forget what was read, when another version is committed or another attempt begins to read."""
+        """Forget all hashes. Called after a commit, and when a new attempt starts to read."""
         self._keys, self._hashes, self._bytes = [], [], 0
 
     def add(self, keys: pa.BinaryArray, states: pa.BinaryArray) -> None:
-        """These states are committed."""
+        """Remember the hashes of these committed entries, unless the memory limit is reached."""
         self._bytes += keys.nbytes + 8 * len(keys)
         if len(keys) and self._bytes <= self._bytes_max:
             self._keys.append(keys)
             self._hashes.append(column_hashes(keys, states))
 
     def of(self, keys: pa.BinaryArray, read: Read) -> Hashes:
-        """The hash of each key's entry, 0 where there is none; no key comes twice. What is not known is read.
+        """The hash of each key's committed entry, or 0 for a missing key. Keys must be distinct.
 
-        `read` gives the committed states of some keys, null where there is none.
+        For keys that were not remembered, `read` is called. It returns their committed values, null for a missing key.
         """
         if not self._keys:
             return column_hashes(keys, read(keys))

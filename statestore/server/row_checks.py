@@ -1,4 +1,4 @@
-"""Checks of rows when they are staged. A row that Kafka refuses later would leave the batch partly committed."""
+"""Validates rows when they are staged. If Kafka rejected one at commit time, only some tasks would commit the batch."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from statestore.local.placement import WINDOW_SUFFIX_BYTES, Placement
 from statestore.server.staging import EMIT_NOTHING
 
 _TOPIC_NAME = re.compile(r"(?!\.\.?$)[A-Za-z0-9._-]{1,249}")
-# How long what is known about a topic is trusted.
-_TRUSTED_S = 10.0
+# How long topic metadata is cached.
+_METADATA_TTL_S = 10.0
 # The most that Kafka's format adds to the key and value of a record that is alone in its batch.
 _RECORD_OVERHEAD_BYTES = 128
 _HEADER_OVERHEAD_BYTES = 10
 
 
 class RowChecks:
-    """For one task."""
+    """Validates the rows that are staged for one task."""
 
     def __init__(self, spec: TaskSpec, admin: Admin) -> None:
         self._spec, self._admin = spec, admin
         self._placement = Placement(spec.store)
-        # The number of partitions and the settings, by topic. Replaced when it is too old.
+        # The partition count and configuration of each topic. Cleared when the cache expires.
         self._topics: dict[str, tuple[int, dict[str, str]]] = {}
         self._since = time.monotonic()
 
@@ -98,7 +98,7 @@ class RowChecks:
             raise InvalidInput("output row is too large for its topic", topic=topic, bytes=size, most=most, hint=hint)
 
     def _topic(self, topic: str, partitions_wanted: int) -> tuple[int, dict[str, str]]:
-        if time.monotonic() - self._since > _TRUSTED_S:
+        if time.monotonic() - self._since > _METADATA_TTL_S:
             self._topics, self._since = {}, time.monotonic()
         known = self._topics.get(topic)
         if known is None or known[0] < partitions_wanted:

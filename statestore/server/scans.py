@@ -1,4 +1,4 @@
-"""Many range scans of one committed version, with one RocksDB iterator for each space."""
+"""Scans many key ranges of one committed version, with one RocksDB iterator per column family."""
 
 from __future__ import annotations
 
@@ -14,30 +14,31 @@ from statestore.rocks.cursor import Cursor
 from statestore.server.staging import SCANNED
 
 PIECE_BYTES = 4 * 1024 * 1024
-# Only a call with this few ranges uses gaps. Expiry and timers scan a few ranges, from the same lower key in every batch.
+# `Gaps` are used only by scans of at most this many ranges. Expiry and timers scan a few ranges, from the same lower
+# key in every batch.
 _FEW_RANGES = 32
 _GAPS_MAX = 256
-# By space and lower key: no entry lies between the lower key and the value. None stands for the end of the space.
+# Maps (column family, lower key) to the end of the empty range that starts there. None is the column family's end.
 GapEnds = dict[tuple[str, bytes], bytes | None]
 
 
 class Gaps:
-    """Key ranges that are known to be empty.
+    """Key ranges that are known to be empty, so that a scan can seek past them.
 
-    RocksDB steps over every deleted key until compaction removes it. A store that is used as a queue would otherwise pay
-    in every batch for all that it has deleted before.
+    RocksDB iterates over every tombstone until compaction removes it. A store that is used as a queue would otherwise
+    pay in every batch for all its earlier deletes.
     """
 
     def __init__(self) -> None:
         self.ends: GapEnds = {}
 
     def add(self, found: GapEnds) -> None:
-        """Remember what a scan of the committed version has found."""
+        """Remember the empty ranges that a scan of the committed version has found."""
         older = [gap for gap in self.ends.items() if gap[0] not in found]
         self.ends = dict([*older, *found.items()][-_GAPS_MAX:])
 
     def write(self, space: str, keys: list[bytes]) -> None:
-        """Shorten the gaps that these keys, which are in ascending order, fall into."""
+        """Shorten the empty ranges that newly written keys fall into. `keys` must be sorted."""
         for (its_space, lower), end in self.ends.items():
             at = bisect_left(keys, lower) if its_space == space else len(keys)
             if at < len(keys) and (end is None or keys[at] < end):
@@ -45,11 +46,11 @@ class Gaps:
 
 
 class RangeScan:
-    """Iterates over batches of `SCANNED`: space by space, and in each the ranges in the order of their lower keys.
+    """Yields batches of `SCANNED`, one column family after another, and within each the ranges by lower key.
 
-    `ranges` has the columns lower and upper; an upper key is excluded, and null leaves the end open. `limit` applies to
-    each range in each space. `is_ordered` tells whether the result is already sorted by range and key, and so within the
-    limit. Afterwards `gaps` holds the gaps that were found.
+    `ranges` has the columns lower (inclusive) and upper (exclusive; null is unbounded). `limit` applies per range and
+    column family. If `is_ordered`, the result is already sorted by range and key, and so within the limit. After the
+    scan, `gaps` holds the empty ranges that it found.
     """
 
     def __init__(self, cursors: Mapping[str, Cursor], ranges: pa.Table, limit: int | None, known: GapEnds) -> None:

@@ -6,10 +6,11 @@
     do_action    open, close, commit-load, commit, snapshot, figures, ping; describe-, verify- and delete-folder
     do_get       entries of a store, for queries
 
-One process per core: two tasks in one interpreter compete for it. Where it listens and who may call, `server/transport.py` says.
-Started by a driver, the process reads its configuration from the first line of its standard input and ends when that
-input ends, so it never outlives that driver. On machines of their own servers outlive drivers. It exits with
-`EXIT_FENCED` when a newer driver exists.
+There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
+and authentication.
+
+A server that a driver starts reads its configuration from the first line of stdin. It exits when stdin closes, so it
+never outlives the driver, and with `EXIT_FENCED` if a newer driver exists. A standalone server outlives drivers.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ log = structlog.get_logger()
 STATES = pa.schema([("state", pa.binary())])
 ENTRIES = pa.schema([("key", pa.binary()), ("value", pa.binary())])
 _QUERY_ROWS = 5_000
-# What a server that is told to end gives the calls under way, and then its stores; most take less.
+# Shutdown timeouts: first for calls in progress, then for closing the stores. Both usually take less.
 _CALLS_END_S = 3.0
 _STORES_CLOSE_S = 3.0
 
@@ -76,7 +77,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         self._config = config
         self._tasks: dict[str, Task] = {}
         self._restoring: dict[str, RestoreMeter] = {}
-        self._openings: dict[str, threading.Lock] = {}
+        self._open_locks: dict[str, threading.Lock] = {}
         self._reader = Reader(config.kafka)
         self._snapshots = None if config.snapshots is None else Snapshots(config.snapshots)
         threading.Thread(target=self._connect, name="connect", daemon=True).start()
@@ -86,23 +87,24 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             self._snapshotter.start()
 
     def _connect(self) -> None:
-        """Before the first task is opened, so that its recovery does not wait for it."""
+        """Connect to Kafka and object storage early, so that the first task's recovery does not wait for that."""
         self._reader.connect()
         if self._snapshots is not None:
             self._snapshots.connect()
 
     def _task(self, command: dict[str, Any]) -> Task:
-        """The task that a command names, of the pipeline that it names, or of any: epochs and names alone may be another's."""
+        """The task that a command names. Its pipeline must match, if given: task names and epochs are not unique."""
         name, pipeline = command["task"], command["pipeline"]
         task = self._tasks.get(name)
         if task is None or pipeline not in ("", task.spec.pipeline):
             raise Unavailable("task is not on this server", task=name, pipeline=pipeline, server=self._config.name)
         return task
 
-    def _task_of(self, command: dict[str, Any]) -> Task:
-        """The task, for the driver that has opened it and for its Spark tasks.
+    def _task_at_epoch(self, command: dict[str, Any]) -> Task:
+        """The task that a command names, if the command has the epoch of the driver that opened the task.
 
-        Each driver counts attempts from 0, so an older one could name an attempt of the newer that is not complete.
+        Each driver numbers attempts from 0, so an older driver could otherwise commit an incomplete attempt of a newer
+        one.
         """
         task = self._task(command)
         _require_not_older(task, command)
@@ -110,12 +112,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             raise Unavailable("task is still open under an older driver's epoch", task=task.spec.name, epoch=task.epoch)
         return task
 
-    # Flight's entry points: each turns our errors into Flight's.
+    # Flight's entry points. Each translates a `RollforwardError` into a Flight error.
 
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
         command = protocol.loads(descriptor.command)
         try:
-            task = self._task_of(command)
+            task = self._task_at_epoch(command)
             if command["op"] == "read":
                 self._read(task, command, reader, writer)
             elif command["op"] == "scan":
@@ -123,36 +125,36 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             else:
                 self._write(task, command, reader, writer)
         except RollforwardError as error:
-            raise self._refusal(error) from error
+            raise self._flight_error(error) from error
 
     def do_action(self, context: Any, action: Any) -> Iterator[bytes]:
         command = protocol.loads(action.body) if action.body is not None and len(action.body) else {}
         try:
             yield protocol.dumps(**self._act(action.type, command))
         except RollforwardError as error:
-            raise self._refusal(error) from error
+            raise self._flight_error(error) from error
 
     def do_get(self, context: Any, ticket: Any) -> Any:
         command = protocol.loads(ticket.ticket)
-        return flight.GeneratorStream(ENTRIES, self._told(command))
+        return flight.GeneratorStream(ENTRIES, self._stream_entries(command))
 
-    def _told(self, command: dict[str, Any]) -> Iterator[pa.RecordBatch]:
-        """The entries; Flight asks for them when `do_get` has returned, so that their errors are turned here."""
+    def _stream_entries(self, command: dict[str, Any]) -> Iterator[pa.RecordBatch]:
+        """Stream the entries. Flight consumes this after `do_get` has returned, so errors must be translated here."""
         try:
             task = self._task(command)
             with task.spoiling(in_query=True):
                 yield from self._entries(task, command)
         except RollforwardError as error:
-            raise self._refusal(error) from error
+            raise self._flight_error(error) from error
 
-    def _refusal(self, error: RollforwardError) -> flight.FlightServerError:
-        # A server that outlives drivers serves the newer one meanwhile: only the call of the older is refused.
+    def _flight_error(self, error: RollforwardError) -> flight.FlightServerError:
+        # A standalone server goes on serving the newer driver, and only rejects the older driver's call.
         if isinstance(error, Fenced) and self._config.states is None:
             log.warning("fenced", error=str(error))
             threading.Timer(0.2, os._exit, [EXIT_FENCED]).start()
         return protocol.to_flight(error)
 
-    # The work.
+    # Request handlers.
 
     def _read(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
         task.await_commit(command["after"])
@@ -160,7 +162,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         writer.begin(STATES)
         already = command["batch"] <= task.committed_batch
         writer.write_metadata(protocol.dumps(already=already, notes=task.notes))
-        for chunk in _sent(reader):
+        for chunk in _client_chunks(reader):
             if already:
                 continue
             states, token, stream_time_ms = task.read(chunk.data.column(0))
@@ -168,19 +170,19 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             writer.write_with_metadata(answer, protocol.dumps(token=token, stream_time_ms=stream_time_ms))
 
     def _scan(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
-        ranges = pa.Table.from_batches([chunk.data for chunk in _sent(reader)])
+        ranges = pa.Table.from_batches([chunk.data for chunk in _client_chunks(reader)])
         with task.scan(ranges, token=command["token"], limit=command["limit"]) as scan:
             writer.begin(SCANNED.with_metadata({"is_ordered": str(scan.is_ordered)}))
             for piece in scan:
                 writer.write_batch(piece)
 
     def _write(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
-        chunks = _sent(reader)
+        chunks = _client_chunks(reader)
         try:
             is_committed = command["batch"] <= task.committed_batch
             answer = {"rows": 0} if is_committed else stage_part(task, command, chunks)
         finally:
-            # A client that is still sending would see a broken stream in place of the answer or the error.
+            # Drain the stream. A client that is still sending would see a broken stream instead of the reply or error.
             for _ in chunks:
                 pass
         writer.write_metadata(protocol.dumps(already=is_committed, **answer))
@@ -192,27 +194,29 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "close":
                 return self._close(command)
             case "commit":
-                task = self._task_of(command)
+                task = self._task_at_epoch(command)
                 fields = {name: command[name] for name in ("batch", "attempt", "plan", "ends")}
                 now = task.commit(**fields)
                 return {"committed_now": now, "apply_s": task.apply_s}
             case "commit-load":
-                return {"load": self._task_of(command).commit_load(batch=command["batch"], attempt=command["attempt"])}
+                return {
+                    "load": self._task_at_epoch(command).commit_load(batch=command["batch"], attempt=command["attempt"])
+                }
             case "snapshot":
                 return self._snapshot(self._task(command))
             case "figures":
-                return {"pid": os.getpid(), "tasks": [self._figures(task) for task in list(self._tasks.values())]}
+                return {"pid": os.getpid(), "tasks": [self._task_metrics(task) for task in list(self._tasks.values())]}
             case "ping":
-                # Takes no lock: a task that waits for Kafka is no reason to call the server dead.
+                # Takes no lock, so that a task that waits for Kafka does not make the server look dead.
                 return {"pid": os.getpid()}
             case "describe-folder":
-                return folders.describe_folder(self._here(protocol.task_from_fields(command["task"])))
+                return folders.describe_folder(self._with_local_folder(protocol.task_from_fields(command["task"])))
             case "verify-folder":
                 return folders.verify_folder(
-                    self._here(protocol.task_from_fields(command["task"])), self._config, command
+                    self._with_local_folder(protocol.task_from_fields(command["task"])), self._config, command
                 )
             case "delete-folder":
-                return self._delete(self._here(protocol.task_from_fields(command["task"])))
+                return self._delete(self._with_local_folder(protocol.task_from_fields(command["task"])))
             case "restoring":
                 found = [(task, meter.figures()) for task, meter in list(self._restoring.items())]
                 return {"restoring": [{"task": task, **figures} for task, figures in found if figures is not None]}
@@ -226,19 +230,20 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             )
         return self._snapshotter.take(task)
 
-    def _figures(self, task: Task) -> dict[str, Any]:
+    def _task_metrics(self, task: Task) -> dict[str, Any]:
         figures = task.figures()
         if self._snapshotter is not None:
             figures["snapshot"] = self._snapshotter.figures(task)
         return figures
 
     def _open(self, command: dict[str, Any]) -> dict[str, Any]:
-        spec = self._here(protocol.task_from_fields(command["task"]))
-        # Who is given up and comes back asks again while its first request goes on, and drivers follow each other.
-        with self._openings.setdefault(spec.name, threading.Lock()):
-            return self._open_alone(spec, command)
+        spec = self._with_local_folder(protocol.task_from_fields(command["task"]))
+        # Opens of one task are serialized: a driver may retry a request that is still running, or a newer driver may
+        # send its own.
+        with self._open_locks.setdefault(spec.name, threading.Lock()):
+            return self._open_locked(spec, command)
 
-    def _open_alone(self, spec: TaskSpec, command: dict[str, Any]) -> dict[str, Any]:
+    def _open_locked(self, spec: TaskSpec, command: dict[str, Any]) -> dict[str, Any]:
         old = self._tasks.get(spec.name)
         if old is not None:
             if old.spec.pipeline != spec.pipeline:
@@ -250,9 +255,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                     other=old.spec.pipeline,
                     hint="give each pipeline its own store servers; restart this server if the other pipeline was dropped",
                 )
-            # Epochs are of one batches topic: a pipeline that was dropped and deployed again begins anew.
+            # Epochs are comparable only within one batches topic. They restart when a pipeline is dropped and
+            # redeployed.
             if old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
-                self._require_to_follow(old, spec, command)
+                self._require_may_reopen(old, spec, command)
             del self._tasks[spec.name]
             old.close()
         config = self._config
@@ -275,9 +281,9 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         return opened.to_json()
 
     def _close(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Let a task go for the driver that has opened it, or a newer one; of another pipeline's it knows nothing."""
+        """Close a task, unless a newer driver than the caller has opened it or it belongs to another pipeline."""
         name = command["task"]
-        with self._openings.setdefault(name, threading.Lock()):
+        with self._open_locks.setdefault(name, threading.Lock()):
             task = self._tasks.get(name)
             if task is None or task.spec.pipeline != command["pipeline"] or task.epoch > command["epoch"]:
                 return {"closed": False}
@@ -286,8 +292,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             return {"closed": True}
 
     def _delete(self, spec: TaskSpec) -> dict[str, Any]:
-        """Delete a dropped task's store. A driver that was killed has left it open."""
-        with self._openings.setdefault(spec.name, threading.Lock()):
+        """Delete a dropped task's store. The task may still be open if its driver was killed."""
+        with self._open_locks.setdefault(spec.name, threading.Lock()):
             folders.require_dropped(spec, self._config)
             task = self._tasks.get(spec.name)
             if task is not None and task.spec.pipeline == spec.pipeline:
@@ -295,11 +301,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 task.close()
             return folders.delete_folder(spec)
 
-    def _require_to_follow(self, old: Task, spec: TaskSpec, command: dict[str, Any]) -> None:
-        """Raise `Fenced` unless the driver that asks has opened the task itself, or is the newest.
+    def _require_may_reopen(self, old: Task, spec: TaskSpec, command: dict[str, Any]) -> None:
+        """Raise `Fenced` unless the calling driver opened the task itself or is the latest driver.
 
-        The log says that and not the epochs alone: they are offsets, so where Kafka was put back the newest driver's may be
-        the smaller one. Asked before the task is let go, which an opening that is refused would take from its owner.
+        This reads the batches topic instead of comparing epochs: they are offsets, so after Kafka was restored the
+        latest driver's may be the lower one. Call it before closing the old task, so that a rejected open leaves the
+        owner's task running.
         """
         epoch = command["epoch"]
         if epoch != old.epoch:
@@ -312,8 +319,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 lost=old.epoch,
             )
 
-    def _here(self, spec: TaskSpec) -> TaskSpec:
-        """The task with its folder on this machine: the driver knows only its own."""
+    def _with_local_folder(self, spec: TaskSpec) -> TaskSpec:
+        """The spec with the task's directory on this machine. The driver sends a path on its own machine."""
         if self._config.states is None:
             return spec
         return replace(spec, folder=self._config.states / spec.pipeline / spec.name)
@@ -334,7 +341,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         yield from entry_batches(entries)
 
     def close_tasks(self) -> None:
-        """Release every task's folder."""
+        """Stop taking snapshots and close every task."""
         if self._snapshotter is not None:
             self._snapshotter.close()
         for task in list(self._tasks.values()):
@@ -342,15 +349,18 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
 
 
 def _require_not_older(task: Task, command: dict[str, Any]) -> None:
-    """Raise `Fenced` if the driver that asks is older than the one that has opened the task."""
+    """Raise `Fenced` if the calling driver is older than the one that opened the task."""
     if command["epoch"] < task.epoch:
         raise Fenced(
             "a newer driver has opened the task", task=task.spec.name, epoch=command["epoch"], newest=task.epoch
         )
 
 
-def _sent(reader: Any) -> Iterator[Any]:
-    """What the client sends, to its end. A server that answers and leaves before it breaks the client's stream."""
+def _client_chunks(reader: Any) -> Iterator[Any]:
+    """Yield the client's chunks until it ends the stream.
+
+    Returning from the call earlier breaks the client's stream.
+    """
     while True:
         try:
             chunk = reader.read_chunk()
@@ -364,7 +374,7 @@ def _unhex(text: str | None) -> bytes | None:
 
 
 def entry_batches(entries: Iterator[tuple[bytes, bytes]]) -> Iterator[pa.RecordBatch]:
-    """Entries as Arrow batches of `ENTRIES`, at least one."""
+    """Group entries into Arrow batches of `ENTRIES`. Yields at least one batch, which may be empty."""
     rows: list[tuple[bytes, bytes]] = []
     for entry in entries:
         rows.append(entry)
@@ -380,7 +390,7 @@ def _entry_batch(rows: list[tuple[bytes, bytes]]) -> pa.RecordBatch:
 
 
 def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
-    """A server's configuration from plain values."""
+    """Build a server's configuration from its JSON object."""
     snapshots = fields.get("snapshots")
     if snapshots is not None:
         snapshots = SnapshotConfig(**{**snapshots, "objects": ObjectsConfig(**snapshots["objects"])})
@@ -396,11 +406,11 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
 
 
 def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> None:
-    """Serve until SIGTERM, or until `until` has returned; then end the process."""
+    """Serve until SIGTERM arrives or `until` returns, then exit the process."""
     keep_pandas_out()
     allocator.give_back_often()
     raise_open_files_limit()
-    # Of all ways to wait the one that a signal's handler may end whatever it interrupts. In `server.wait` none runs.
+    # `SimpleQueue.put` is reentrant, so it is safe in a signal handler. Handlers do not run during `server.wait`.
     ended: SimpleQueue[None] = SimpleQueue()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: ended.put(None))
@@ -415,9 +425,9 @@ def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> No
         threading.Thread(target=end, daemon=True).start()
     log.info("store server ready", server=config.name, address=config.address, pid=os.getpid())
     ended.get()
-    # It waits for the calls under way, of which one may wait for a client that sends no more.
+    # `shutdown` waits for calls in progress, and one of them may be waiting for a stalled client.
     _run_for(_CALLS_END_S, server.shutdown)
-    # A commit has its task until Kafka answers. What is not closed is found as after a crash.
+    # A commit holds its task's lock until Kafka replies. A store that stays open is recovered as after a crash.
     _run_for(_STORES_CLOSE_S, server.close_tasks)
     if not transport.is_remote(config.address):
         Path(config.address).unlink(missing_ok=True)
@@ -425,14 +435,14 @@ def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> No
 
 
 def _run_for(seconds: float, work: Callable[[], object]) -> None:
-    """Return when that is done, or the time is over."""
+    """Run `work` in a thread, and wait at most `seconds` for it."""
     thread = threading.Thread(target=work, daemon=True)
     thread.start()
     thread.join(seconds)
 
 
 def main() -> None:
-    """Entry point of the process; see the head of this file. Modules that it is given are imported before it is told more."""
+    """Run a server for a driver. The modules named in argv are imported before the configuration is read from stdin."""
     logs.json_to_stderr()
     for module in sys.argv[1:]:
         import_module(module)
@@ -441,6 +451,6 @@ def main() -> None:
     murmur3.ready()
     search.ready()
     line = sys.stdin.buffer.readline()
-    # Whoever launched it has ended, or needs no server.
+    # No line means that the parent has exited or does not need this server.
     if line:
         serve(config_from_fields(protocol.loads(line)), sys.stdin.buffer.read)

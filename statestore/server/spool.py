@@ -1,4 +1,4 @@
-"""Sequences of Arrow batches that move from memory to a temporary file."""
+"""Sequences of Arrow batches that can spill from memory to a temporary file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class SpillFile:
         self.size = 0
 
     def write(self, rows: pa.RecordBatch) -> tuple[int, int]:
-        """Append a batch; gives its offset and length."""
+        """Append a batch, and return its offset and length in the file."""
         message, offset = memoryview(rows.serialize()), self.size
         try:
             if self._descriptor is None:
@@ -39,7 +39,7 @@ class SpillFile:
         return offset, len(message)
 
     def read(self, offset: int, length: int, schema: pa.Schema) -> pa.RecordBatch:
-        """The batch that `write` put there."""
+        """Read back the batch for which `write` returned this offset and length."""
         assert self._descriptor is not None
         try:
             return pa.ipc.read_record_batch(pa.py_buffer(os.pread(self._descriptor, length, offset)), schema)
@@ -96,7 +96,7 @@ def split(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.Reco
 
 
 def regrouped(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.RecordBatch]:
-    """`split`, with neighbours joined up to the same size."""
+    """Like `split`, but also concatenates consecutive small batches up to `bytes_max`."""
     group: list[pa.RecordBatch] = []
     size = 0
     for rows in split(batches, bytes_max):

@@ -12,7 +12,7 @@ import pyarrow as pa
 EMIT_NOTHING = 0
 EMIT_VALUE = 1
 EMIT_TOMBSTONE = 2
-# No state is empty: each begins with its time.
+# This cannot be mistaken for a state, because every state begins with a timestamp.
 DELETED = b""
 
 SCHEMA = pa.schema(
@@ -26,7 +26,7 @@ SCHEMA = pa.schema(
     ]
 )
 HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
-# Rows that may also say where their record goes. `partition` and `headers` count only where `topic` is set.
+# Rows that may name their record's destination. `partition` and `headers` are ignored unless `topic` is set.
 ADDRESSED = pa.schema([*SCHEMA, ("topic", pa.string()), ("partition", pa.int32()), ("headers", HEADERS)])
-# The answer to range scans.
+# The result of range scans. `range` is the index of the requested range.
 SCANNED = pa.schema([("range", pa.int32()), ("key", pa.binary()), ("value", pa.binary())])

@@ -2,9 +2,9 @@
 
     CLOSED ──open──► RUNNING ──a step fails, outcome unknown──► BROKEN ──open──► RUNNING
 
-A running task holds its transactional id and stands exactly at its committed position. The `token` names that
-standing: it changes with every open and every commit. READ gives it out and WRITE returns it, so rows that were
-merged with another version of the state are refused. A broken task answers nothing until it has been opened again.
+A running task owns its transactional id, and its store matches its latest commit record (`Position`). `token`
+identifies that state version, and changes with every open and commit. READ returns the token and WRITE sends it back,
+so rows computed from another version are rejected. A broken task serves nothing until it is reopened.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from statestore.store import Entry, Isolation
 from statestore.transactions.auto import AutoTransaction
 
 log = structlog.get_logger()
-# A commit that is staged comes at once; by then its driver is gone.
+# A driver commits a staged batch promptly. After this long it is assumed to be dead.
 _COMMIT_WAIT_S = 60.0
 
 
 class TaskState(Enum):
-    """See the drawing above."""
+    """A task's lifecycle state. The module's docstring shows the transitions."""
 
     CLOSED = "closed"
     RUNNING = "running"
@@ -65,7 +65,7 @@ class TaskState(Enum):
 
 
 class Task:
-    """Owned by one server process. Every method may be called from any thread."""
+    """A task that one store server owns. All methods are thread-safe."""
 
     def __init__(
         self,
@@ -83,22 +83,22 @@ class Task:
         self.epoch = epoch
         self.state = TaskState.CLOSED
         self.committed_batch = -1
-        # How long the newest commit's apply took.
+        # How long it took to write the latest commit to RocksDB.
         self.apply_s = 0.0
         self.token = 0
         self._kafka = kafka
         self._rocks = rocks
         self._uncommitted = uncommitted or UncommittedConfig()
         self._transactions = transactions
-        # Tasks of one process share its connection.
+        # The tasks of one process share a Kafka connection.
         self._reader = reader or Reader(kafka)
         self._admin = Admin(kafka, self._reader)
         self._batches = BatchesLog(self._reader, spec.batches_topic, tasks=spec.tasks)
         self._lock = RLock()
-        # Told when a commit is over, whatever came of it, and when the task is let go.
-        self._turned = Condition(self._lock)
+        # Notified when a commit ends, successfully or not, and when the task is closed.
+        self._commit_ended = Condition(self._lock)
         self._position: Position | None = None
-        # The offset after the newest position's record; 0 where an owner before has written it.
+        # The offset after the latest commit record, or 0 if a previous owner wrote that record.
         self._position_end = 0
         self._producer: TransactionalProducer | None = None
         self._folder_lock: FolderLock | None = None
@@ -117,10 +117,10 @@ class Task:
         self._snapshots = snapshots
         self._log = log.bind(pipeline=spec.pipeline, task=spec.name, epoch=epoch)
 
-    # Opening: own, then recover.
+    # Opening: take ownership, then recover.
 
     def open(self, listener: RestoreListener | None = None) -> Opened:
-        """Own the task's transactional id and bring the store to the committed version. Raises `Fenced`."""
+        """Take over the task's transactional id, and recover the store to the last commit. Raises `Fenced`."""
         with self._lock, self._reader.kept():
             started = time.monotonic()
             self._release()
@@ -131,23 +131,25 @@ class Task:
                     self._kafka, self.spec, self._batches, self.epoch, transactions=self._transactions
                 )
                 self._position = standing.position
-                about = (self._rocks, self._reader, self._admin, self._snapshots, self._transactions)
+                dependencies = (self._rocks, self._reader, self._admin, self._snapshots, self._transactions)
                 with self.spoiling():
                     self._folder_lock = lock_folder(self.spec)
-                    recovery = Recovery(self.spec, self.epoch, *about)
-                    brought, self.repository = recovery.run(standing, asked, listener or RestoreListener())
-                self._database = brought.database
+                    recovery = Recovery(self.spec, self.epoch, *dependencies)
+                    recovered, self.repository = recovery.run(standing, asked, listener or RestoreListener())
+                self._database = recovered.database
                 self._become_running()
                 undo.pop_all()
-            opened = Opened(brought.plan, brought.records, time.monotonic() - started)
+            opened = Opened(recovered.plan, recovered.records, time.monotonic() - started)
             self._log.info("task opened", **{k: v for k, v in opened.to_json().items() if k not in ("task", "ways")})
             return opened
 
     @contextmanager
     def spoiling(self, *, in_query: bool = False) -> Iterator[None]:
-        """Work on the store's files. Raises `Unavailable` for damage, and the next opening begins without them.
+        """Wrap an access to the store, and turn `TaskCorrupted` into `Unavailable`.
 
-        in_query: what the moment is to blame for, as too many open files, is the query's alone: the task goes on.
+        The task becomes BROKEN. If the files are corrupt, they are marked so that the next open rebuilds the store.
+
+        in_query: a transient error, such as too many open files, fails only this query, and the task keeps running.
         """
         database = self._database
         try:
@@ -157,17 +159,17 @@ class Task:
                 hint = "retry the query"
                 raise Unavailable("local store cannot be read", task=self.spec.name, error=error, hint=hint) from error
             with self._lock:
-                # A reader may be at files that the task has let go by now.
+                # The error may come from a database that the task has since closed or replaced.
                 if database is self._database:
-                    self._spoil(error)
+                    self._mark_broken(error)
             hint = "no action needed: the store will be restored from a snapshot or the changelog"
             raise Unavailable("local store cannot be used", task=self.spec.name, error=error, hint=hint) from error
 
-    def _spoil(self, error: TaskCorrupted) -> None:
+    def _mark_broken(self, error: TaskCorrupted) -> None:
         self.state = TaskState.BROKEN
         self._log.error("local store cannot be used", error=str(error))
         if is_damage(error):
-            # On a full disk the damage is met again instead.
+            # If the marker cannot be written, as on a full disk, a later read finds the corruption again.
             with suppress(OSError):
                 doubted(self.spec.folder).touch()
 
@@ -188,9 +190,12 @@ class Task:
         self.state = TaskState.RUNNING
 
     def _release(self) -> None:
-        """Let go of everything, the store first, and of each whatever the one before says: on a full disk it may say a lot."""
+        """Close everything, the store first.
+
+        Each close runs even if an earlier one raises, as it may on a full disk.
+        """
         self.state = TaskState.CLOSED
-        self._turned.notify_all()
+        self._commit_ended.notify_all()
         self._staged = None
         self._unfinished.clear()
         held = (self._producer, self._folder_lock, self._database, self._store)
@@ -201,7 +206,7 @@ class Task:
                     releasing.callback(one.close)
 
     def close(self) -> None:
-        """Drop what is uncommitted and release the folder and the producer."""
+        """Discard uncommitted writes, and release the directory lock and the producer."""
         with self._lock:
             self._release()
 
@@ -220,14 +225,17 @@ class Task:
     # Reading and staging.
 
     def await_commit(self, batch: int) -> None:
-        """Return when the batch is committed, which must be staged until then. Raises `Unavailable` if that is not so."""
+        """Wait until `batch` is committed.
+
+        Raises `Unavailable` on timeout, or if it is neither committed nor staged.
+        """
         deadline = time.monotonic() + _COMMIT_WAIT_S
         with self._lock:
             while self.committed_batch < batch:
                 left = deadline - time.monotonic()
                 if self._staged is None or self._staged.batch != batch or left <= 0:
                     raise Unavailable("previous batch is not committed", task=self.spec.name, batch=batch)
-                self._turned.wait(left)
+                self._commit_ended.wait(left)
 
     def begin_read(self) -> None:
         """Forget what earlier attempts have read, which would otherwise be kept until the next commit."""
@@ -236,38 +244,38 @@ class Task:
                 self._store.forget_reads()
 
     def read(self, keys: pa.BinaryArray) -> tuple[pa.BinaryArray, int, int]:
-        """Committed states of the keys, and the token and the stream time of their version."""
+        """The committed values of the keys, with the token and stream time of that state version."""
         self._checks.check_keys(keys)
         with self._lock, self.spoiling():
             return self._running.read(keys), self.token, self.order.stream_time_ms
 
     @property
     def digest(self) -> str | None:
-        """The digest of the committed version; None if it is not known, as without transactions."""
+        """The checksum of the committed state. None if it is unknown, as when transactions are turned off."""
         if not self._transactions:
             return None
         return EMPTY if self._position is None else self._position.digest
 
     @property
     def order(self) -> Order:
-        """The committed stream time and how many records have come too late."""
+        """The committed stream time and number of late records."""
         return (None if self._position is None else self._position.order) or Order()
 
     @property
     def notes(self) -> dict[str, int]:
-        """The committed notes of the task's operators."""
+        """The named integers, such as cursors, that the task's operators keep in the commit record."""
         return (None if self._position is None else self._position.notes) or {}
 
     @contextmanager
     def scan(self, ranges: pa.Table, *, token: int, limit: int | None) -> Iterator[RangeScan]:
-        """A scan of the version that `token` names. Reading it holds no lock, so a slow client blocks nobody."""
+        """Scan the state version that `token` identifies. Iterating holds no lock, so a slow client blocks nobody."""
         with self._lock, self.spoiling():
             self._require_token(token, "store version changed during a read")
             scan = self._running.scan(ranges, limit)
         with closing(scan), self.spoiling():
             yield scan
         with self._lock:
-            # The writes of a staged attempt have already shortened the gaps, and would not do so again.
+            # The scan did not see a staged attempt's writes, so the empty ranges it found might contain them.
             if token == self.token and self._staged is None and self._store is not None:
                 self._store.gaps.add(scan.gaps)
 
@@ -280,27 +288,30 @@ class Task:
         return self._running.entry(key, isolation)
 
     def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
-        """Entries between two stored keys, both included, as they are at the call. Does not wait for a commit."""
+        """The entries between two stored keys, both inclusive, as of this call. Does not wait for a commit."""
         return self._running.entries(lower, upper, isolation)
 
     def begin_stage(self, *, batch: int, attempt: int, token: int, order: Order | None = None, part: int = 0) -> Staged:
-        """Start collecting a part of an attempt. Raises `Unavailable` if its rows were read at another version."""
+        """Start receiving one part of an attempt.
+
+        Raises `Unavailable` if it was computed from another state version.
+        """
         with self._lock:
             self._require_token(token, "rows were computed from an outdated store version")
             new = Staged(batch, attempt, token, order, folder=self.spec.folder, bytes_max=self._uncommitted.bytes_max)
             return self._unfinished.join(new, part)
 
     def check_stage(self, rows: pa.RecordBatch) -> None:
-        """Refuse rows that belong to another task or that Kafka would not take."""
+        """Reject rows that belong to another task or that Kafka would not accept."""
         self._checks.check(rows)
 
     def abandon_stage(self, staged: Staged) -> None:
-        """A part of the attempt has failed, so it can never be completed."""
+        """Discard an attempt after one of its parts has failed."""
         with self._lock:
             self._unfinished.remove(staged)
 
     def close_stage(self, staged: Staged) -> None:
-        """The attempt is complete: it replaces what an earlier attempt of the batch staged."""
+        """Write a complete attempt to the store as uncommitted changes, replacing those of any earlier attempt."""
         with self._lock:
             self._require_token(staged.token, "store version changed during staging")
             if not self._unfinished.remove(staged):
@@ -315,7 +326,7 @@ class Task:
             reach("stage.closed")
 
     def commit_load(self, *, batch: int, attempt: int) -> float:
-        """Above 1 if the staged attempt is too large for the transaction timeout; 0 if the batch is committed."""
+        """The staged attempt's expected commit time as a multiple of the time allowed; 0 if it is already committed."""
         with self._lock:
             return 0.0 if batch <= self.committed_batch else self._commit_time.load(self._attempt(batch, attempt))
 
@@ -328,32 +339,34 @@ class Task:
     # Committing.
 
     def commit(self, *, batch: int, attempt: int, plan: str, ends: Mapping[str, int] | None = None) -> bool:
-        """Commit the staged attempt; False if the batch was committed before. Steps are numbered as in the design.
+        """Commit the staged attempt. Returns False if the batch was already committed.
 
-        `ends` is where the input stands after the batch, by source partition: it is kept with the position.
+        `ends` holds each source partition's offset after the batch, and is saved in the commit record.
 
-        Raises `Unavailable` when the batch has to run again and `Fenced` when a newer owner exists. When it returns,
-        the batch is committed in Kafka, whatever became of the local store.
+        Raises `Unavailable` if the batch has to run again, and `Fenced` if a newer owner exists. If it returns, the
+        batch is committed in Kafka, even if writing the local store failed. Step numbers below are those of
+        docs/architecture.md.
         """
         with self._lock:
             try:
                 return self._commit(batch, attempt, plan, ends or {})
             finally:
-                self._turned.notify_all()
+                self._commit_ended.notify_all()
 
     def _commit(self, batch: int, attempt: int, plan: str, ends: Mapping[str, int]) -> bool:
         if batch <= self.committed_batch:
             return False
         staged = self._attempt(batch, attempt)
         self.apply_s = 0.0
-        # However long this process sleeps from here on: nothing behind the batch is committed before.
+        # The checkpoint's time is taken before the commit. It then precedes every later batch, even if this process
+        # pauses and another owner commits meanwhile.
         at_ms, started = now_ms(), time.monotonic()
         try:
             position = self._transaction(staged, plan, ends)
         except (TransactionAborted, ProducerFatal, Unavailable) as error:
             self._commit_time.observe(staged, time.monotonic() - started, is_committed=False)
             if not isinstance(error, TransactionAborted):
-                return self._settle(batch, error)
+                return self._resolve_commit(batch, error)
             self._staged = None
             self._running.rollback()
             raise Unavailable("transaction was aborted", task=self.spec.name, batch=batch, error=error) from error
@@ -366,16 +379,16 @@ class Task:
         return True
 
     def _transaction(self, staged: Staged, plan: str, ends: Mapping[str, int]) -> Position:
-        """Step 4: changelog, outputs, dead letters and position, all or none."""
+        """Step 4: write the changelog records, results, dead letters and commit record in one Kafka transaction."""
         assert self._producer is not None
         producer, spec = self._producer, self.spec
-        # 4.1 Nothing is written where Kafka has lost something. The transaction begins now, so it lasts as long as sending
-        # takes.
+        # 4.1 Check that Kafka has not lost committed records. The transaction begins only now, so it stays open only
+        # while records are sent.
         reach("commit.before-begin")
         self._reader.require_reach(self.committed_ends())
         producer.begin()
         reach("commit.begun")
-        # 4.2 Everything the batch changed. The changelog's next offset is the one after its last record.
+        # 4.2 Send the batch's changelog records, results and dead letters.
         offset, bytes_max = self.changelog_offset(), self._uncommitted.bytes_max
         sender = RecordSender(spec, producer, self._admin, changelog_offset=offset, bytes_max=bytes_max)
         sender.changelog(staged)
@@ -383,10 +396,10 @@ class Task:
         sender.outputs(staged, self._result_partitions)
         sender.dead_letters(staged)
         reach("commit.produced")
-        # 4.3 The delivery reports, for the changelog's offset.
+        # 4.3 Wait for the delivery reports, which give the changelog's next offset.
         producer.flush()
         reach("commit.delivered")
-        # 4.4 The position, in the same transaction.
+        # 4.4 Send the commit record in the same transaction.
         stores = {spec.store.name: ChangelogPosition(spec.store.changelog_topic_id, sender.changelog_offset)}
         notes = self.notes | staged.notes or None
         position = Position(
@@ -400,46 +413,55 @@ class Task:
             partition=spec.number,
             on_offset=position_at.append,
         )
-        # The commit would wait for it as well.
+        # This flush costs nothing extra: the commit would wait for delivery anyway.
         producer.flush()
         reach("commit.position-sent")
-        # 4.5 From here on the batch exists.
+        # 4.5 Commit. From here on the batch is durable.
         producer.commit()
         self._position_end = position_at[0] + 1 if position_at else 0
         return position
 
     def _order_after(self, staged: Staged) -> Order | None:
-        """The order as of the batch: late records are counted on."""
+        """The stream time after the batch, and the total of late records including the batch's."""
         if staged.order is None:
             return None if self._position is None else self._position.order
         return replace(staged.order, dropped=self.order.dropped + staged.order.dropped)
 
     def committed_ends(self) -> dict[tuple[str, int], int]:
-        """Up to where its logs (topic, partition) were committed, as far as it knows: what is to be asked before writing there."""
+        """The last known committed end offsets of the task's changelog and commit records, by (topic, partition).
+
+        Before writing to these partitions, check that Kafka still reaches these offsets.
+        """
         return {
             (self.spec.store.changelog_topic, self.spec.number): self.changelog_offset(),
             (self.spec.batches_topic, self.spec.number): self._position_end,
         }
 
     def changelog_offset(self) -> int:
-        """The store's next offset in its changelog."""
+        """The offset after the last committed changelog record."""
         return 0 if self._position is None else self._position.stores[self.spec.store.name].offset
 
-    def _settle(self, batch: int, cause: RollforwardError) -> bool:
-        """The outcome is unknown, or the producer is gone: the newest driver and the position decide."""
+    def _resolve_commit(self, batch: int, cause: RollforwardError) -> bool:
+        """Resolve a commit whose outcome is unknown or whose producer has failed.
+
+        Unless this driver is fenced, the task is reopened, and its commit record tells whether the batch was committed.
+        """
         self.state = TaskState.BROKEN
         require_newest(self._batches, self.epoch, self.spec.transactional_id)
         self._log.warning("commit outcome unknown; checking Kafka", batch=batch, error=str(cause))
-        stood = self.committed_batch
+        previous_batch = self.committed_batch
         self.open()
-        if self.committed_batch < stood:
-            self._log.error("Kafka has lost committed batches", batch=self.committed_batch, lost=stood)
+        if self.committed_batch < previous_batch:
+            self._log.error("Kafka has lost committed batches", batch=self.committed_batch, lost=previous_batch)
         if self.committed_batch >= batch:
             return True
         raise Unavailable("batch was not committed", task=self.spec.name, batch=batch, error=cause) from cause
 
     def _apply(self, position: Position, at_ms: int) -> None:
-        """Step 5: the committed batch goes into the store's files, all or nothing. Failing here loses nothing."""
+        """Step 5: write the committed batch to RocksDB atomically.
+
+        A failure loses nothing, because Kafka has the batch.
+        """
         written, self._written = self._written, Written(None)
         self._position = position
         self.committed_batch = position.batch
@@ -450,26 +472,27 @@ class Task:
             reach("apply.before-write")
             self._running.apply(position.checkpoint(self.spec.tasks, at_ms), self.order.stream_time_ms, written)
             if self._snapshots is not None:
-                # Else no snapshot would ever take them away.
+                # Only a snapshot clears this list, so without snapshots it would grow forever.
                 self.steps.add(position)
             reach("apply.written")
         except BaseException as error:
-            # Whatever it was: the store stands behind its position, and must not be read as if it did not.
+            # After any error the store is behind its commit record, and must not be read.
             self.state = TaskState.BROKEN
             self._log.error("committed batch could not be applied", batch=position.batch, error=str(error))
             if isinstance(error, TaskCorrupted):
-                self._spoil(error)
+                self._mark_broken(error)
             if not isinstance(error, RollforwardError):
                 raise
 
     # Snapshots.
 
     def copy(self, folder: Path) -> Manifest:
-        """Make `folder` a hard-link copy of the committed version; gives its manifest, without files and write id.
+        """Hard-link the committed store into `folder`. Returns its manifest, still without the file list and write id.
 
-        The task waits for the links, and for a flush of what was written during the flush before them.
+        The store is flushed before the lock is taken. So the task is blocked only for the links, and for flushing what
+        was written during that first flush.
 
-        Raises `Unavailable` when the task is not running.
+        Raises `Unavailable` if the task is not running.
         """
         database = self._database
         if database is not None:
@@ -491,12 +514,12 @@ class Task:
             topic_id = self.repository.layout.batches_topic_id
             return describe(self.spec, topic_id, self._position, checkpoint, self.steps.since_last())
 
-    # Looking.
+    # Metrics.
 
     def figures(self) -> dict[str, Any]:
-        """Numbers for people: where the task stands and how large its store is."""
+        """The task's status and metrics, such as its committed batch and the size of its store."""
         with self._lock:
-            figures: dict[str, Any] = {
+            metrics: dict[str, Any] = {
                 "task": self.spec.name,
                 "pipeline": self.spec.pipeline,
                 "state": self.state.value,
@@ -507,6 +530,6 @@ class Task:
             }
             if self.state is TaskState.RUNNING:
                 order = self.order
-                figures |= self._running.figures()
-                figures |= {"stream_time_ms": order.stream_time_ms, "dropped": order.dropped, "notes": self.notes}
-            return figures
+                metrics |= self._running.figures()
+                metrics |= {"stream_time_ms": order.stream_time_ms, "dropped": order.dropped, "notes": self.notes}
+            return metrics

@@ -34,9 +34,9 @@ from statestore.transactions.auto import AutoTransaction
 from statestore.transactions.secondary_store import COPY_BYTES_MAX
 
 log = structlog.get_logger()
-# Any batch may expire this many windows, however few it writes. That takes a few tenths of a second.
+# Any batch may expire up to this many windows, however few it writes. That takes a few tenths of a second.
 EXPIRED_AT_ONCE = 100_000
-# A store is scanned for so many keys when it opens. The key count of a larger one starts from RocksDB's estimate.
+# Up to this many keys are counted exactly when a store opens. A larger store starts from RocksDB's estimate.
 COUNTED_KEYS_MAX = 100_000
 # Arrow's binary columns hold less than 2 GiB.
 _PIECE_BYTES_MAX = 1 << 30
@@ -56,9 +56,10 @@ class Written:
 
 
 class TaskStore:
-    """`entry` and `entries` may be called at any time; the other methods need the task's lock.
+    """A task's store and its open transaction. All methods but `entry` and `entries` need the task's lock.
 
-    `stream_time_ms` is that of the version in `database`. Keys are counted and hashed only `with_digest`.
+    `stream_time_ms` is the stream time of the version in `database`. Keys are counted and checksummed only if
+    `with_digest` is set.
     """
 
     def __init__(
@@ -79,9 +80,9 @@ class TaskStore:
         secondary = database.secondary_store(spec.store.name, min(COPY_BYTES_MAX, uncommitted.bytes_max // 4))
         self.transaction = AutoTransaction(secondary, uncommitted_bytes_max=uncommitted.bytes_max)
         self._committed = AtIsolation(self.transaction, Isolation.READ_COMMITTED)
-        # Held while uncommitted writes are made or rolled back, for the readers who want them.
+        # Keeps READ_UNCOMMITTED scans out while uncommitted writes are made or rolled back.
         self._writing = Lock()
-        # Stream time by batch, of the stored version and of the one being applied. Replaced, never changed.
+        # Stream time by batch, for the stored version and the one being applied. The dict is replaced, never mutated.
         self._stream_times = {_batch_of(database.checkpoint()): stream_time_ms}
         self._hashes = CommittedHashes(uncommitted.bytes_max)
         self._cache = EntryCache(rocks.entry_cache_bytes)
@@ -89,9 +90,10 @@ class TaskStore:
         self._keys = self._count_keys(spec) if with_digest else None
 
     def _count_keys(self, spec: TaskSpec) -> int | None:
-        """RocksDB's estimate counts each overwritten version of a key too, so a small store is scanned.
+        """Count the keys. A small store is scanned, because RocksDB's estimate includes overwritten versions.
 
-        None for a corrupt store: a metric must not fail the open, and the first read that meets the damage handles it.
+        Returns None for a corrupt store: a metric must not fail the open, and the first read of the corrupt data
+        handles it.
         """
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
@@ -140,7 +142,7 @@ class TaskStore:
         return self._placement.get_many(AtIsolation(self.transaction, isolation), [key])[0]
 
     def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
-        """Entries between two stored keys, both included, as they are at the call. Does not wait for a commit."""
+        """The entries between two stored keys, both inclusive, as of this call. Does not wait for a commit."""
         if isolation is Isolation.READ_COMMITTED:
             return self._entries(lower, upper, self._committed)
         with self._writing:
@@ -149,7 +151,7 @@ class TaskStore:
     def _entries(self, lower: bytes | None, upper: bytes | None, reader: AtIsolation) -> Iterator[Entry]:
         if not self._placement.windowed:
             return self._placement.scan(reader, lower=lower, upper=upper)
-        # Open all segments, and do it again if a commit came in between.
+        # Open an iterator on every segment, and retry if a commit happened in between.
         while True:
             checkpoint = self._database.checkpoint(seen_by=self.transaction)
             # None if two commits came in between.
@@ -163,9 +165,9 @@ class TaskStore:
     # Writing.
 
     def write(self, staged: Staged, stream_time_ms: int, digest: str | None) -> Written:
-        """Replace the uncommitted writes with the attempt's. After an error there are none.
+        """Replace the uncommitted writes with those of the attempt. An error rolls back all uncommitted writes.
 
-        `stream_time_ms` is the task's after the attempt, and `digest` the committed checksum.
+        `stream_time_ms` is the task's stream time after the attempt, and `digest` is the committed checksum.
         """
         with self._writing, ExitStack() as undo:
             self.transaction.rollback()
@@ -204,7 +206,7 @@ class TaskStore:
         written.cached = [(keys, states)] if is_first else None
 
     def _hash(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: Written, *, is_first: bool) -> None:
-        """Bring the checksum and the key count up to date with changes of distinct keys, before they are written."""
+        """Update the checksum and key count for changes to distinct keys. Call before the changes are written."""
         assert written.digest is not None
         if is_first:
             replaced = self._hashes.of(keys, self._states)
@@ -244,9 +246,9 @@ class TaskStore:
             self.transaction.rollback()
 
     def apply(self, checkpoint: Checkpoint, stream_time_ms: int, written: Written) -> None:
-        """Make the uncommitted writes and the checkpoint the stored version."""
+        """Commit the uncommitted writes to RocksDB together with the checkpoint."""
         before = max(self._stream_times)
-        # A reader finds the stream time of whichever version it sees.
+        # Keep both, so that a concurrent reader finds the stream time of whichever version it sees.
         self._stream_times = {before: self._stream_times[before], checkpoint.batch: stream_time_ms}
         self._hashes.clear()
         if self.transaction.spilled:
@@ -255,7 +257,7 @@ class TaskStore:
             self.transaction.commit(*self._database.entries(checkpoint))
         if self._keys is not None:
             self._keys = max(0, self._keys + written.keys_added)
-        # The cache knows nothing of segments and their expiry.
+        # Windowed stores are not cached, because the cache does not track segment expiry.
         if written.cached is None or self._placement.windowed:
             self._cache.clear()
         else:

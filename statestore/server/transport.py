@@ -1,15 +1,14 @@
-"""How a store server and its clients find and trust each other.
+"""Addresses and authentication between a store server and its clients.
 
-    /run/…/x.sock           on one machine: a unix socket of mode 0600 in a folder of mode 0700; the file system decides
-    tls://host:port         between machines: TLS, and a token with every call
+    /run/…/x.sock           on one machine: a Unix socket of mode 0600 in a directory of mode 0700
+    tls://host:port         between machines: TLS, and a bearer token with every call
 
-The secrets come from the environment of each process and travel nowhere else, neither in Spark's settings nor in the
-commands between processes:
+Each process reads the secrets from its own environment. They are never put into Spark's settings or into commands:
 
-    ROLLFORWARD_STORE_TOKEN         the token, the same everywhere
-    ROLLFORWARD_STORE_CA            file of the authority whose certificates clients accept (PEM)
-    ROLLFORWARD_STORE_CERTIFICATE   files of a server's certificate and key (PEM)
-    ROLLFORWARD_STORE_KEY
+    ROLLFORWARD_STORE_TOKEN         the shared token
+    ROLLFORWARD_STORE_CA            the CA certificate that clients trust (PEM file)
+    ROLLFORWARD_STORE_CERTIFICATE   the server's certificate (PEM file)
+    ROLLFORWARD_STORE_KEY           the server's private key (PEM file)
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ CERTIFICATE, KEY = "ROLLFORWARD_STORE_CERTIFICATE", "ROLLFORWARD_STORE_KEY"
 
 
 def is_remote(address: Path | str) -> bool:
-    """Whether the address is of another machine."""
+    """Whether the address is a TLS address, as opposed to a Unix socket."""
     return str(address).startswith(TLS)
 
 
 def may_listen(address: Path | str) -> bool:
-    """False if nobody can be there: the socket's file is gone. Of another machine only a call can tell."""
+    """False if the address is a Unix socket whose file is gone. A remote address always gives True."""
     return is_remote(address) or Path(address).exists()
 
 
@@ -63,7 +62,7 @@ def client(address: Path | str) -> Any:
 
 
 def options(address: Path | str, timeout_s: float | None) -> Any:
-    """Options of every call to that server: its bound in seconds, and the token."""
+    """The Flight call options for the server at `address`: the timeout and, for a remote server, the token."""
     if not is_remote(address):
         return flight.FlightCallOptions(timeout=timeout_s)
     token = f"Bearer {_secret(TOKEN, 'the store server token')}"
@@ -71,7 +70,7 @@ def options(address: Path | str, timeout_s: float | None) -> Any:
 
 
 def server_arguments(address: Path | str) -> dict[str, Any]:
-    """What a Flight server takes to listen at `address`."""
+    """The `FlightServerBase` arguments for listening at `address`."""
     if not is_remote(address):
         return {"location": _location(address)}
     chain = Path(_secret(CERTIFICATE, "the store server's certificate")).read_bytes()
@@ -84,7 +83,7 @@ def server_arguments(address: Path | str) -> dict[str, Any]:
 
 
 class _RequireToken(flight.ServerMiddlewareFactory):  # type: ignore[misc]
-    """Refuses calls without the token, in constant time."""
+    """Rejects calls without the right token. The comparison takes constant time."""
 
     def __init__(self, token: str) -> None:
         super().__init__()

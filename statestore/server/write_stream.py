@@ -1,4 +1,4 @@
-"""Takes one part of an attempt from a worker: Arrow batches, then a trailer. The last part completes the attempt."""
+"""Receives one part of an attempt from a worker: Arrow batches, then a trailer. The last part completes the attempt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.server.task import Task
 
 
 def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> dict[str, Any]:
-    """Stage the chunks of a WRITE stream; gives the figures for its answer."""
+    """Stage the chunks of a WRITE stream, and return the row counts for the reply."""
     part, parts = command["part"]
     staged = task.begin_stage(
         batch=command["batch"],
@@ -41,8 +41,8 @@ def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> di
         reach("stage.part-closed")
         return {"rows": staged.rows}
     task.close_stage(staged)
-    figures = {"changed": staged.changed_rows, "dead": staged.dead.rows, "late": (staged.order or Order()).dropped}
-    return {"rows": staged.rows, "is_staged": not staged.is_empty, **figures}
+    counts = {"changed": staged.changed_rows, "dead": staged.dead.rows, "late": (staged.order or Order()).dropped}
+    return {"rows": staged.rows, "is_staged": not staged.is_empty, **counts}
 
 
 def _order(fields: list[int] | None) -> Order | None:
