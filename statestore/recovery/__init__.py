@@ -1,4 +1,4 @@
-"""Brings a task's store to its committed version: gathers facts, picks a strategy and runs it."""
+"""Recovers a task's store to its last commit: collects facts, picks a strategy and runs it."""
 
 from statestore.runtime.aliases import forward_names
 

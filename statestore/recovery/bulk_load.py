@@ -1,12 +1,13 @@
-"""Loading a changelog into a database beside the one in use: sorted files instead of single writes, and one rename.
+"""Bulk-loads a changelog into a new RocksDB by ingesting SST files, and then swaps it in for the live database.
 
-    1 begin    a folder beside: empty, or a copy of the database in use, by hard links
-    2 build    the changelog in pieces of a memtable's size, each sorted into a file of each space that it changes
-    3 finish   what the stores stand at; everything goes to files and to the disk; the database is closed
-    4 rename   `folders.take_place`: only a whole version is ever under the name of the database in use
+    1 begin    create a sibling directory: empty, or a hard-link copy of the live database
+    2 build    read the changelog in memtable-sized pieces, and sort each into one SST file per column family
+    3 finish   write the checkpoint, flush, close the database and sync the directory
+    4 rename   `directories.take_place` swaps it in, so the live directory always holds a complete version
 
-A later piece wins over an earlier one, deletions too, as a later write does. Killed before 4, what is left is a folder
-that the next opening deletes. Offset and files need not go in at one step, since nobody opens the folder before 4.
+A later piece overrides an earlier one, and so do its tombstones. A crash before step 4 leaves only a directory that the
+next open deletes. The offset and the files need not be written atomically, because nothing opens the new directory
+before step 4.
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ Placed = Callable[[Columns], Mapping[str, Entries]]
 
 @contextmanager
 def beside(folder: Path, rocks: RocksConfig, *, copied: Database | None = None) -> Iterator[Database]:
-    """Steps 1 and 3 around what is done within; after an error the folder is of no use.
+    """Open a new database next to `folder` (step 1), and flush, close and sync it on exit (step 3).
 
-    copied: the database in use, if what it holds is to be in the new one.
+    After an error the new directory is unusable.
+
+    copied: the live database, if the new one should start with its contents.
     """
     new = begun(folder)
     if copied is not None:
@@ -62,9 +65,10 @@ def load(
     piece_bytes: int,
     headers: bool = False,
 ) -> int:
-    """Step 2; gives the number of records taken in. `placed` says what records change, per space.
+    """Step 2: ingest a range of the changelog, and return the number of records loaded.
 
-    headers: whether `placed` looks at them.
+    placed: converts changelog records to store entries by column family.
+    headers: whether `placed` needs the records' headers.
     """
     records = 0
     with told(listener, restoring) as on_batch:
@@ -81,13 +85,13 @@ def load(
 
 
 def columns_of(block: Block) -> Columns:
-    """A block's records, each column in one piece."""
+    """Convert a block of Kafka records to contiguous columns."""
     keys, values = (column.cast(pa.large_binary()) for column in (block.keys, block.values))
     return Columns(keys, values, block.times.to_numpy(), block.next_offset, tuple(block.headers))
 
 
 def gathered(chunks: Iterable[Columns], piece_bytes: int) -> Iterator[Columns]:
-    """The same records in pieces that hold little more than so many bytes of keys and values."""
+    """Concatenate the chunks into pieces of just over `piece_bytes` of keys and values. The last may be smaller."""
     held: list[Columns] = []
     size = 0
     for chunk in chunks:

@@ -1,7 +1,8 @@
-"""Why a version must not be used: every hazard of recovery, with its own message.
+"""The checks that decide whether recovery may start from a local store or a snapshot.
 
-A version is what a local store or a snapshot holds. Where it stands at the committed batch there is no tail to
-replay, and what Kafka may have forgotten since does not matter.
+Both hold a version of the state, and the "tail" is the changelog after that version's offset. A version at the
+committed batch needs no tail, so it does not matter what Kafka has compacted or deleted since. The `why_*` functions
+return the reason for a rejection, or an empty string.
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ from statestore.log.batch_log import Position, Standing
 from statestore.recovery.facts import Found
 from statestore.snapshots.manifest import Manifest, is_same
 
-# How far the clocks of those who write versions and of those who read them may differ.
+# The tolerated clock skew between the machine that wrote a version and the one that reads it.
 CLOCKS_DIFFER_MS = 600_000
 
 
 @dataclass(frozen=True)
 class Version:
-    """`what` is `local store` or `snapshot`, for messages; `written_at_ms` is when it became the store's version.
+    """The state version that a local store or a snapshot holds.
 
-    `digest` is None where the version has none.
+    what: "local store" or "snapshot", for messages.
+    written_at_ms: when it became the store's current version.
+    digest: its checksum, or None if it has none.
     """
 
     what: str
@@ -37,7 +40,7 @@ class Version:
 
 @dataclass(frozen=True)
 class Tail:
-    """What a version has to catch up with: a changelog, the first offset present in it, and how long it keeps deletions."""
+    """The changelog that a version has to catch up with: its topic id, log start offset and tombstone retention."""
 
     topic_id: str
     first: int
@@ -46,9 +49,10 @@ class Tail:
 
 
 def why_not_from(what: str, at: ChangelogPosition, written_at_ms: int, tail: Tail, *, ahead: str, level: bool) -> str:
-    """Why a version must not be used with the tail behind it; empty if it may be.
+    """Why a version cannot be brought up to date from the changelog, or "" if it can.
 
-    `ahead` says how it is ahead of what is committed, if it is; one that is `level` with it needs no tail.
+    ahead: a message if the version is ahead of the last commit, else empty.
+    level: the version is at the last commit, and so needs no replay.
     """
     if at.topic_id != tail.topic_id:
         return f"{what} belongs to another changelog topic"
@@ -57,16 +61,19 @@ def why_not_from(what: str, at: ChangelogPosition, written_at_ms: int, tail: Tai
     if at.offset < tail.first:
         return f"changelog starts after the {what}'s offset"
     if written_at_ms > tail.now_ms + CLOCKS_DIFFER_MS:
-        # A clock that was ahead would make an old version young.
+        # A writer whose clock was ahead would make an old version look recent.
         return f"{what}'s age is unknown: its timestamp is in the future"
     if tail.now_ms - written_at_ms >= tail.delete_retention_ms:
-        # Compaction drops a deletion's record after that time: a key deleted since would come back.
+        # Compaction may have removed tombstones by now, so keys that were deleted since would come back.
         return f"{what} is older than the changelog's tombstone retention"
     return ""
 
 
 def require_changelog(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> None:
-    """Raise `Unrecoverable` where no version helps, because Kafka's side of the truth is not what was committed."""
+    """Raise `Unrecoverable` if the changelog was recreated or ends before the committed offset.
+
+    No strategy helps then.
+    """
     if found.changelog_topic_id != committed.topic_id:
         raise Unrecoverable(
             "changelog topic was deleted and recreated",
@@ -88,12 +95,14 @@ def require_changelog(spec: TaskSpec, found: Found, committed: ChangelogPosition
 
 
 def has_later(spec: TaskSpec, found: Found) -> bool:
-    """Whether anything is there of after the position: store, snapshots, or records of the changelog."""
+    """Whether the local store, a snapshot or a committed changelog record is ahead of the task's commit record."""
     return bool(_ahead_of(spec, found)) or found.behind is not None
 
 
 def _ahead_of(spec: TaskSpec, found: Found) -> list[int]:
-    """The batches after the committed one that the local store and snapshots stand at, of this changelog."""
+    """The batch numbers of the snapshots and local store that belong to this changelog and are ahead of the last
+    commit.
+    """
     local = _local_ahead(spec, found)
     return [*found.ahead] if local is None else [*found.ahead, local]
 
@@ -102,18 +111,20 @@ def _local_ahead(spec: TaskSpec, found: Found) -> int | None:
     if found.checkpoint is None or found.checkpoint.batch <= found.batch:
         return None
     local = found.checkpoint.stores.get(spec.store.name)
-    is_of_this = local is not None and local.topic_id == found.changelog_topic_id
-    return found.checkpoint.batch if is_of_this else None
+    is_same_changelog = local is not None and local.topic_id == found.changelog_topic_id
+    return found.checkpoint.batch if is_same_changelog else None
 
 
 def require_positions(spec: TaskSpec, found: Found, standing: Standing) -> None:
-    """Raise `Unrecoverable` where Kafka has lost the end of the task's positions, as far as anything shows it.
+    """Raise `Unrecoverable` if there is evidence that Kafka has lost the task's latest commit records.
 
-    What is ahead of the position was committed once, when the batch before it was done. Where Kafka was put back as a whole,
-    "done" went back as well: those batches come again, and what is ahead is of no use. Where "done" is as it was then, the
-    positions alone were lost, and nobody runs a batch again that is done. A record behind the position tells that, too: each is
-    committed together with a position behind it. There is no way on then: the next batch would come behind those records,
-    and whoever replays it would apply them, which no store has that goes on from the position.
+    A store or snapshot at batch b proves that the task once committed b, and so that batch b - 1 was done. If all of
+    Kafka was restored to an earlier point, "done" went back too: those batches run again, and whatever is ahead can be
+    discarded. If "done" did not go back, only the commit records were lost, and a batch that is done never runs again.
+
+    A committed changelog record after the recorded offset is evidence too, because each is committed together with a
+    commit record that covers it. The task cannot continue then. Its next batch would be appended after those records,
+    so a later replay would apply changes that the running store never had.
     """
     lost = [batch for batch in _ahead_of(spec, found) if batch <= standing.done + 1]
     if found.batch >= standing.done or (not lost and found.behind is None):
@@ -128,24 +139,24 @@ def require_positions(spec: TaskSpec, found: Found, standing: Standing) -> None:
         partition=spec.number,
         committed=found.batch,
         done=standing.done,
-        **_what_shows_it(spec, found, lost),
+        **_evidence_of_loss(spec, found, lost),
         hint=hint,
     )
 
 
-def _what_shows_it(spec: TaskSpec, found: Found, lost: list[int]) -> dict[str, Any]:
-    """That batches were lost; nothing that has no part in it is named."""
-    shows = {
+def _evidence_of_loss(spec: TaskSpec, found: Found, lost: list[int]) -> dict[str, Any]:
+    """The error fields that show that batches were lost. Fields with no evidence are left out."""
+    evidence = {
         "ahead": max(lost, default=None),
         "local": spec.folder if _local_ahead(spec, found) in lost else None,
         "snapshots": [found.ahead[batch] for batch in lost if batch in found.ahead] or None,
         "record_behind": found.behind,
     }
-    return {name: shown for name, shown in shows.items() if shown is not None}
+    return {name: shown for name, shown in evidence.items() if shown is not None}
 
 
 def why_not(version: Version, found: Found, committed: ChangelogPosition) -> str:
-    """Why the version must not be used; empty if it may be."""
+    """Why recovery cannot start from this version, or "" if it can."""
     assert found.position is not None
     position = found.position
     ahead = ""
@@ -159,7 +170,10 @@ def why_not(version: Version, found: Found, committed: ChangelogPosition) -> str
 
 
 def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> str:
-    """Why the local store must not be used. Other code may have written it: one changelog never changes its state schema."""
+    """Why recovery cannot start from the local store, or "" if it can.
+
+    The plan hash is not compared, because a changelog's records keep their meaning when the query's code changes.
+    """
     checkpoint = found.checkpoint
     if checkpoint is None or spec.store.name not in checkpoint.stores:
         return found.problem or "no local store"
@@ -169,11 +183,11 @@ def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) ->
     known = (*found.positions, found.position)
     local = checkpoint.stores[spec.store.name]
     version = Version("local store", checkpoint.batch, local, checkpoint.written_at_ms, checkpoint.digest)
-    return why_not(version, found, committed) or _why_lost(version, spec, known)
+    return why_not(version, found, committed) or _why_diverged(version, spec, known)
 
 
 def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed: ChangelogPosition) -> str:
-    """Why a snapshot must not be used."""
+    """Why recovery cannot start from this snapshot, or "" if it can."""
     assert found.position is not None
     if manifest.store_format != FORMAT:
         return (
@@ -188,14 +202,14 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed
     if spec.store.name not in manifest.stores:
         return f"snapshot has no store {spec.store.name}"
     version = _version_of(spec, manifest)
-    return why_not(version, found, committed) or _why_lost(version, spec, found.positions)
+    return why_not(version, found, committed) or _why_diverged(version, spec, found.positions)
 
 
 def why_of_another_timeline(spec: TaskSpec, manifest: Manifest, found: Found) -> str:
-    """Why the snapshot's batch is not the one that was committed; empty if it is, or where no position tells."""
+    """How the snapshot diverges from the committed history; "" if it does not, or if no commit record shows it."""
     if spec.store.name not in manifest.stores:
         return ""
-    return _why_lost(_version_of(spec, manifest), spec, found.positions)
+    return _why_diverged(_version_of(spec, manifest), spec, found.positions)
 
 
 def _version_of(spec: TaskSpec, manifest: Manifest) -> Version:
@@ -203,20 +217,22 @@ def _version_of(spec: TaskSpec, manifest: Manifest) -> Version:
     return Version("snapshot", manifest.batch, at, manifest.version_at_ms, manifest.digest)
 
 
-def _why_lost(version: Version, spec: TaskSpec, known: Iterable[Position]) -> str:
-    """Why the version is of a lost timeline, by positions that were committed; empty if it is not, or where none tells.
+def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[Position]) -> str:
+    """How the version contradicts the `known` commit records, or "" if it does not.
 
-    Where Kafka was put back to an earlier state, or has lost its end, batches of the same numbers come again and are
-    others. Of one timeline, later batches never end at smaller offsets.
+    After Kafka was restored to an earlier state, or lost the end of a log, batch numbers are reused for different
+    batches. Within one history a batch has one checksum and offset, and a later batch never ends at a lower offset.
     """
-    batch, stands, store = version.batch, version.at, spec.store.name
-    beside = [(one, one.stores[store]) for one in known if store in one.stores]
-    comparable = [(one, at.offset) for one, at in beside if at.topic_id == stands.topic_id]
-    same = [is_same(version.digest, one.digest) and at == stands.offset for one, at in comparable if one.batch == batch]
+    batch, version_at, store = version.batch, version.at, spec.store.name
+    with_store = [(one, one.stores[store]) for one in known if store in one.stores]
+    comparable = [(one, at.offset) for one, at in with_store if at.topic_id == version_at.topic_id]
+    same = [
+        is_same(version.digest, one.digest) and at == version_at.offset for one, at in comparable if one.batch == batch
+    ]
     if same and not any(same):
         return f"{version.what} has diverged from the committed history: a different batch {batch} was committed"
     for one, at in comparable:
-        if (one.batch < batch and at > stands.offset) or (one.batch > batch and at < stands.offset):
+        if (one.batch < batch and at > version_at.offset) or (one.batch > batch and at < version_at.offset):
             return (
                 f"{version.what} has diverged from the committed history: batch {one.batch} was committed up to "
                 f"offset {at}"
@@ -225,7 +241,7 @@ def _why_lost(version: Version, spec: TaskSpec, known: Iterable[Position]) -> st
 
 
 def is_proven(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
-    """Whether a position says that the snapshot's very content was committed with its batch: nobody has to read it."""
+    """Whether a commit record has the snapshot's batch, checksum and offset, so that it needs no verifying scan."""
     same = (one for one in found.positions if one.batch == manifest.batch)
     at = manifest.stores[spec.store.name]
     return manifest.digest is not None and any(
@@ -234,17 +250,18 @@ def is_proven(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
 
 
 def why_beheaded(first: int, cleanup_policy: str = "compact") -> str:
-    """Why a changelog that begins at this offset lacks records that nothing made obsolete; empty if it does not.
+    """Why a changelog with log start offset `first` is missing records that it needs, or "" if it is complete.
 
-    `cleanup_policy` is what it is meant to be cleaned by: one with `delete` is meant to lose what is old.
+    `cleanup_policy` is the topic's intended policy. With `delete`, old records are expected to be gone.
     """
-    # Compaction never moves a log's beginning; only deleting records does.
+    # Compaction never advances the log start offset; only deletion does.
     if first > 0 and "delete" not in cleanup_policy:
         return f"changelog records before offset {first} were deleted"
     return ""
 
 
 def why_not_full(found: Found) -> str:
-    """Why the changelog alone does not give the store."""
-    # Unlike a program's, a pipeline's is never meant to lose its beginning, whatever somebody has made its policy since.
+    """Why a full replay of the changelog cannot rebuild the store, or "" if it can."""
+    # A pipeline's changelog must keep its start even if someone has changed its cleanup policy. Only the library's
+    # stores may have changelogs that expire.
     return why_beheaded(found.changelog_first)

@@ -1,11 +1,12 @@
-"""From the facts to an open database at the committed version: plan, go the way, plan again where a snapshot fails.
+"""Runs a task's recovery: picks a strategy, executes it, and plans again if a snapshot turns out to be unusable.
 
-A snapshot that turns out to be of no use (collected meanwhile, a file of another content, storage that went away, a
-version other than its manifest says, another timeline's) is refused with that reason, and the next cheapest way is
-taken. The local store is given up only when its replacement is complete.
+A snapshot can fail because it was garbage-collected, a file is corrupt, the storage is unreachable, it does not match
+its manifest, or it diverges from the committed history. It is then rejected with that reason, and the next cheapest
+strategy runs. The local store is deleted only when its replacement is complete.
 
-A snapshot is known to be of this timeline by its batch's position while the batches topic has that. Once compaction has
-taken it, what snapshot and tail have given is read and its digest compared, where that costs next to nothing.
+A snapshot is checked against its batch's commit record as long as the batches topic has that record. After compaction
+has removed it, a small store is scanned after the restore and replay, and its checksum is compared with the committed
+one.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 
-# Of a snapshot whose store is read for its digest: some 0.4 s of a core, with entries of 50 bytes.
+# The largest snapshot that is verified by a scan: about 0.4 s of CPU time with 50-byte entries.
 READ_BYTES_MAX = 16 * 1024 * 1024
 
 log = structlog.get_logger()
@@ -56,7 +57,7 @@ Open = Callable[[], TaskDatabase]
 
 @dataclass(frozen=True)
 class BroughtUp:
-    """An open database at the committed version, and how it came there."""
+    """The result of a recovery: the open database, the plan that was run and the number of records replayed."""
 
     database: TaskDatabase
     plan: RecoveryPlan
@@ -64,9 +65,12 @@ class BroughtUp:
 
 
 class BringUp:
-    """One task's recovery. `repository` is None without snapshots; `pin_life_s` bounds a restore.
+    """Executes one task's recovery.
 
-    `epoch` is the owner's; without it a newer owner is known by its commits alone.
+    repository: the task's snapshots, or None if they are turned off.
+    epoch: the owning driver's. Without it, a newer owner is detected only by its commits.
+
+    The attribute `pin_life_s` is how long a snapshot's files are protected from garbage collection during a restore.
     """
 
     def __init__(
@@ -92,15 +96,15 @@ class BringUp:
         self._database: TaskDatabase | None = None
 
     def run(self, found: Found, database: TaskDatabase | None) -> BroughtUp:
-        """Go the cheapest correct way. `database` is the open local store, if it can be opened.
+        """Run the cheapest correct strategy. `database` is the open local store, or None if it could not be opened.
 
-        Raises `Unrecoverable` when every way is refused, or where Kafka has lost what only a store or snapshot has; the local
-        store is then as it was. Raises `Fenced` where a newer owner shows before anything that is ahead would be deleted,
-        and `TaskCorrupted` where a tail meets damage of the local store.
+        Raises `Unrecoverable` if every strategy is rejected, or if Kafka has lost batches that only a store or snapshot
+        still has; the local store is then unchanged. Raises `Fenced` if a newer owner is detected before anything ahead
+        of the last commit is deleted, and `TaskCorrupted` if the replay finds the local store corrupt.
         """
-        brought = self._run(found, database)
+        recovered = self._run(found, database)
         doubted(self._spec.folder).unlink(missing_ok=True)
-        return brought
+        return recovered
 
     def _run(self, found: Found, database: TaskDatabase | None) -> BroughtUp:
         self._database = database
@@ -113,7 +117,7 @@ class BringUp:
             if is_worth_it(plan):
                 return self._rebuild(plan, found)
             if plan.way is not Way.SNAPSHOT:
-                self._keep_or_begin(plan)
+                self._keep_or_wipe(plan)
                 return self._catch_up(plan, found)
             try:
                 found = self._restore(plan, found)
@@ -122,19 +126,19 @@ class BringUp:
                 found = self._without(found, plan.snapshot, error)
                 continue
             try:
-                brought = self._catch_up(plan, found)
+                recovered = self._catch_up(plan, found)
                 self._require_digest(_manifest(plan, found), found)
-                return brought
+                return recovered
             except (DataCorrupted, TaskCorrupted) as error:
                 self._close()
                 wipe(self._spec.folder)
-                is_lost = isinstance(error, DataCorrupted)
-                event = "snapshot does not match the committed history" if is_lost else "snapshot is corrupt"
+                has_diverged = isinstance(error, DataCorrupted)
+                event = "snapshot does not match the committed history" if has_diverged else "snapshot is corrupt"
                 log.error(event, task=self._spec.name, key=plan.snapshot, error=str(error))
                 found = self._without(found, plan.snapshot, error)
 
     def _with_positions(self, found: Found) -> Found:
-        """The facts with the task's positions, if a snapshot is there to be compared with them."""
+        """Add all the task's commit records to the facts, if there is a snapshot to check against them."""
         manifests = {offered.key: offered.manifest for offered in found.snapshots if offered.manifest is not None}
         if not manifests:
             return found
@@ -146,7 +150,7 @@ class BringUp:
         return found
 
     def _planned(self, found: Found) -> RecoveryPlan:
-        """The plan; the log has every way before one is gone, also where there is none."""
+        """Plan the recovery, and log every strategy's cost or rejection, also when none is possible."""
         try:
             plan = plan_recovery(self._spec, found)
         except Unrecoverable as error:
@@ -163,8 +167,11 @@ class BringUp:
             found = replace(found, checkpoint=None, problem="local store was deleted to restore a snapshot")
         return found
 
-    def _keep_or_begin(self, plan: RecoveryPlan) -> None:
-        """The open local store, or an empty one in its place."""
+    def _keep_or_wipe(self, plan: RecoveryPlan) -> None:
+        """Remove the leftovers of an interrupted restore.
+
+        Keep the local store if the plan uses it, else open an empty one.
+        """
         left = unfinished(self._spec.folder)
         if left.exists():
             reach("rollback.before-delete")
@@ -175,37 +182,37 @@ class BringUp:
             self._database = self._open()
 
     def _catch_up(self, plan: RecoveryPlan, found: Found) -> BroughtUp:
-        """Replay the tail, if there is one."""
+        """Replay the changelog from the store's offset to the committed offset, unless the store is already there."""
         assert self._database is not None
         if found.position is None:
             return BroughtUp(self._database, plan, 0)
-        stands = self._database.checkpoint()
-        if stands is not None and stands.batch == found.position.batch:
+        checkpoint = self._database.checkpoint()
+        if checkpoint is not None and checkpoint.batch == found.position.batch:
             return BroughtUp(self._database, plan, 0)
         started = time.monotonic()
         records = replay(
             plan, self._spec, self._reader, self._database, found.position, self._listener, at_ms=found.now_ms
         )
-        self._require_in_time(found, _version_at_ms(plan, found), self._spec.folder)
+        self._require_within_retention(found, _version_at_ms(plan, found), self._spec.folder)
         save_rates(self._spec.folder.parent, found.rates.with_replay(records, time.monotonic() - started))
         return BroughtUp(self._database, plan, records)
 
     def _rebuild(self, plan: RecoveryPlan, found: Found) -> BroughtUp:
-        """Replay everything into a new folder and put it in the place of the local store."""
+        """Bulk-load the whole changelog into a new directory, and swap it in for the local store."""
         assert found.position is not None
         started = time.monotonic()
         records = rebuild(
             plan, self._spec, self._reader, self._rocks, found.position, self._listener, at_ms=found.now_ms
         )
-        self._require_in_time(found, found.now_ms, unfinished(self._spec.folder))
+        self._require_within_retention(found, found.now_ms, unfinished(self._spec.folder))
         self._close()
         take_place(self._spec.folder, points="load")
         self._database = self._open()
         save_rates(self._spec.folder.parent, found.rates.with_rebuild(records, time.monotonic() - started))
         return BroughtUp(self._database, plan, records)
 
-    def _require_in_time(self, found: Found, version_at_ms: int, folder: Path) -> None:
-        """Raise `Unavailable` if a deletion since the version may have been dropped before it was read."""
+    def _require_within_retention(self, found: Found, version_at_ms: int, folder: Path) -> None:
+        """Delete `folder` and raise `Unavailable` if compaction may have removed a tombstone before the replay read it."""
         age_s = (found.now_ms - version_at_ms) / 1000 + found.asked.age_s()
         if age_s * 1000 >= found.delete_retention_ms:
             self._close()
@@ -218,7 +225,7 @@ class BringUp:
             )
 
     def _restore(self, plan: RecoveryPlan, found: Found) -> Found:
-        """Put the snapshot in the place of the local store and open it; gives the facts with the speed measured."""
+        """Replace the local store with the snapshot and open it. Returns the facts with the measured download speed."""
         assert self._repository is not None
         offered = next(s for s in found.snapshots if s.key == plan.snapshot)
         manifest = _manifest(plan, found)
@@ -229,7 +236,7 @@ class BringUp:
             self._spec.folder,
             pin_life_s=self.pin_life_s,
             on_progress=lambda done, total: self._listener.on_snapshot_downloaded(done=done, total=total),
-            release=lambda: self._make_room(manifest, found),
+            release=lambda: self._release_local(manifest, found),
         )
         try:
             self._database = self._open()
@@ -242,26 +249,34 @@ class BringUp:
         save_rates(self._spec.folder.parent, rates)
         return replace(found, rates=rates)
 
-    def _make_room(self, manifest: Manifest, found: Found) -> None:
-        """Close the local store. What comes in its place and is to be read is doubted until then, also by a next opening."""
+    def _release_local(self, manifest: Manifest, found: Found) -> None:
+        """Close the local store before a snapshot replaces it.
+
+        If the snapshot has to be verified by a scan, a marker file keeps it from being trusted until then, even after a
+        crash.
+        """
         self._close()
-        if self._is_to_be_read(manifest, found):
+        if self._needs_scan(manifest, found):
             doubted(self._spec.folder).touch()
 
     def _require_version(self, manifest: Manifest) -> None:
         assert self._database is not None
-        stands = self._database.checkpoint()
-        if stands is None or (stands.batch, stands.stores) != (manifest.batch, manifest.stores):
+        checkpoint = self._database.checkpoint()
+        if checkpoint is None or (checkpoint.batch, checkpoint.stores) != (manifest.batch, manifest.stores):
             raise DataCorrupted(
                 "store is at a different batch or offset than its manifest",
-                batch=stands and stands.batch,
+                batch=checkpoint and checkpoint.batch,
                 manifest=manifest.batch,
             )
 
     def _require_digest(self, manifest: Manifest, found: Found) -> None:
-        """Raise `DataCorrupted` if snapshot and tail do not give the version that was committed, `TaskCorrupted` if damaged."""
+        """Verify the restored store by a scan, if necessary.
+
+        Raises `DataCorrupted` if its checksum is not the committed one, and `TaskCorrupted` if RocksDB finds
+        corruption.
+        """
         assert self._database is not None and found.position is not None
-        if not self._is_to_be_read(manifest, found):
+        if not self._needs_scan(manifest, found):
             return
         digest, _ = digest_of(Placement(self._spec.store).scan(self._database.database))
         committed = found.position.digest
@@ -270,10 +285,11 @@ class BringUp:
                 "checksum after replay differs from the committed checksum", digest=digest, committed=committed
             )
 
-    def _is_to_be_read(self, manifest: Manifest, found: Found) -> bool:
-        """Whether what a snapshot leads to is read: where nothing else tells that it is right, and it is small.
+    def _needs_scan(self, manifest: Manifest, found: Found) -> bool:
+        """Whether the store must be scanned after the snapshot is restored and the changelog replayed.
 
-        However large it is where the store before it was damaged: the snapshot may have been taken of that.
+        A small snapshot is scanned if no commit record confirms it. If the previous store was corrupt, one of any size
+        is scanned, because it may have been taken from that store.
         """
         if doubted(self._spec.folder).exists():
             return True
@@ -281,15 +297,15 @@ class BringUp:
         return self._is_comparable(found) and is_small and not hazards.is_proven(self._spec, manifest, found)
 
     def _is_comparable(self, found: Found) -> bool:
-        """Whether the digest of all entries is that of the version: a replay may leave windows that have expired by then."""
+        """Whether a scan should give the committed checksum. In a windowed store a replay may leave expired windows."""
         return (
             found.position is not None and found.position.digest is not None and self._spec.store.retention_ms is None
         )
 
     def _drop_ahead(self, found: Found) -> None:
-        """Delete snapshots of batches that Kafka has lost: batches of the same numbers will come and be others.
+        """Delete the snapshots of batches that Kafka has lost, because their batch numbers will be reused.
 
-        Raises `Unrecoverable` where they will not come.
+        Raises `Unrecoverable` if those batches are marked done, and so will not run again.
         """
         if not hazards.has_later(self._spec, found):
             return
@@ -301,7 +317,11 @@ class BringUp:
         self._repository.objects.delete(keys)
 
     def _standing(self, found: Found) -> Standing:
-        """Where the task stands now. Raises `Fenced` if a newer owner has come since the facts: what is ahead may be its own."""
+        """Read the task's commit record and the driver's progress again.
+
+        Raises `Fenced` if a newer owner has appeared since the facts were collected, because what is ahead may be its
+        work.
+        """
         reach("recover.before-drop")
         standing = self._batches.standing(self._spec.number)
         is_other = self._epoch is not None and standing.newest_epoch != self._epoch
@@ -332,14 +352,14 @@ def _batch(position: Position | None) -> int:
 
 
 def _manifest(plan: RecoveryPlan, found: Found) -> Manifest:
-    """The manifest of the snapshot that a plan begins with."""
+    """The manifest of the snapshot that the plan restores."""
     manifest = next(s for s in found.snapshots if s.key == plan.snapshot).manifest
     assert manifest is not None
     return manifest
 
 
 def _version_at_ms(plan: RecoveryPlan, found: Found) -> int:
-    """When the version that a tail is replayed on became the store's; now if there is none."""
+    """When the version that the replay starts from was written, or now if it starts from an empty store."""
     if plan.way is Way.SNAPSHOT:
         return _manifest(plan, found).version_at_ms
     if plan.way is Way.FULL_REPLAY or found.checkpoint is None:

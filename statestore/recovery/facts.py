@@ -1,7 +1,8 @@
-"""The facts that a recovery is planned from. Gathering them changes nothing.
+"""Collects the facts that a recovery is planned from. Collecting them changes nothing.
 
-The changelog's end is read as `read_uncommitted`: an open transaction would hide committed records behind it. The
-position is read by the caller, after its `init_transactions` has finished every older transaction.
+The changelog's end offset is read with `read_uncommitted`, because an open transaction would hide the committed records
+after it. The caller reads the task's commit record (`Position`), after its `init_transactions` has completed or aborted
+every older transaction.
 """
 
 from __future__ import annotations
@@ -25,18 +26,17 @@ from statestore.runtime.timeouts import within
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, Unreadable
 
-# By what opening a local store says that another way is needed: the store is a cache, and what it may be made again from
-# is asked next.
+# Errors that make a local store unusable. They are not fatal: the store is a cache, and is rebuilt another way.
 UNUSABLE = (TaskCorrupted, FormatUnsupported)
-# The plan shows why older ones are refused; more than these help nobody.
+# At most this many snapshots are considered and listed in the plan.
 SNAPSHOTS_MAX = 20
-# How many commits that were given up are looked past for the local store's batch.
-_GIVEN_UP = 50
+# How many aborted commits to allow for when reading back to the commit record of the local store's batch.
+_ABORTED_COMMITS_MAX = 50
 
 
 @dataclass(frozen=True)
 class SnapshotFound:
-    """A snapshot that is offered, or the key of one with why it cannot be (`refused`)."""
+    """A candidate snapshot. `refused` is the reason that it cannot be used, or empty."""
 
     key: str
     scheme: str
@@ -46,15 +46,20 @@ class SnapshotFound:
 
 @dataclass(frozen=True)
 class Found:
-    """What was found. `checkpoint` is None for a missing or unusable store, `problem` says why.
+    """The facts that a task's recovery is planned from.
 
-    `changelog_first` and `changelog_end` are its first offset and the one after its last. `leftovers` are paths of
-    work that was never finished. `snapshots` are newest first; `snapshots_problem` says why there are none to offer.
-    `ahead` has the key of every snapshot of a batch after the committed one, by batch. `positions` are the task's that the batches
-    topic still has, oldest first: those since the local store's batch, if that is behind, and all where snapshots are
-    compared with them. `now_ms` is that of `asked`, before the position was read. `done` is the query's newest batch that is done,
-    -1 where nobody has asked; `behind` is the offset of the first committed record that the changelog has after the position,
-    looked for only where batches are done since.
+    checkpoint: the local store's, or None if the store is missing or unusable; `problem` then says why.
+    position: the task's latest commit record, or None if it has never committed.
+    changelog_first, changelog_end: the changelog's log start offset and end offset.
+    now_ms: the time of `asked`, which was taken before the commit record was read.
+    leftovers: paths left by an interrupted recovery.
+    snapshots: the candidates, newest first. If there are none, `snapshots_problem` says why.
+    ahead: by batch, the manifest keys of all snapshots that are ahead of the last commit.
+    positions: the task's commit records that are still in the batches topic, oldest first. These are the ones since the
+    local store's batch if it is behind, or all of them if snapshots are checked against them.
+    done: the query's latest finished batch, or -1 if that was not read.
+    behind: the offset of the first committed changelog record after the commit record's offset. It is looked for only
+    if `done` is later than the commit record.
     """
 
     checkpoint: Checkpoint | None
@@ -78,22 +83,25 @@ class Found:
 
     @property
     def batch(self) -> int:
-        """The newest that the task has committed; -1 if it has none."""
+        """The task's last committed batch, or -1 if there is none."""
         return -1 if self.position is None else self.position.batch
 
     @property
     def may_lack_positions(self) -> bool:
-        """Whether batches are done since the position: they had no row for the task, or Kafka has lost its newest positions."""
+        """Whether the query has finished batches after the task's last commit.
+
+        Either they had no rows for this task, or Kafka has lost its latest commit records.
+        """
         return self.done > self.batch
 
     def without(self, key: str, reason: str) -> Found:
-        """The same facts after one snapshot has turned out to be of no use."""
+        """A copy of the facts in which one snapshot is marked as unusable."""
         changed = (replace(s, refused=reason) if s.key == key else s for s in self.snapshots)
         return replace(self, snapshots=tuple(changed))
 
 
 def unusable(error: RollforwardError) -> str:
-    """One of `UNUSABLE` as the `problem` of a local store."""
+    """Describe an `UNUSABLE` error, for `Found.problem`."""
     if isinstance(error, FormatUnsupported):
         return (
             f"local store has format version {error.fields['found']}, but this Rollforward version reads "
@@ -103,7 +111,7 @@ def unusable(error: RollforwardError) -> str:
 
 
 def why_not_opened(folder: Path) -> str:
-    """The `problem` of a local store that is not to be opened; empty if it may be."""
+    """Why the local store must not be opened, for `Found.problem`, or "" if it may be."""
     return "local store is marked as corrupt, or was not verified after a restore" if doubted(folder).exists() else ""
 
 
@@ -116,9 +124,9 @@ def gather(
     problem: str,
     asked: Moment,
 ) -> Found:
-    """What Kafka and the disk say; `with_done` and `with_snapshots` add to it. Raises `Unrecoverable` without a changelog.
+    """Collect the facts from Kafka and the local disk. `with_done` and `with_snapshots` add the rest.
 
-    asked: made before the caller asked for the position.
+    `asked` must have been taken before `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
     """
     topic = spec.store.changelog_topic
     topics = admin.describe([topic, spec.batches_topic])
@@ -128,7 +136,7 @@ def gather(
     delete_retention_ms = int(admin.configs(topic).get("delete.retention.ms", "86400000"))
     batches = topics.get(spec.batches_topic)
     new = unfinished(spec.folder)
-    # Positions and snapshots of a query that was deployed before the cluster had topic ids go on without them.
+    # A query that was deployed before the cluster had topic ids keeps using commit records and snapshots without them.
     has_ids = spec.store.changelog_topic_id != NO_TOPIC_ID
     return Found(
         checkpoint,
@@ -150,42 +158,46 @@ def gather(
 def _positions_since(
     spec: TaskSpec, reader: Reader, checkpoint: Checkpoint | None, position: Position | None
 ) -> tuple[Position, ...]:
-    """Those since the batch that a local store stands at, whose own tells whether it is the one that was committed."""
+    """The commit records since the batch of a local store that is behind. They show whether that store has diverged."""
     if checkpoint is None or position is None or checkpoint.batch >= position.batch:
         return ()
     _, end = reader.begin_and_end(spec.batches_topic, spec.number)
-    start = end - (position.batch - checkpoint.batch + _GIVEN_UP) * OFFSETS_A_COMMIT
+    start = end - (position.batch - checkpoint.batch + _ABORTED_COMMITS_MAX) * OFFSETS_A_COMMIT
     recorded = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, start=start)
     return tuple(one.position for one in recorded)
 
 
 def with_done(found: Found, spec: TaskSpec, reader: Reader, done: int, *, transactions: bool) -> Found:
-    """Add what is done, and what the changelog has behind a position that is older.
+    """Add the query's latest finished batch. If it is after the task's commit, also look for later changelog records.
 
-    Whoever judges by it asks for the position once more: a record behind one that still stands was not written meanwhile.
+    Before treating such a record as evidence of loss, read the commit record again: if it is unchanged, the changelog
+    record does not come from a concurrent commit.
     """
     found = replace(found, done=done)
-    # Without transactions a crash leaves records of a batch that has no position yet.
+    # Without transactions, a crash can leave changelog records that have no commit record yet.
     if not transactions or not found.may_lack_positions:
         return found
-    return replace(found, behind=_first_behind(found, spec, reader))
+    return replace(found, behind=_first_record_after_commit(found, spec, reader))
 
 
-def _first_behind(found: Found, spec: TaskSpec, reader: Reader) -> int | None:
+def _first_record_after_commit(found: Found, spec: TaskSpec, reader: Reader) -> int | None:
     start = found.changelog_first
     if found.position is not None:
         committed = found.position.stores[spec.store.name]
         if committed.topic_id != found.changelog_topic_id:
             return None
         start = max(start, committed.offset)
-    # Of a transaction that is open nothing is committed, and nobody waits for it.
+    # Read only to the last stable offset, so that an open transaction does not block the read.
     end = reader.stable_end(spec.store.changelog_topic, spec.number)
     first = next(reader.read(spec.store.changelog_topic, spec.number, start=start, end=end), None)
     return first[0].offset if first else None
 
 
 def with_snapshots(found: Found, repository: Repository, *, patience_s: float = math.inf) -> Found:
-    """Add what object storage offers. Storage that does not answer, in that time, is a fact too: there may be another way."""
+    """Add the snapshots in object storage, waiting at most `patience_s` for them.
+
+    A storage error or timeout is recorded instead of raised, because another strategy may work.
+    """
     scheme = repository.objects.url.partition(":")[0]
     committed = found.batch
     try:
@@ -193,18 +205,18 @@ def with_snapshots(found: Found, repository: Repository, *, patience_s: float = 
         batches, read = listed() if patience_s == math.inf else within(patience_s, "listing snapshots", listed)
     except (RollforwardError, TimeoutError) as error:
         return replace(found, snapshots_problem=f"snapshots cannot be read: {error}")
-    # They are of no use whatever is in them, and must not take the places of those that are.
+    # Snapshots ahead of the last commit are never usable, so they must not count towards the limit for the others.
     ahead = {batch: repository.layout.manifest(batch) for batch in batches if batch > committed}
     snapshots = (
         *(_ahead(key, scheme, batch, committed) for batch, key in list(ahead.items())[:SNAPSHOTS_MAX]),
-        *(_offered(repository, scheme, each) for each in read),
+        *(_candidate(repository, scheme, each) for each in read),
     )
     problem = "" if snapshots else "there is no snapshot"
     return replace(found, snapshots=snapshots, snapshots_problem=problem, ahead=ahead)
 
 
 def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | Unreadable]]:
-    """The batches of all snapshots, newest first, and those of use."""
+    """The batches of all snapshots, newest first, and the manifests of the latest ones up to batch `committed`."""
     batches = repository.batches()[::-1]
     return batches, repository.read_all([batch for batch in batches if batch <= committed][:SNAPSHOTS_MAX])
 
@@ -214,7 +226,7 @@ def _ahead(key: str, scheme: str, batch: int, committed: int) -> SnapshotFound:
     return SnapshotFound(key, scheme, None, reason)
 
 
-def _offered(repository: Repository, scheme: str, manifest: Manifest | Unreadable) -> SnapshotFound:
+def _candidate(repository: Repository, scheme: str, manifest: Manifest | Unreadable) -> SnapshotFound:
     if isinstance(manifest, Unreadable):
         return SnapshotFound(manifest.key, scheme, None, manifest.reason)
     return SnapshotFound(repository.layout.manifest(manifest.batch), scheme, manifest)

@@ -1,4 +1,4 @@
-"""A pipeline's task after a full replay: its one store loaded into an empty database (`load` has the steps)."""
+"""Rebuilds a pipeline task's store by bulk-loading its whole changelog. `bulk_load` describes the steps."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from statestore.recovery.rates import LOAD_RECORDS_MIN
 
 
 def is_worth_it(plan: RecoveryPlan) -> bool:
-    """Whether the plan replays enough, from nothing, for the files to pay."""
+    """Whether the plan is a full replay with enough records for bulk loading to be faster than single writes."""
     return plan.way is Way.FULL_REPLAY and plan.end - plan.start >= LOAD_RECORDS_MIN
 
 
@@ -31,9 +31,9 @@ def rebuild(
     *,
     at_ms: int,
 ) -> int:
-    """All but the rename, which is `folders.take_place`; gives the number of records applied.
+    """Build the new database next to the task's directory, and return the number of records applied.
 
-    `at_ms` is before the position was read.
+    The caller swaps it in with `directories.take_place`. `at_ms` must have been taken before `position` was read.
     """
     placement = Placement(spec.store)
     restoring = Restoring(spec.store.name, spec.store.changelog_topic, spec.number, plan.start, plan.end)
@@ -49,5 +49,5 @@ def rebuild(
 
 
 def stored_entries(records: Columns) -> Entries:
-    """Changelog records as entries of a timestamped store, as `recovery.stored_entries` has them."""
+    """Convert changelog records to entries of a timestamped store. The columnar form of `replay.stored_entries`."""
     return Entries(records.keys.fill_null(b""), records.stamped())

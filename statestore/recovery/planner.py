@@ -1,4 +1,4 @@
-"""The choice: every way with its cost or with why it is refused, and the cheapest one that is correct."""
+"""Picks a recovery strategy: estimates the cost of each, rejects the incorrect ones and takes the cheapest."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from statestore.local.checkpoint import ChangelogPosition
 from statestore.recovery import checks as hazards
 from statestore.recovery.facts import Found, SnapshotFound
 
-# A local store that catches up within this is not compared with snapshots.
-_NEAR_S = 2.0
-# How long it waits for them where they could only tell of a loss.
+# If the local store can catch up within this time, snapshots are not considered.
+_SHORT_REPLAY_S = 2.0
+# The timeout for listing snapshots when they are needed only as evidence of data loss in Kafka.
 _LOOK_S = 5.0
 
 
 class Way(Enum):
-    """How a task gets to its committed version. Of equal costs the earlier one is taken."""
+    """A recovery strategy. If costs are equal, the one listed first wins."""
 
     NOTHING = "nothing"
     ROLL_BACK = "roll back"
@@ -31,9 +31,11 @@ class Way(Enum):
 
 @dataclass(frozen=True)
 class Option:
-    """One way. `refused` says why not, and is empty if it could be gone; `seconds` and what it moves are estimates.
+    """One strategy with its estimated cost in `seconds`, `bytes` to download and `records` to replay.
 
-    `start` is the changelog's first offset to read. `snapshot` is the key of the manifest it begins with.
+    refused: the reason that the strategy cannot be used, or empty if it can.
+    start: the first changelog offset to replay.
+    snapshot: the key of the manifest to restore.
     """
 
     way: Way
@@ -47,11 +49,10 @@ class Option:
     chosen: bool = False
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {**asdict(self), "way": self.way.value, "seconds": round(self.seconds, 3)}
 
     def text(self) -> str:
-        """For a log: what it costs where it could be gone, and the verdict."""
+        """A line for the log: the estimated cost, if there is one, and whether the strategy was chosen or why not."""
         verdict = "chosen" if self.chosen else self.refused or "possible"
         if self.refused and not self.detail:
             return f"{self.way.value}: {verdict}"
@@ -60,9 +61,12 @@ class Option:
 
 @dataclass(frozen=True)
 class RecoveryPlan:
-    """What to do for one task and why. Offsets of the changelog: `start` included, `end` not.
+    """The strategy that was chosen for one task, and the reason.
 
-    `seconds` and `bytes` are the estimate; `snapshot` is the key of the manifest to restore; `ways` has every way.
+    start, end: the changelog offsets to replay; `end` is exclusive.
+    seconds, bytes: the estimated duration and download size.
+    snapshot: the key of the manifest to restore.
+    ways: all the strategies that were considered.
     """
 
     task: str
@@ -78,7 +82,7 @@ class RecoveryPlan:
     ways: tuple[Option, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values for people and machines. `estimated_seconds` is the plan's, `offsets` what it replays at most."""
+        """The plan as a JSON object. `offsets` is an upper bound on the number of records to replay."""
         fields = {name: value for name, value in vars(self).items() if name != "seconds"}
         return {
             **fields,
@@ -90,7 +94,7 @@ class RecoveryPlan:
 
 
 def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
-    """The cheapest correct way. Raises `Unrecoverable`, with every refusal, if there is none."""
+    """Choose the cheapest correct strategy. If there is none, raises `Unrecoverable` with the reason for each."""
     if found.position is None:
         discard = found.checkpoint is not None or bool(found.problem)
         reason = "local store matches no committed batch" if discard else "no batch has been committed yet"
@@ -100,12 +104,12 @@ def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
     options = _options(spec, found, committed)
     possible = [option for option in options if not option.refused]
     if not possible:
-        refusals = "; ".join(f"{option.way.value}: {option.refused}" for option in options)
+        reasons = "; ".join(f"{option.way.value}: {option.refused}" for option in options)
         raise Unrecoverable(
             "no recovery strategy can restore the committed state",
             task=spec.name,
             batch=found.position.batch,
-            ways=refusals,
+            ways=reasons,
             hint="restore the changelog topic or a snapshot from a backup, or deploy the query under another name",
         )
     order = list(Way)
@@ -114,7 +118,7 @@ def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
 
 
 def every_way(spec: TaskSpec, found: Found) -> tuple[Option, ...]:
-    """Every way with its cost or its refusal, for who is told that there is none; empty before the first commit."""
+    """Every strategy with its cost or rejection, to explain a failed recovery. Empty before the task's first commit."""
     if found.position is None:
         return ()
     committed = found.position.stores[spec.store.name]
@@ -126,7 +130,7 @@ def every_way(spec: TaskSpec, found: Found) -> tuple[Option, ...]:
 
 
 def none_because(error: Unrecoverable) -> tuple[Option, ...]:
-    """Every way, refused for what makes all of them impossible."""
+    """Every strategy, each rejected with the message of an error that rules out all of them."""
     return tuple(Option(way, error.message) for way in Way)
 
 
@@ -135,10 +139,11 @@ def _options(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list
 
 
 def patience_with_snapshots_s(spec: TaskSpec, found: Found) -> float:
-    """How long object storage may take to say what it has.
+    """The timeout for listing snapshots, or 0 if they need not be listed.
 
-    0 where nobody asks, since that costs more than a short tail. Without end where a snapshot could be the cheapest way. In
-    between where one would only tell that Kafka has lost something: a storage that is silent must not hold up what needs it not.
+    Listing costs more than a short replay, so it is skipped then. If a snapshot could be the cheapest strategy, there
+    is no timeout. If snapshots could only show that Kafka has lost data, the timeout is short, so that unreachable
+    storage does not block a recovery that does not need it.
     """
     if _may_need_snapshots(spec, found):
         return math.inf
@@ -151,7 +156,7 @@ def _may_need_snapshots(spec: TaskSpec, found: Found) -> bool:
     committed = found.position.stores[spec.store.name]
     if found.checkpoint is None or hazards.why_not_local(spec, found, committed):
         return True
-    return found.rates.replay_s(committed.offset - found.checkpoint.stores[spec.store.name].offset) > _NEAR_S
+    return found.rates.replay_s(committed.offset - found.checkpoint.stores[spec.store.name].offset) > _SHORT_REPLAY_S
 
 
 def _plan(
@@ -179,7 +184,7 @@ def _plan(
 
 
 def _shown(option: Option, best: Option) -> Option:
-    """The option as the table has it: what is possible and not chosen says so."""
+    """The option as it is reported: marked as chosen, or with the reason that it was not."""
     if option is best:
         return Option(**{**vars(option), "chosen": True})
     if option.refused:
@@ -188,7 +193,7 @@ def _shown(option: Option, best: Option) -> Option:
 
 
 def _local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
-    """Nothing, roll back and roll forward: the ways that keep the local store."""
+    """The strategies that keep the local store: nothing, roll back and roll forward."""
     assert found.position is not None
     refused = hazards.why_not_local(spec, found, committed)
     if refused:
@@ -203,19 +208,25 @@ def _local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[O
             Way.ROLL_FORWARD, "", behind, found.rates.replay_s(records), records=records, start=local.offset
         )
         return [Option(Way.NOTHING, behind), Option(Way.ROLL_BACK, behind), forward]
-    stands = "store is at the committed batch"
+    up_to_date = "store is at the committed batch"
     back = Option(Way.ROLL_BACK, "" if found.leftovers else "there is nothing to roll back", start=end)
     back = Option(
-        **{**vars(back), "detail": f"{stands}, with files left by an interrupted restore: {', '.join(found.leftovers)}"}
+        **{
+            **vars(back),
+            "detail": f"{up_to_date}, with files left by an interrupted restore: {', '.join(found.leftovers)}",
+        }
     )
     nothing = Option(
-        Way.NOTHING, "an interrupted restore left files to remove" if found.leftovers else "", stands, start=end
+        Way.NOTHING, "an interrupted restore left files to remove" if found.leftovers else "", up_to_date, start=end
     )
-    return [nothing, back, Option(Way.ROLL_FORWARD, f"{stands}: there is nothing to apply")]
+    return [nothing, back, Option(Way.ROLL_FORWARD, f"{up_to_date}: there is nothing to apply")]
 
 
 def _snapshots(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
-    """From the newest snapshot on, up to the first that could be used; older ones only have longer tails."""
+    """Options for the snapshots, newest first, up to the first usable one.
+
+    Older ones would only need a longer replay.
+    """
     if not found.snapshots:
         return [Option(Way.SNAPSHOT, found.snapshots_problem or "snapshots were not checked")]
     options: list[Option] = []

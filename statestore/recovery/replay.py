@@ -1,8 +1,8 @@
-"""Replaying the changelog into a store, from where a plan says up to the last committed version.
+"""Replays the changelog into a store, from the plan's start offset to the last commit.
 
-While a tail is replayed the checkpoint stays at the old version: dying in the middle means to replay the same tail
-again, and since changelog values are absolute, that gives the same store. A full replay starts from a wiped folder
-and writes its first checkpoint at the end, so an unfinished one has none and is wiped again.
+The checkpoint stays at the old version until the replay is complete. After a crash the same records are replayed again,
+which is idempotent because changelog records hold whole values. A full replay starts from an empty directory, so an
+interrupted one has no checkpoint and is wiped again.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def replay(
     *,
     at_ms: int,
 ) -> int:
-    """Bring the store to the plan's version; gives the number of records applied. `at_ms` is before the position was read."""
+    """Replay the plan's offsets, write the checkpoint and return the number of records applied.
+
+    `at_ms` must have been taken before `position` was read.
+    """
     placement = Placement(spec.store)
     reach("recover.before-replay")
     applied = 0
@@ -59,7 +62,7 @@ def stored_entries(chunk: list[Record]) -> Changes:
 
 
 def require_no_records(spec: TaskSpec, reader: Reader, first: int) -> None:
-    """Refuse a changelog with committed records beside a task without position: its history was lost."""
+    """For a task without a commit record: raise `Unrecoverable` if its changelog has committed records anyway."""
     chunks: Iterator[list[Record]] = reader.read(spec.store.changelog_topic, spec.number, start=first)
     if next(chunks, None):
         raise Unrecoverable(
