@@ -1,1 +1,1 @@
-"""Snapshots of committed store versions in object storage: taken, listed, restored, collected."""
+"""Takes, lists, restores and garbage-collects snapshots of committed stores in object storage."""

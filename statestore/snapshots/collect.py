@@ -1,17 +1,16 @@
-"""Garbage collection of one task's snapshots. The order is what makes it safe; `leases` says why.
+"""Garbage collection of one task's snapshots. The order of the steps makes it safe; `leases` explains why.
 
-    1 mark        so that nobody begins to reuse a file
-    2 list        the files, with their ages by the storage's clock
-    3 read        all manifests, after listing; one that cannot be read stops the collection before it deletes anything
-    4 manifests   those beyond `keep` and older than `retention_s` are deleted
-    5 pins        are read
-    6 files       that no kept manifest and no living pin names, and that are older than `minimum_age_s`, are deleted
-    7 uploads     in parts that were begun before the minimum age are aborted: a snapshot that still needed one has run out
-                  of its pin's life long since
+    1 mark        write a lease that stops new snapshots from reusing files
+    2 list        list the data files, with their ages by the storage's clock
+    3 read        then read all manifests; if one is unreadable, stop before anything is deleted
+    4 manifests   delete those that are beyond the newest `keep` and older than `retention_s`
+    5 pins        read the leases that protect the files of snapshots and restores in progress
+    6 files       delete those older than `minimum_age_s` that no kept manifest and no unexpired pin references
+    7 uploads     abort multipart uploads older than the minimum age, whose writers' pins have long expired
 
-The minimum age is for what a paused or slow writer sends late: it is longer than any pin lives. A deletion without an
-answer may still take place, and would then take a file that a snapshot has begun to reuse: so a mark stays for a while
-after one.
+The minimum age protects what a paused or slow writer sends late, and is longer than any pin's lifetime. A delete
+request that got no reply may still take effect, and could remove a file that a new snapshot has started to reuse. So
+after such a request, a mark is left in place for a while.
 """
 
 from __future__ import annotations
@@ -32,21 +31,21 @@ from statestore.snapshots.leases import DatedLease, Lease, drop_lease, put_dated
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, Unreadable
 
-# Between two looks at the mark's life; also the most that S3 deletes with one request.
-_CHUNK = 1000
-# Longer than a request that nobody waits for any more is on its way.
-_DOUBT_S = 900.0
+# Keys deleted between two checks of the mark's expiry. This is also S3's limit for one request.
+_DELETE_BATCH_KEYS = 1000
+# Longer than a timed-out request can stay in flight.
+_IN_FLIGHT_MAX_S = 900.0
 
 log = structlog.get_logger()
 
 
 class DeletionInDoubt(Unavailable):
-    """A deletion was not answered."""
+    """A delete request got no reply, and may still take effect."""
 
 
 @dataclass(frozen=True)
 class Collected:
-    """What was, or with `dry_run` would be, deleted and kept."""
+    """What a garbage collection deleted and kept. With `dry_run`, what it would have."""
 
     prefix: str
     dry_run: bool
@@ -60,18 +59,16 @@ class Collected:
     seconds: float
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
 def collect(
     repository: Repository, config: SnapshotConfig, *, dry_run: bool = False, dropped: bool = False
 ) -> Collected:
-    """Delete what is not needed any more, or only say what that is.
+    """Delete expired snapshots and unreferenced files. With `dry_run`, only report them.
 
-    Of a task that was `dropped` no snapshot is needed: all go that are older than the minimum age.
-
-    Raises `DataCorrupted` when a manifest cannot be read: then nothing is deleted.
+    If the task was `dropped`, every snapshot older than the minimum age is deleted. Raises `DataCorrupted`, and deletes
+    nothing, if a manifest is unreadable.
     """
     started = time.monotonic()
     objects, layout = repository.objects, repository.layout
@@ -88,8 +85,8 @@ def collect(
         pins = read_leases(objects, layout.pins, mark.now_s)
         reach("collect.pins-read")
         needed = {file.sha256 for manifest in kept for file in manifest.files}
-        proposed = [f for f in files if _is_garbage(repository, f, needed | pins.files, config, mark.now_s)]
-        garbage = [f for f in proposed if _is_still_old(repository, f, config, mark.now_s)]
+        candidates = [f for f in files if _is_garbage(repository, f, needed | pins.files, config, mark.now_s)]
+        garbage = [f for f in candidates if _is_still_old(repository, f, config, mark.now_s)]
         if not dry_run:
             ended = [*pins.ended, *read_leases(objects, layout.marks, mark.now_s).ended]
             _delete(repository, mark, [*(file.key for file in garbage), *ended], "collect.in-files")
@@ -112,14 +109,14 @@ def collect(
 
 @contextmanager
 def _marked(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLease]:
-    """Step 1. The mark goes at the end; while a deletion is in doubt a new one of a short life takes its place."""
+    """Hold the collection's mark (step 1). After `DeletionInDoubt`, leave a short-lived mark in its place."""
     objects, marks = repository.objects, repository.layout.marks
     mark = put_dated_lease(objects, marks, "collection", (), config.pin_life_s)
     try:
         yield mark
     except DeletionInDoubt:
         try:
-            put_lease(objects, marks, "collection", (), min(_DOUBT_S, config.pin_life_s))
+            put_lease(objects, marks, "collection", (), min(_IN_FLIGHT_MAX_S, config.pin_life_s))
         except RollforwardError as error:
             log.warning(
                 "could not shorten the garbage collection lease; it will expire on its own",
@@ -152,18 +149,21 @@ def _manifests(repository: Repository) -> list[Manifest]:
 def _split(
     manifests: list[Manifest], present: set[str | None], config: SnapshotConfig, now_s: float, *, dropped: bool
 ) -> tuple[list[Manifest], list[Manifest]]:
-    """(kept, expired); `manifests` are newest first. Only snapshots whose files are all there count as kept."""
+    """Split `manifests`, newest first, into (kept, expired).
+
+    Only snapshots with all their files count towards `keep`.
+    """
     kept: list[Manifest] = []
     expired: list[Manifest] = []
     keep, retention_s = (0, config.minimum_age_s) if dropped else (config.keep, config.retention_s)
-    whole = 0
+    complete = 0
     for manifest in manifests:
         age_s = now_s - manifest.taken_at_ms / 1000
-        is_whole = all(file.sha256 in present for file in manifest.files)
-        # Files of one that was being finished while we listed may not be in the listing.
-        fresh = age_s < retention_s or (not is_whole and age_s < config.minimum_age_s)
-        (kept if whole < keep or fresh else expired).append(manifest)
-        whole += is_whole
+        is_complete = all(file.sha256 in present for file in manifest.files)
+        # A snapshot that was completed during the listing may only appear to lack files.
+        fresh = age_s < retention_s or (not is_complete and age_s < config.minimum_age_s)
+        (kept if complete < keep or fresh else expired).append(manifest)
+        complete += is_complete
     return kept, expired
 
 
@@ -172,30 +172,30 @@ def _is_garbage(
 ) -> bool:
     if now_s - file.modified_at_s < config.minimum_age_s:
         return False
-    # A name that is no content's is what a server left of a put that was cut off.
+    # A key that is not a SHA-256 is left over from an interrupted upload, and is garbage too.
     return repository.layout.sha256_of(file.key) not in needed
 
 
 def _is_still_old(repository: Repository, file: ObjectInfo, config: SnapshotConfig, now_s: float) -> bool:
-    """Look at the file itself: a snapshot may have made it young since the listing, or a listing may be old."""
+    """Check the file's age again with a HEAD request: a snapshot may have refreshed it, or the listing may be stale."""
     now = repository.objects.head(file.key)
     return now is not None and now_s - now.modified_at_s >= config.minimum_age_s
 
 
 def _delete(repository: Repository, mark: Lease, keys: list[str], point: str) -> None:
-    for start in range(0, len(keys), _CHUNK):
+    for start in range(0, len(keys), _DELETE_BATCH_KEYS):
         mark.require_alive()
         try:
-            repository.objects.delete(keys[start : start + _CHUNK])
+            repository.objects.delete(keys[start : start + _DELETE_BATCH_KEYS])
         except Unavailable as error:
             raise DeletionInDoubt(error.message, hint=error.hint, **error.fields) from error
         reach(point)
 
 
 def _abort_uploads(repository: Repository, config: SnapshotConfig, mark: DatedLease, *, dry_run: bool) -> int:
-    """Free what killed uploaders have left; gives their number.
+    """Abort the multipart uploads that crashed writers have left, and return their number.
 
-    Storage may not know how to list uploads, or not let us: that is no reason to collect nothing.
+    The storage may not support or permit listing uploads. That is logged, and does not fail the collection.
     """
     objects, aborted = repository.objects, 0
     try:

@@ -1,4 +1,4 @@
-"""What a task knows of the version that it hands out for a snapshot."""
+"""The metadata that a task supplies for a snapshot's manifest: its version and its recent batch history."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from statestore.log.batch_log import Position
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.manifest import Manifest, Step
 
-# Of offsets that are remembered: at a batch a second of a source with ten partitions, five hours. Older steps are
-# forgotten, and only batches with a step can be travelled to.
+# The limit on the offsets and notes in the history: five hours at one batch per second with ten source partitions.
+# Older batches are dropped, and are then not available for point-in-time reads.
 _NUMBERS_MAX = 200_000
 
 
-class _Kept(NamedTuple):
-    """A step as a manifest will have it, and of how many offsets it is."""
+class _EncodedStep(NamedTuple):
+    """An encoded `Step`, and how much it counts towards `_NUMBERS_MAX`."""
 
     batch: int
     numbers: int
@@ -25,17 +25,20 @@ class _Kept(NamedTuple):
 
 
 class Steps:
-    """The batches that were applied since the snapshot before, the one that it is of first, and none left out.
+    """The history of a task's batches since its last snapshot, without gaps, starting with that snapshot's batch.
 
-    A batch a second makes thousands of them, so each is kept as a manifest will have it.
+    There can be thousands of them, so each is kept in its compact JSON encoding.
     """
 
     def __init__(self) -> None:
-        self._steps: deque[_Kept] = deque()
+        self._steps: deque[_EncodedStep] = deque()
         self._numbers = 0
 
     def begin(self, position: Position | None, checkpoint: Checkpoint | None) -> None:
-        """The task was opened at this position. What was committed unseen meanwhile would be a gap: begin anew."""
+        """Called when the task is opened.
+
+        Restarts the history unless it ends at `position`, because it must have no gaps.
+        """
         if position is not None and self._steps and self._steps[-1].batch == position.batch:
             return
         self._steps.clear()
@@ -44,14 +47,14 @@ class Steps:
             self._append(position, checkpoint.written_at_ms)
 
     def add(self, position: Position) -> None:
-        """A batch was applied now."""
+        """Record a batch that was just applied."""
         self._append(position, now_ms())
 
     def _append(self, position: Position, at_ms: int) -> None:
         offsets = {name: at.offset for name, at in position.stores.items()}
         step = Step(position.batch, offsets, at_ms, position.ends, position.order, position.notes)
         numbers = 1 + len(position.ends) + len(position.notes or ())
-        self._steps.append(_Kept(step.batch, numbers, step.encode()))
+        self._steps.append(_EncodedStep(step.batch, numbers, step.encode()))
         self._numbers += numbers
         while self._numbers > _NUMBERS_MAX and len(self._steps) > 1:
             self._drop_oldest()
@@ -60,11 +63,14 @@ class Steps:
         self._numbers -= self._steps.popleft().numbers
 
     def since_last(self) -> tuple[Step, ...]:
-        """All of them, oldest first."""
+        """The whole history, oldest first."""
         return tuple(Step.decode(kept.body) for kept in self._steps)
 
     def forget(self, batch: int) -> None:
-        """A snapshot has the steps up to `batch`, which stays: the next one's begin with it."""
+        """Drop the steps before `batch`, which a snapshot now holds.
+
+        The next snapshot's history starts with `batch`.
+        """
         while len(self._steps) > 1 and self._steps[1].batch <= batch:
             self._drop_oldest()
 
@@ -83,7 +89,7 @@ def describe(
         plan=position.plan,
         epoch=position.epoch,
         batch=checkpoint.batch,
-        # Not the time of the copy: an owner that was paused does not know that its version is an old one.
+        # Not the time of the copy: an owner that was paused may be copying an outdated version without knowing it.
         version_at_ms=checkpoint.written_at_ms,
         taken_at_ms=now_ms(),
         stores=dict(checkpoint.stores),

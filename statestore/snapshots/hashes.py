@@ -1,7 +1,7 @@
-"""SHA-256 of files, remembered by inode.
+"""SHA-256 hashes of a store's files, cached by inode.
 
-RocksDB never changes a table file, and a hard-link copy shares its inode with the live folder, so a file that was in
-the snapshot before is not read again.
+RocksDB never modifies an SST file, and a hard link shares its inode. So a file that was in the previous snapshot is not
+read again.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ _Identity = tuple[int, int, int, int]
 
 
 def sha256_of(path: Path) -> str:
-    """The content's digest in hexadecimal. The interpreter is free for others meanwhile."""
+    """The file's SHA-256 in hexadecimal. Releases the GIL while hashing."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 class Hashes:
-    """Digests of one task's files. Keeps those of the newest copy only. Used by one thread at a time."""
+    """Hashes one task's files, and caches the hashes of the latest copy. Not thread-safe."""
 
     def __init__(self) -> None:
         self._known: dict[_Identity, str] = {}
@@ -31,7 +31,7 @@ class Hashes:
         for path in sorted(folder.iterdir()):
             about = path.stat()
             identity = (about.st_dev, about.st_ino, about.st_size, about.st_mtime_ns)
-            # Only table files are never written again under their name.
+            # Only SST files are immutable.
             known = self._known.get(identity) if path.suffix == ".sst" else None
             seen[identity] = known or sha256_of(path)
             found[path.name] = (seen[identity], about.st_size)

@@ -1,16 +1,17 @@
-"""Pins and marks: who needs which files now, so that a collection does not take them away.
+"""Leases that coordinate garbage collection with concurrent snapshots and restores.
 
-Two rules make collecting safe beside taking and restoring, with nothing but strongly consistent puts and lists:
+A "pin" lists files that must not be deleted. A "mark" announces a running garbage collection. The protocol needs only
+strongly consistent puts and listings:
 
-    taking      puts a pin that names all files of the coming manifest, then looks for marks; while a collection is
-                under way its reading of pins may be over, so this attempt is given up before anything is reused
-    restoring   puts a pin that names the manifest's files, then reads the manifest again; if it is still there, no
-                collection that deletes it has read the pins yet, since manifests are deleted before pins are read
-    collecting  puts its mark before it lists anything, deletes manifests, then reads pins, then deletes files
+- A snapshot pins all files of its future manifest, then looks for marks. If there is one, it aborts before it reuses
+  any file, because that collection may have read the pins already.
+- A restore pins the manifest's files, then reads the manifest again. If it is still there, no collection that deletes
+  it has read the pins yet, because manifests are deleted before pins are read.
+- A collection writes its mark before it lists anything. It then deletes manifests, reads pins and deletes files.
 
-Several collections at once are harmless: each follows the rule by itself. A lease says how many seconds it lives,
-counted from its object's time by the storage's clock. Whoever holds one stops what it does at nine tenths of that, which it
-counts from before its put: its last request may be on its way for the rest.
+Concurrent collections are safe, because each follows these rules. A lease expires `life_s` seconds after its object's
+modification time, by the storage's clock. Its holder stops after 90% of that, counted from before the put, which leaves
+time for a request that is still in flight.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.runtime.clock import Moment
 
 log = structlog.get_logger()
-_HOLDERS_PART = 0.9
+_USABLE_FRACTION = 0.9
 
 
 @dataclass(frozen=True)
 class Lease:
-    """A pin or mark of ours; `began` is before it was put."""
+    """A pin or mark that this process holds. `began` was taken before it was written."""
 
     key: str
     kind: str
@@ -40,8 +41,8 @@ class Lease:
     began: Moment
 
     def require_alive(self) -> None:
-        """Raise `Unavailable` when the lease may not protect its holder any more."""
-        if self.began.age_s() >= _HOLDERS_PART * self.life_s:
+        """Raise `Unavailable` if the lease has expired or is about to."""
+        if self.began.age_s() >= _USABLE_FRACTION * self.life_s:
             raise Unavailable(
                 f"{self.kind} outlasted its lease",
                 lease=self.key,
@@ -51,20 +52,20 @@ class Lease:
 
 @dataclass(frozen=True)
 class DatedLease(Lease):
-    """One with the time of its put by the storage's clock."""
+    """A lease with `now_s`, the time at which it was written by the storage's clock."""
 
     now_s: float
 
 
 def put_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterable[str], life_s: float) -> Lease:
-    """Put a pin or a mark, below the prefix of its sort, that lives for `life_s` seconds."""
+    """Write a pin or a mark under `prefix` that expires after `life_s` seconds."""
     lease = _new(prefix, kind, life_s)
     _put(objects, lease, files)
     return lease
 
 
 def put_dated_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterable[str], life_s: float) -> DatedLease:
-    """`put_lease` for those who compare times of the storage. After an error nothing of it stays, if storage lets us."""
+    """Like `put_lease`, but also reads the storage's clock. After an error it tries to delete the lease."""
     lease = _new(prefix, kind, life_s)
     try:
         _put(objects, lease, files)
@@ -89,7 +90,7 @@ def _put(objects: ObjectStore, lease: Lease, files: Iterable[str]) -> None:
 
 
 def drop_lease(objects: ObjectStore, lease: Lease) -> None:
-    """Take the lease away. One that stays because the storage is away ends by itself."""
+    """Delete the lease. A failure is only logged, because the lease will expire anyway."""
     try:
         objects.delete([lease.key])
     except RollforwardError as error:
@@ -98,7 +99,7 @@ def drop_lease(objects: ObjectStore, lease: Lease) -> None:
 
 @dataclass(frozen=True)
 class Leases:
-    """What living leases name, how many live, and the keys of those that have ended."""
+    """The leases under a prefix: the files that unexpired ones list, their number, and the keys of the expired ones."""
 
     files: frozenset[str]
     living: int
@@ -106,7 +107,7 @@ class Leases:
 
 
 def read_leases(objects: ObjectStore, prefix: str, now_s: float) -> Leases:
-    """All leases below a prefix. `now_s` is the storage's clock."""
+    """Read all leases under a prefix. `now_s` is the current time by the storage's clock."""
     files: set[str] = set()
     ended: list[str] = []
     living = 0
@@ -117,7 +118,7 @@ def read_leases(objects: ObjectStore, prefix: str, now_s: float) -> Leases:
         except ObjectMissing:
             continue
         except (ValueError, KeyError, TypeError):
-            # A cut-off put that a server lists under a name of its own; whose pin it was puts it again or gives up.
+            # An incomplete upload, which some servers list under a temporary name. Its writer will retry or abort.
             continue
         if info.modified_at_s + life_s < now_s:
             ended.append(info.key)

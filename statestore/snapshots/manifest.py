@@ -1,4 +1,4 @@
-"""What a snapshot is: a manifest that names every file of one committed version of a task's stores.
+"""A snapshot's manifest, which lists every file of one committed version of a task's stores.
 
     {"format": 2, "write_id": "…", "pipeline": …, "query": …, "task": 0, "tasks": 4, "batches_topic_id": "…",
      "store_format": 1, "plan": "…", "epoch": 7, "batch": 12, "version_at_ms": …, "taken_at_ms": …,
@@ -6,10 +6,12 @@
      "steps": [{"batch": 12, "offsets": {"<store>": 99}, "at_ms": …, "ends": {"<source partition>": 7},
                 "order": {"stream_time_ms": …, "dropped": 0}}]}
 
-`version_at_ms` is when the version became this store's: deletions in the changelog are safe for their retention from
-then. `steps` are the task's batches since the snapshot before, one after another and none left out, so that a batch
-between two snapshots can be found in the changelog. `digest` is the one that was committed with the batch
-(`statestore.integrity.checksum`), null where there is none; format 1 had no such field.
+version_at_ms: when the version was written to the store. The changelog has all later tombstones until at least
+`delete.retention.ms` after this time.
+steps: every batch of the task since the previous snapshot, in order. They give the changelog offset of a batch between
+two snapshots.
+digest: the checksum that was committed with the batch (`statestore.integrity.checksum`), or null. Format 1 does not
+have this field.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _READABLE = (1, FORMAT)
 
 @dataclass(frozen=True)
 class SnapshotFile:
-    """One file of the store's folder."""
+    """One file of the store's RocksDB directory."""
 
     name: str
     sha256: str
@@ -38,11 +40,13 @@ class SnapshotFile:
 
 @dataclass(frozen=True)
 class Step:
-    """One committed batch: the changelogs' next offsets after it, by store, and when it was applied, in ms.
+    """One committed batch in a task's history.
 
-    `ends` are the input's next offsets after it, by source partition; empty where they were not recorded. `order` is None
-    for tasks that do not take their records one after the other, and where it was not recorded. `notes` are the
-    operators' integers after the batch; the field is left out of the JSON when there are none.
+    offsets: by store, the changelog's next offset after the batch.
+    at_ms: when the batch was applied.
+    ends: by source partition, the next offset after the batch. Empty if it was not recorded.
+    order: the stream time and late count. None if the task does not track stream time, or it was not recorded.
+    notes: the named integers that the operators keep. Left out of the JSON if there are none.
     """
 
     batch: int
@@ -53,7 +57,7 @@ class Step:
     notes: dict[str, int] | None = None
 
     def encode(self) -> bytes:
-        """As a manifest has it: a seventh of what the object and its dicts take."""
+        """The step's JSON, which takes about a seventh of the object's memory."""
         return _json(self)
 
     @classmethod
@@ -64,7 +68,10 @@ class Step:
 
 @dataclass(frozen=True)
 class Manifest:
-    """See the head of this file. `stores` gives each changelog's topic id and next offset at `batch`."""
+    """A snapshot's manifest; the module's docstring describes the fields.
+
+    `stores` gives each changelog's topic id and next offset after `batch`.
+    """
 
     pipeline: str
     query: str
@@ -86,16 +93,16 @@ class Manifest:
 
     @property
     def total_bytes(self) -> int:
-        """Size of all files, shared ones included."""
+        """The size of all files, including those shared with other snapshots."""
         return sum(file.bytes for file in self.files)
 
     def encode(self) -> bytes:
-        """As an object's body."""
+        """The JSON that is written to object storage."""
         return _json(self)
 
 
 def is_same(one: str | None, other: str | None) -> bool:
-    """Whether two digests may be of the same version; one that is not known says nothing."""
+    """Whether two checksums may belong to the same version. An unknown checksum (None) matches any."""
     return one is None or other is None or one == other
 
 
@@ -131,7 +138,7 @@ def _step(fields: dict[str, Any]) -> Step:
 
 
 def _require_safe(files: Iterable[SnapshotFile]) -> None:
-    """A name is one of a folder's own: a manifest must not write elsewhere."""
+    """Reject duplicate file names, and names that would make a restore write outside the store's directory."""
     names = [file.name for file in files]
     if len(set(names)) != len(names) or any("/" in name or name in ("", ".", "..") for name in names):
         raise ValueError("invalid or duplicate file names")

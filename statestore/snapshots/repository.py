@@ -1,4 +1,4 @@
-"""The snapshots of one task as they are found in object storage."""
+"""Lists and reads one task's snapshots in object storage."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Unreadable:
-    """A manifest's key with why it cannot be used."""
+    """The key of a manifest that cannot be read, and the reason."""
 
     key: str
     reason: str
 
 
 class Repository:
-    """Reads the manifests of a task. A listing proposes; a manifest counts when it reads back."""
+    """Reads a task's manifests. A listing may be stale, so a snapshot counts only once its manifest has been read."""
 
     def __init__(self, objects: ObjectStore, layout: TaskLayout) -> None:
         self.objects = objects
@@ -45,23 +45,23 @@ class Repository:
         return manifest
 
     def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | Unreadable]:
-        """Manifests from the newest on, of batches up to `at_most`; those that do not read back say why."""
+        """The manifests of batches up to `at_most`, newest first, with an `Unreadable` for each that cannot be read."""
         for batch in reversed(self.batches()):
             if at_most is None or batch <= at_most:
-                yield self._read_or_say(batch)
+                yield self._try_read(batch)
 
     def newest_readable(self, *, at_most: int | None = None) -> Manifest | None:
-        """The first of `newest_first` that reads back, if one does."""
+        """The newest readable manifest of a batch up to `at_most`, or None."""
         return next((m for m in self.newest_first(at_most=at_most) if isinstance(m, Manifest)), None)
 
     def read_all(self, batches: Sequence[int]) -> list[Manifest | Unreadable]:
-        """The manifests of these batches in their order, read at the same time."""
+        """Read the manifests of these batches concurrently, and return them in the same order."""
         if len(batches) <= 1:
-            return [self._read_or_say(batch) for batch in batches]
+            return [self._try_read(batch) for batch in batches]
         with ThreadPoolExecutor(self.objects.parallel, thread_name_prefix="manifests") as workers:
-            return list(workers.map(self._read_or_say, batches))
+            return list(workers.map(self._try_read, batches))
 
-    def _read_or_say(self, batch: int) -> Manifest | Unreadable:
+    def _try_read(self, batch: int) -> Manifest | Unreadable:
         try:
             return self.read(batch)
         except (ObjectMissing, DataCorrupted, FormatUnsupported) as error:
@@ -69,7 +69,7 @@ class Repository:
             return Unreadable(self.layout.manifest(batch), str(error))
 
     def is_whole(self, manifest: Manifest) -> bool:
-        """Whether every file that it names is listed with its size. What is in them is not read."""
+        """Whether every file of the manifest is listed with the right size. Contents are not checked."""
         present = self.files()
         found = ((present.get(file.sha256), file) for file in manifest.files)
         return all(info is not None and info.bytes == file.bytes for info, file in found)

@@ -1,10 +1,10 @@
-"""Restoring a snapshot: every file downloaded and verified in a folder beside the task's, which then takes its place.
+"""Restores a snapshot into a sibling of the task's directory, and then swaps it in.
 
-    1 download   in parallel, straight into the new folder; each file's content is compared with its name, and synced
-    2 pin        meanwhile, the manifest's files; then the manifest is read again
-    3 rename     the old folder is deleted, the new one renamed: only a whole version is ever under the task's name
+    1 download   fetch the files in parallel into the new directory, verify their SHA-256 and sync them
+    2 pin        concurrently, protect the files from garbage collection, then read the manifest again
+    3 rename     replace the old directory, so the task's directory always holds a complete version
 
-Killed anywhere, what is left is a folder that the next recovery deletes, and a pin that ends.
+A crash at any point leaves only a directory that the next recovery deletes, and a pin that expires.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True)
 class Restored:
-    """How a restore went."""
+    """The size and duration of a restore."""
 
     bytes: int
     seconds: float
@@ -45,16 +45,16 @@ def restore_snapshot(
     on_progress: Progress = lambda _done, _total: None,
     release: Callable[[], None] = lambda: None,
 ) -> Restored:
-    """Make `folder` the manifest's version; what is there is replaced. `on_progress` gets (bytes done, bytes in all).
+    """Replace `folder` with the snapshot. `on_progress` is called with (bytes done, total bytes).
 
-    `release` is called before the folder of before is deleted, to close what is open in it.
+    `release` is called just before the old directory is replaced, to close the database in it.
 
-    Raises `ObjectMissing` when the snapshot was collected or is incomplete, `DataCorrupted` for a file of another
-    content: the folder of before is then untouched.
+    Raises `ObjectMissing` if the snapshot was garbage-collected or is incomplete, and `DataCorrupted` if a file fails
+    its checksum. The old directory is then untouched.
     """
     started = time.monotonic()
-    with ThreadPoolExecutor(max_workers=1, thread_name_prefix="pin") as beside:
-        pinned = beside.submit(_pin, repository, manifest, pin_life_s)
+    with ThreadPoolExecutor(max_workers=1, thread_name_prefix="pin") as background:
+        pinned = background.submit(_pin, repository, manifest, pin_life_s)
         try:
             _download(repository, manifest, begun(folder), on_progress)
             reach("restore.downloaded")
@@ -66,7 +66,11 @@ def restore_snapshot(
 
 
 def _pin(repository: Repository, manifest: Manifest, life_s: float) -> Lease:
-    """A collection that is under way may still take files until then: what is missing or cut is found by downloading."""
+    """Pin the snapshot's files, and check that its manifest is still there.
+
+    A running garbage collection may delete files before the pin is written. The download detects missing or truncated
+    files.
+    """
     layout = repository.layout
     files = (file.sha256 for file in manifest.files)
     pin = put_lease(repository.objects, layout.pins, "restore", files, life_s)
@@ -88,14 +92,14 @@ def _download(repository: Repository, manifest: Manifest, new: Path, on_progress
         file = by_path[path]
         if path.stat().st_size != file.bytes or sha256_of(path) != file.sha256:
             raise DataCorrupted("snapshot file does not match its checksum", key=key, name=file.name)
-        # RocksDB syncs what it writes itself and takes what it finds for synced.
+        # RocksDB syncs only the files that it writes itself, and assumes that existing ones are durable.
         sync(path)
         with lock:
             done[0] += file.bytes
             on_progress(done[0], manifest.total_bytes)
         reach("restore.in-download")
 
-    # The largest first: the last one to end decides how long it takes.
+    # Start with the largest files, because the last to finish determines the total time.
     wanted = sorted(by_path.items(), key=lambda item: -item[1].bytes)
     files = [(path, repository.layout.file(file.sha256), file.bytes) for path, file in wanted]
     repository.objects.download_all(files, arrived)

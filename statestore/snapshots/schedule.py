@@ -1,8 +1,7 @@
-"""When a server's tasks are snapshotted: by the clock, by growth of the changelog, or because somebody asks.
+"""Schedules the snapshots of a server's tasks: by time, by changelog growth, or on request.
 
-One thread a server takes them one after another, so that snapshots take no more than one core from the tasks. A
-failed one is tried again later; nothing else waits for it. A snapshot lost is time lost at the next recovery, never
-data.
+One thread per server takes the scheduled snapshots one at a time, so they use at most one core. A failed snapshot is
+retried later and blocks nothing. A missing snapshot only slows the next recovery; it never loses data.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ from statestore.snapshots.take import Taken, take_snapshot
 
 log = structlog.get_logger()
 _LOOK_EVERY_S = 0.5
-_AGAIN_S = 30.0
+_RETRY_DELAY_S = 30.0
 
 
 @dataclass
-class _Known:
-    """What is known of one task's snapshots. `at_s` is on the snapshotter's clock; `batch` is -1 for none."""
+class _LatestSnapshot:
+    """One task's latest snapshot. `at_s` is by the snapshotter's clock, and `batch` is -1 if there is no snapshot."""
 
     batch: int
     offset: int
@@ -45,9 +44,9 @@ class _Known:
 
 
 def why_due(config: SnapshotConfig, *, batches: int, grown: int, since_s: float) -> str:
-    """Why a task is to be snapshotted now, empty if it is not.
+    """Why a snapshot is due now ("interval" or "growth"), or "" if none is.
 
-    batches: committed since its newest snapshot. grown: offsets of its changelog since then. since_s: seconds since then.
+    `batches`, `grown` and `since_s` are the batches, changelog offsets and seconds since the latest snapshot.
     """
     if batches <= 0:
         return ""
@@ -57,10 +56,7 @@ def why_due(config: SnapshotConfig, *, batches: int, grown: int, since_s: float)
 
 
 class Snapshotter:
-    """Takes snapshots of the tasks that `tasks` gives. `close` ends its thread, waiting for none under way.
-
-    `clock` gives seconds that only grow.
-    """
+    """Takes snapshots of the tasks that `tasks()` returns. `clock` must be monotonic, in seconds."""
 
     def __init__(
         self, config: SnapshotConfig, tasks: Callable[[], list[Task]], *, clock: Callable[[], float] = time.monotonic
@@ -68,28 +64,28 @@ class Snapshotter:
         self._config = config
         self._tasks = tasks
         self._clock = clock
-        self._known: dict[Task, _Known] = {}
-        # When a running task with something committed was first seen, and until when one that failed is left alone.
+        self._known: dict[Task, _LatestSnapshot] = {}
+        # When each task was first seen running with a committed batch, and when a failed snapshot may be retried.
         self._seen_s: dict[Task, float] = {}
         self._not_before_s: dict[Task, float] = {}
-        self._looking = threading.Lock()
-        # Of each folder of copies: a task that was opened anew has the folder of the one before it.
+        self._lookup_lock = threading.Lock()
+        # One lock per copy directory: a reopened task shares that directory with the `Task` object that it replaced.
         self._folders: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
         self._end = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True, name="snapshots")
 
     def start(self) -> None:
-        """Begin to watch the tasks."""
+        """Start the scheduling thread."""
         self._thread.start()
 
     def close(self) -> None:
-        """Begin no other snapshot."""
+        """Stop scheduling snapshots. Does not wait for one that is in progress."""
         self._end.set()
 
     def take(self, task: Task) -> dict[str, Any]:
-        """Take a snapshot of the committed version now; gives how it went. A batch that has one is not taken again.
+        """Snapshot the committed state now, unless its batch already has a snapshot. Returns a report.
 
-        Raises `Unavailable` when the task is not running, nothing is committed, or storage does not answer.
+        Raises `Unavailable` if the task is not running, has committed nothing, or the storage is unreachable.
         """
         known = self._look_up(task)
         with known.busy:
@@ -100,10 +96,10 @@ class Snapshotter:
         return {"task": task.spec.name, **taken.to_json()}
 
     def figures(self, task: Task) -> dict[str, Any]:
-        """Numbers of the task's newest snapshot, whoever took it; empty where nothing was committed yet.
+        """Metrics of the task's latest snapshot, whichever server took it. Empty if the task has committed nothing.
 
-        `age_s` is 0 while it holds all that is committed. Without a snapshot, or while storage does not say whether there
-        is one, it counts from when this server first saw something committed.
+        `age_s` is 0 as long as the snapshot is at the last committed batch. If there is no snapshot, or the storage
+        cannot be listed, it counts from when this server first saw a committed batch.
         """
         known, seen_s = self._known.get(task), self._seen_s.get(task)
         if known is None:
@@ -118,24 +114,24 @@ class Snapshotter:
             self.take_due()
 
     def take_due(self) -> None:
-        """Look at every task once, and take those snapshots that are due. One that fails is due again a little later."""
+        """Check every task once, and take the snapshots that are due. A failed one is retried after a delay."""
         tasks = self._tasks()
         for task in tasks:
             try:
                 self._take_if_due(task)
             except RollforwardError as error:
                 log.warning("snapshot failed and will be retried", task=task.spec.name, error=str(error))
-                self._later(task)
+                self._retry_later(task)
             except Exception as error:
-                # The thread must outlive whatever one snapshot meets: without it the tail only grows.
+                # The thread must survive any error. Without snapshots, recovery would get slower and slower.
                 log.exception("snapshot failed and will be retried", task=task.spec.name, error=str(error))
-                self._later(task)
+                self._retry_later(task)
         for known in (self._known, self._seen_s, self._not_before_s):
             for gone in set(known) - set(tasks):
                 known.pop(gone, None)
 
-    def _later(self, task: Task) -> None:
-        self._not_before_s[task] = self._clock() + _AGAIN_S
+    def _retry_later(self, task: Task) -> None:
+        self._not_before_s[task] = self._clock() + _RETRY_DELAY_S
 
     def _take_if_due(self, task: Task) -> None:
         if task.state is not TaskState.RUNNING or task.committed_batch < 0:
@@ -157,61 +153,64 @@ class Snapshotter:
             log.info("snapshot is due", task=task.spec.name, cause=cause)
             self._take(task, known)
 
-    def _look_up(self, task: Task) -> _Known:
-        """What is known, asked of object storage the first time: the clock goes on where another server left it."""
-        with self._looking:
-            return self._looked_up(task)
+    def _look_up(self, task: Task) -> _LatestSnapshot:
+        """The task's latest snapshot.
 
-    def _looked_up(self, task: Task) -> _Known:
+        It is read from storage at first, so the interval carries over from other servers.
+        """
+        with self._lookup_lock:
+            return self._look_up_locked(task)
+
+    def _look_up_locked(self, task: Task) -> _LatestSnapshot:
         if task not in self._known:
             if task.repository is None:
                 raise Unavailable("task is not running", task=task.spec.name)
             layout = task.repository.layout
             known = self._stored(task, task.repository)
-            self._clear_left(copy_folder(task))
+            self._remove_stale_copy(copy_folder(task))
             self._known[task] = known
             log.info("snapshots found", task=task.spec.name, newest=known.batch, prefix=layout.prefix)
         return self._known[task]
 
-    def _stored(self, task: Task, repository: Repository) -> _Known:
-        """The newest snapshot that reads back: one that does not must not keep others from being taken."""
+    def _stored(self, task: Task, repository: Repository) -> _LatestSnapshot:
+        """Find the latest readable snapshot. An unreadable one is skipped, so that it does not block new snapshots."""
         now_s = self._clock()
         newest = repository.newest_readable(at_most=task.committed_batch)
         if newest is None:
-            return _Known(-1, task.changelog_offset(), self._seen_s.get(task, now_s))
+            return _LatestSnapshot(-1, task.changelog_offset(), self._seen_s.get(task, now_s))
         store = newest.stores.get(task.spec.store.name)
         last = {"batch": newest.batch, "referenced_bytes": newest.total_bytes, "files": len(newest.files)}
         at_s = now_s - max(0.0, time.time() - newest.taken_at_ms / 1000)
-        return _Known(newest.batch, 0 if store is None else store.offset, at_s, last=last)
+        return _LatestSnapshot(newest.batch, 0 if store is None else store.offset, at_s, last=last)
 
-    def _clear_left(self, folder: Path) -> None:
-        """Remove the copy of a snapshot that was killed, but none that is being uploaded."""
+    def _remove_stale_copy(self, folder: Path) -> None:
+        """Remove the local copy that an interrupted snapshot has left, unless it is being uploaded now."""
         if self._folders[folder].acquire(blocking=False):
             try:
                 _clear_copies(folder)
             finally:
                 self._folders[folder].release()
 
-    def _take(self, task: Task, known: _Known) -> Taken:
+    def _take(self, task: Task, known: _LatestSnapshot) -> Taken:
         folder = copy_folder(task)
         with self._folders[folder]:
             return self._take_in(folder, task, known)
 
-    def _take_in(self, folder: Path, task: Task, known: _Known) -> Taken:
+    def _take_in(self, folder: Path, task: Task, known: _LatestSnapshot) -> Taken:
         assert task.repository is not None
         _clear_copies(folder)
         started, began_at_ms = self._clock(), now_ms()
         reach("snapshot.before-copy")
-        about = task.copy(folder)
+        manifest = task.copy(folder)
         copied_s = self._clock() - started
         try:
             reach("snapshot.copied")
-            taken = take_snapshot(task.repository, about, folder, known.hashes, self._config)
+            taken = take_snapshot(task.repository, manifest, folder, known.hashes, self._config)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        task.steps.forget(about.batch)
-        known.batch, known.at_s = about.batch, started
-        known.offset = about.stores[task.spec.store.name].offset
+        task.steps.forget(manifest.batch)
+        known.batch, known.at_s = manifest.batch, started
+        known.offset = manifest.stores[task.spec.store.name].offset
         known.last = {
             **taken.to_json(),
             "copy_seconds": round(copied_s, 3),
@@ -223,10 +222,13 @@ class Snapshotter:
 
 
 def copy_folder(task: Task) -> Path:
-    """Where a task's copy lies while it is uploaded: beside its folder, so that links are possible."""
+    """The directory of a task's copy during upload.
+
+    It is next to the store, because hard links need one file system.
+    """
     return task.spec.folder.with_name(f"{task.spec.folder.name}.copy")
 
 
 def _clear_copies(folder: Path) -> None:
-    """Remove the copy of a snapshot that was killed."""
+    """Remove the local copy that an interrupted snapshot has left."""
     shutil.rmtree(folder, ignore_errors=True)

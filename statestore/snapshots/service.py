@@ -1,4 +1,4 @@
-"""Object storage as one process uses it for snapshots: opened at first need, shared by its tasks."""
+"""A process's connection to the snapshot storage, opened lazily and shared by its tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.snapshots.repository import Repository
 
 
 class Snapshots:
-    """Gives each task its repository. `objects` may be given, by tests that inject faults."""
+    """Creates each task's `Repository`. Tests pass `objects` to inject faults."""
 
     def __init__(self, config: SnapshotConfig, objects: ObjectStore | None = None) -> None:
         self.config = config
@@ -23,14 +23,17 @@ class Snapshots:
 
     @property
     def objects(self) -> ObjectStore:
-        """The object store. Raises `InvalidConfig` for a URL that is none."""
+        """The object store, opened on first use. Raises `InvalidConfig` for an invalid URL."""
         with self._lock:
             if self._objects is None:
                 self._objects = open_objects(self.config.objects)
             return self._objects
 
     def connect(self) -> None:
-        """Open and ask the store now, so that nobody waits for it later. Whoever needs it is told what is wrong with it."""
+        """Connect ahead of the first use.
+
+        Errors are ignored here, and are raised again by the call that needs the storage.
+        """
         with suppress(RollforwardError):
             self.objects.head("connect")
 

@@ -1,18 +1,18 @@
-"""Taking a snapshot: from a hard-link copy of a committed version to a manifest in object storage.
+"""Takes a snapshot: uploads a hard-link copy of a committed version, then writes its manifest.
 
-    1 copy      the task's own step, under its lock: flush and hard links; the task goes on at once
-    2 hash      every file's content names its object
-    3 pin       the coming manifest's files, then look for collections
-    4 upload    the files that are not there yet; those that are and are old are made young again
-    5 manifest  put if absent, read back on doubt; from here on the snapshot exists. One that is there and is of another
-                version is of a timeline that Kafka has lost, and gives way
-    6 unpin     unless the manifest may still be on its way; and the copy is deleted
+    1 copy      the task flushes and hard-links its files under its lock, and then continues
+    2 hash      each file's SHA-256 becomes its object name
+    3 pin       protect these files from garbage collection, then check that no collection is running
+    4 upload    upload the missing files, and refresh the modification time of old ones that are reused
+    5 manifest  put it if absent, and read it back if the outcome is unknown; the snapshot now exists. An existing
+                manifest of a different version belongs to a history that Kafka has lost, and is overwritten
+    6 unpin     unless the manifest's put may still be in flight; then delete the local copy
 
-A file that is reused is younger than half the minimum age when the manifest is put, and a collection looks at a
-file's age once more before it deletes it. So even a listing that is hours old harms nothing: what it hides is too
-young to be deleted, and what it shows although it is gone is old enough to be found missing here.
+A reused file is younger than half the minimum age when the manifest is written, and garbage collection checks a file's
+age again before deleting it. So even a listing that is hours old is harmless: a file that it omits is too young to be
+deleted, and a deleted file that it still shows is old enough to be refreshed here, which finds it missing.
 
-Killed anywhere, nothing but unreferenced files, a pin that ends and a local copy is left, and all of them are swept.
+A crash at any point leaves only unreferenced files, a pin that expires and a local copy. All are cleaned up later.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Taken:
-    """How a snapshot went. `uploaded_bytes` is what travelled, `referenced_bytes` what the manifest names.
+    """The result of a snapshot. `referenced_bytes` is the size of all its files, including those that were reused.
 
-    `written` is False when the batch had a snapshot of this version already.
+    `written` is False if this version already had a snapshot.
     """
 
     batch: int
@@ -53,14 +53,14 @@ class Taken:
     seconds: float
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
 def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: Hashes, config: SnapshotConfig) -> Taken:
-    """Upload the copy in `copy` as the version that `about` describes; its files and write id are filled in here.
+    """Upload the directory `copy` as a snapshot. `about` is its manifest, still without the file list and write id.
 
-    Raises `Unavailable` when it has to be tried again: storage away, a collection under way, the pin's life over.
+    Raises `Unavailable` if it must be retried: the storage is unreachable, garbage collection is running, or the pin
+    has expired.
     """
     started = time.monotonic()
     objects, layout = repository.objects, repository.layout
@@ -73,15 +73,15 @@ def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: H
         _require_no_collection(repository, pin)
         uploaded = _upload(repository, files, copy, pin, config)
         reach("snapshot.uploaded")
-        # What a paused writer sends late must still find its files.
+        # If this process was paused and the pin has expired, the files may be gone.
         pin.require_alive()
     except BaseException:
         drop_lease(objects, pin)
         raise
     manifest = Manifest(**{**vars(about), "files": files, "write_id": secrets.token_hex(16)})
-    # An error leaves the pin: a manifest that is still on its way may arrive when nobody waits for it any more.
+    # On an error the pin is kept, because a put that timed out may still succeed.
     written = objects.put_if_absent(layout.manifest(manifest.batch), manifest.encode())
-    if not written and (other := _of_another_timeline(repository, manifest)):
+    if not written and (other := _why_replace(repository, manifest)):
         log.warning(
             "replacing a snapshot that has diverged from the committed history",
             batch=manifest.batch,
@@ -105,12 +105,12 @@ def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: H
     )
 
 
-def _of_another_timeline(repository: Repository, ours: Manifest) -> str:
-    """What the manifest in our manifest's place is of, if that is another version; one that is of no use says why."""
+def _why_replace(repository: Repository, ours: Manifest) -> str:
+    """Why the existing manifest of this batch must be replaced: it is unreadable or of another version. Else ""."""
     try:
         found = repository.read(ours.batch)
     except FormatUnsupported:
-        # A newer program's: it knows better.
+        # A newer release wrote it, so leave it alone.
         return ""
     except (ObjectMissing, DataCorrupted) as error:
         return str(error)
@@ -131,7 +131,7 @@ def _require_no_collection(repository: Repository, pin: DatedLease) -> None:
 def _upload(
     repository: Repository, files: tuple[SnapshotFile, ...], copy: Path, pin: DatedLease, config: SnapshotConfig
 ) -> dict[str, int]:
-    """Upload what is missing; gives bytes by sha256."""
+    """Upload the files that cannot be reused, and return their sizes by SHA-256."""
     present = repository.files()
     missing = {
         file.sha256: file for file in files if not _is_reusable(repository, present.get(file.sha256), file, pin, config)
@@ -149,7 +149,10 @@ def _upload(
 def _is_reusable(
     repository: Repository, found: ObjectInfo | None, file: SnapshotFile, pin: DatedLease, config: SnapshotConfig
 ) -> bool:
-    """Whether storage has the file, and young. One of another size was cut off."""
+    """Whether the stored file can be reused; an old one is refreshed first.
+
+    A wrong size means an interrupted upload.
+    """
     if found is None or found.bytes != file.bytes:
         return False
     if pin.now_s - found.modified_at_s < config.minimum_age_s / 2:
