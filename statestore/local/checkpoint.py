@@ -1,12 +1,12 @@
-"""The stores of one task in one RocksDB, and the version they stand at.
+"""A task's RocksDB database, and the checkpoint that records which committed batch it holds.
 
-Every store is a column family; the family `checkpoint` holds one JSON document: format, batch, plan, how many tasks the
-query had, and per store the changelog's topic id and next offset. Changes and checkpoint go in with one write, so what is
-read back is always one committed version, complete, with the offsets that belong to it.
+Each store is a column family. The column family `checkpoint` holds one JSON document with the format, batch, plan hash,
+task count, and each store's changelog topic id and next offset. A batch's changes and its checkpoint go into one write
+batch, so the database always holds a complete committed version with matching offsets.
 
-A batch that has spilled is copied from the secondary store in several writes. Meanwhile the key `applying` holds the old
-checkpoint, which tells other processes that the store is between two versions. The secondary store and its commit file
-lie inside the task's folder, so they go when the folder is replaced.
+A batch that has spilled to the secondary store is copied in several writes. During the copy the key `applying` holds
+the old checkpoint, which tells other processes that the store is between two versions. The secondary store and its
+commit file are inside the task's directory, so they are deleted when it is replaced.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from statestore.transactions.secondary_store import COPY_BYTES_MAX, SecondarySto
 FORMAT = 1
 _KEY = b"checkpoint"
 _APPLYING = b"applying"
-# How long a store may look damaged to who reads it beside its owner.
-_DAMAGED_S = 1.0
+# How long a read-only open is retried if the store looks corrupt, which it can while its owner is writing.
+_CORRUPTION_RETRY_S = 1.0
 # How long such a reader waits for the owner to finish copying a spilled batch.
 _APPLYING_S = 5.0
 
 
 @dataclass(frozen=True)
 class ChangelogPosition:
-    """Where a store stands in its changelog: `offset` is the next to read."""
+    """A store's position in its changelog. `offset` is the next offset to read."""
 
     topic_id: str
     offset: int
@@ -48,13 +48,13 @@ class ChangelogPosition:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A committed version. `batch` is -1 before the first batch.
+    """Identifies the committed version that a store holds.
 
-    `written_at_ms` is wall time since the epoch, of a moment before anything behind the batch was committed: what was deleted
-    since then is younger.
-    `plan` is the hash of the plan that the batch ran under and `tasks` how many the query had; empty and 0 where they
-    were not written down, as in stores of before there were these fields. `digest` is the position's, None without one:
-    it tells the batch from another of its number.
+    batch: -1 before the first batch.
+    written_at_ms: a wall-clock time before any later batch was committed. All later tombstones are younger than this.
+    plan, tasks: the hash of the plan that the batch ran under, and the query's task count. Empty and 0 in stores that
+    predate these fields.
+    digest: the checksum from the commit record, or None. It distinguishes two batches that have the same number.
     """
 
     batch: int
@@ -81,12 +81,12 @@ def _parse(raw: bytes, folder: Path) -> Checkpoint:
 
 
 def checkpoint_entries(checkpoint: Checkpoint) -> tuple[str, Changes]:
-    """Space and entries by which a write makes `checkpoint` the committed version."""
+    """The column family and entries that store `checkpoint`."""
     return CHECKPOINT, [(_KEY, json.dumps(asdict(checkpoint), separators=(",", ":")).encode())]
 
 
 class TaskDatabase:
-    """The RocksDB of one task. Raises `InvalidConfig` for a store of a name under which its data would be lost."""
+    """The RocksDB database of one task. Raises `InvalidConfig` if a store has the name of an internal column family."""
 
     def __init__(self, folder: Path, stores: list[str], config: RocksConfig, *, read_only: bool = False) -> None:
         for taken in OWN_SPACES.intersection(stores):
@@ -98,28 +98,31 @@ class TaskDatabase:
 
     @classmethod
     def beside(cls, folder: Path, stores: list[str], config: RocksConfig) -> TaskDatabase:
-        """For reading, whoever else has it open: an owner that deletes files meanwhile makes it look damaged for a moment.
+        """Open the database read-only, even while its owner has it open.
 
-        Raises `TaskCorrupted` for one that stays so. The result may be `is_between_versions`.
+        The owner may delete files during the open, which looks like corruption, so this retries briefly before it
+        raises `TaskCorrupted`. It also waits for a spilled batch to be copied, but the result may still be
+        `is_between_versions`.
         """
-        again = Retrying(
+        retrying = Retrying(
             retry=retry_if_exception(lambda error: isinstance(error, TaskCorrupted) and is_damage(error)),
-            stop=stop_after_delay(_DAMAGED_S),
+            stop=stop_after_delay(_CORRUPTION_RETRY_S),
             wait=wait_fixed(0.02),
             reraise=True,
         )
         deadline = time.monotonic() + _APPLYING_S
         while True:
-            opened = again(cls, folder, stores, config, read_only=True)
+            opened = retrying(cls, folder, stores, config, read_only=True)
             if time.monotonic() >= deadline or not opened.is_between_versions:
                 return opened
             opened.close()
             time.sleep(0.1)
 
     def checkpoint(self, *, seen_by: Transaction | None = None) -> Checkpoint | None:
-        """The version the stores stand at; None for a new folder. Raises `FormatUnsupported`, `TaskCorrupted`.
+        """The stored checkpoint, or None for a new database. Raises `FormatUnsupported` or `TaskCorrupted`.
 
-        seen_by: the version that this transaction's committed reads see, which lags while it copies a spilled batch.
+        seen_by: read it as this transaction's READ_COMMITTED view does, which keeps the old version while a spilled
+        batch is being copied.
         """
         if seen_by is None:
             raw = self.database.get(CHECKPOINT, _KEY)
@@ -138,14 +141,14 @@ class TaskDatabase:
         return SecondaryStoreTransaction(store, self.database, self.folder, self._config, copy_bytes_max=copy_bytes_max)
 
     def commit_in_steps(self, transaction: Transaction, checkpoint: Checkpoint) -> None:
-        """Commit a transaction that is in the secondary store."""
+        """Commit a transaction that has spilled to the secondary store. The `applying` key is set during the copy."""
         self.database.put(CHECKPOINT, _APPLYING, self.database.get(CHECKPOINT, _KEY) or b"")
         reach("apply.marked")
         space, entries = checkpoint_entries(checkpoint)
         transaction.commit(space, [*entries, (_APPLYING, None)])
 
     def finish_commit(self, store: str) -> None:
-        """After a crash: roll an interrupted `commit_in_steps` forward, or drop what it had not begun to copy."""
+        """After a crash, finish an interrupted `commit_in_steps`, or discard the writes if their copy had not started."""
         secondary = self.secondary_store(store)
         try:
             if not self.is_between_versions:
@@ -157,15 +160,14 @@ class TaskDatabase:
             self.database.write({CHECKPOINT: [(_APPLYING, None)]})
 
     def entries(self, checkpoint: Checkpoint) -> tuple[str, Changes]:
-        """`checkpoint_entries`."""
+        """The column family and entries that store `checkpoint`."""
         return checkpoint_entries(checkpoint)
 
     def close(self) -> None:
-        """Release the folder."""
         self.database.close()
 
 
 def wipe(folder: Path) -> None:
-    """Delete a task's local state. It is a cache: the changelog has it all."""
+    """Delete a task's local state. It is only a cache of the changelog."""
     if folder.exists():
         shutil.rmtree(folder)

@@ -1,4 +1,4 @@
-"""A task's folder is replaced as a whole: only a complete version is ever under its name."""
+"""Replaces a task's directory crash-safely, so that it only ever holds a complete version."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from pathlib import Path
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
 
-# What the file beside a task's folder ends with that says who owns it; `lockholder` makes it, and nobody removes it.
+# The suffix of the lock file next to a task's directory. `directory_lock` creates it, and it outlives the lock.
 OWNER = ".owner"
 
 
 def unfinished(folder: Path) -> Path:
-    """Where a task's folder is built. What is left there belongs to a recovery that died."""
+    """The directory in which a replacement for `folder` is built. An interrupted recovery may leave it behind."""
     return folder.with_name(f"{folder.name}.recovering")
 
 
 def begun(folder: Path) -> Path:
-    """`unfinished`, made anew and empty."""
+    """Create the `unfinished` directory, empty, and return it."""
     new = unfinished(folder)
     shutil.rmtree(new, ignore_errors=True)
     new.mkdir(parents=True, mode=0o700)
@@ -27,23 +27,23 @@ def begun(folder: Path) -> Path:
 
 
 def replaced(folder: Path) -> Path:
-    """Where what was under the name goes until the new one is there: while it exists, `unfinished` is complete."""
+    """Where the old directory is moved during the swap. While it exists, the `unfinished` directory is complete."""
     return folder.with_name(f"{folder.name}.replaced")
 
 
 def doubted(folder: Path) -> Path:
-    """A file that is there until it is known that what is under the name is of use: unread yet, or found damaged.
+    """The marker file that says that the store in `folder` is corrupt, or was restored and not yet verified.
 
-    Such a store is not opened, and not deleted before its replacement is there: it may be the last copy. The file goes
-    when the task has come up: what comes up beside it was read.
+    A marked store is not opened. Nor is it deleted before its replacement is complete, because it may be the last copy.
+    While the marker exists, a restored snapshot is verified by a scan. A successful recovery removes the marker.
     """
     return folder.with_name(f"{folder.name}.doubted")
 
 
 def take_place(folder: Path, *, points: str) -> None:
-    """Rename `unfinished`, which is complete, to `folder`, durably; what was there is deleted.
+    """Durably replace `folder` with the completed `unfinished` directory, and delete the old one.
 
-    Failpoints begin with `points`.
+    `points` is the prefix of the failpoint names.
     """
     old = replaced(folder)
     if old.exists():
@@ -58,7 +58,7 @@ def take_place(folder: Path, *, points: str) -> None:
 
 
 def settle(folder: Path) -> None:
-    """Before a folder is opened: go on where a crash has cut `take_place`."""
+    """Finish a `take_place` that a crash has interrupted. Call this before opening `folder`."""
     old, new = replaced(folder), unfinished(folder)
     if not old.exists():
         return
@@ -69,7 +69,7 @@ def settle(folder: Path) -> None:
 
 
 def sync(path: Path) -> None:
-    """Bring a file's content, or a folder's entries, to the disk."""
+    """Fsync a file or directory."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

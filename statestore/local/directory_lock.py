@@ -1,13 +1,13 @@
-"""Who owns a task's folder. One process at a time may open, replace or delete it, whatever it is called meanwhile.
+"""The lock on a task's directory. Only its holder may open, replace or delete the directory.
 
-RocksDB locks a folder while it is open. An owner that has closed it, to put another in its place, would be alone with
-it no longer: paused there, it would put an old version under the feet of the next. So the lock is a file beside the
-folder, and the kernel's: it ends with the process, and a paused process keeps it.
+RocksDB's own lock is not enough, because the owner closes the database to replace the directory. If it paused there, it
+could later swap an old version in under the next owner. So this is an `flock` on a file next to the directory: a paused
+process keeps it, and the kernel releases it when the process exits.
 
-The file tells process id and start. A store server that finds the folder locked reads them, makes sure that this very
-process still runs and is a store server, and kills it: the newer one holds the transactional id already, so the older
-cannot commit any more. The start is counted from the machine's boot: servers are paused with their machine, whose clock
-is set when it goes on, and then every time of day is another.
+The file holds the owner's process id and start time. A store server that finds the directory locked checks that this
+same process is still running and is a store server, and kills it. That is safe because the new server already holds the
+transactional id, so the old one cannot commit. The start time is relative to boot, because the wall clock jumps when a
+paused machine resumes.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from statestore.rocks.errors import LockHeld
 
 log = structlog.get_logger()
 _MODULE = "statestore.server"
-# The boot's time is known to the second. No process id comes back that fast.
-_SAME_S = 1.5
+# The boot time has a resolution of one second. A process id is not reused that quickly.
+_START_TOLERANCE_S = 1.5
 
 
 def _file(folder: Path) -> Path:
@@ -34,9 +34,9 @@ def _file(folder: Path) -> Path:
 
 
 class FolderLock:
-    """Held from its making until `close`. Raises `LockHeld` if another process, or another lock of this one, has it.
+    """An exclusive lock, held from construction until `close`. A forked child does not inherit it.
 
-    A forked child does not hold it.
+    Raises `LockHeld` if another process, or another `FolderLock` in this process, holds it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -52,12 +52,12 @@ class FolderLock:
             self.close()
             raise LockHeld("store folder is locked by another process", folder=folder) from error
         except BaseException:
-            # On a full disk nothing is written: the lock of one that is not there would be held until this process ends.
+            # The write can fail, as on a full disk. Without this the lock would be held until the process exits.
             self.close()
             raise
 
     def close(self) -> None:
-        """Give the folder free. Twice is harmless."""
+        """Release the lock. Idempotent."""
         try:
             if self._fd >= 0:
                 # A child that was forked a moment ago may still have a copy of the descriptor.
@@ -76,7 +76,10 @@ _open_locks: set[FolderLock] = set()
 
 
 def _close_inherited() -> None:
-    """A child shares its parent's locks and would keep them after the parent dies. Unlocking would release them for both."""
+    """Close the lock files in a forked child, which would otherwise hold the locks after its parent dies.
+
+    The child must not unlock them, because that would release them for the parent too.
+    """
     for lock in list(_open_locks):
         lock._close_descriptor()
 
@@ -85,11 +88,14 @@ os.register_at_fork(after_in_child=_close_inherited)
 
 
 def end_zombie(folder: Path) -> bool:
-    """Kill the store server that owns the folder; False if there is no such process."""
+    """Kill the store server that holds the directory's lock.
+
+    Returns True if the holder is gone now, and False if it cannot be identified as another store server.
+    """
     try:
         about = json.loads(_file(folder).read_text())
         process = psutil.Process(about["pid"])
-        same = abs(_started_s(process) - about["started_s"]) <= _SAME_S
+        same = abs(_started_s(process) - about["started_s"]) <= _START_TOLERANCE_S
         if not same or _MODULE not in " ".join(process.cmdline()) or process.pid == os.getpid():
             return False
         log.warning("killing an orphaned store server that holds the store's lock", pid=process.pid, folder=str(folder))

@@ -1,11 +1,11 @@
-"""Where the entries of a task's store lie: all in one space, or a windowed store's in segments that expire.
+"""Maps a store's keys to column families ("spaces"): one for a plain store, one per time segment for a windowed one.
 
-A windowed store's keys are those of `layouts.window`, its segments those of `layouts.segments`, one space each, so
-that expiry deletes files. Which task an entry belongs to is decided by its key without the window: a key's windows
-are all of one task. The result topic has the key and the window's start, as ksqlDB serialises a windowed key.
+A windowed store uses the keys of `layouts.window` and the segments of `layouts.segments`, so expiry can drop whole
+files. An entry's task is computed from its key without the window, so all windows of a key belong to one task. The
+result topic's key is the key followed by the window's start, as ksqlDB serializes a windowed key.
 
-A segment has expired when the task's stream time has gone past the retention of all that it can hold. The stream time
-is committed with the batch, so every owner, and every replay, leaves the same segments out from the same batch on.
+A segment expires when all its windows are out of retention by the task's stream time. Stream time is committed with
+each batch, so every owner and every replay expires the same segments at the same batch.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from statestore.transactions.base import Transaction
 
 _START, _SEQUENCE = 8, 4
 WINDOW_SUFFIX_BYTES = _SUFFIX = _START + _SEQUENCE
-# From this many keys on, Arrow sorts a look-up faster than `Database.get_many` does.
+# From this many keys on, sorting them in Arrow is faster than leaving it to `Database.get_many`.
 _SORTED_MIN = 1_000
 
 
@@ -46,13 +46,13 @@ class Readable(Protocol):
 
 @dataclass(frozen=True)
 class AtIsolation:
-    """An open transaction as a reader at one isolation level sees it."""
+    """A read-only view of an open transaction at one isolation level."""
 
     transaction: Transaction
     isolation: Isolation
 
     def spaces(self) -> list[str]:
-        """Names of the store's spaces."""
+        """The names of the store's column families."""
         return self.transaction.spaces(self.isolation)
 
     def get_many(self, space: str, keys: list[bytes]) -> list[bytes | None]:
@@ -65,7 +65,7 @@ class AtIsolation:
 
 
 class Placement:
-    """The rules for one store."""
+    """Maps one store's keys to column families and result partitions, and decides which segments have expired."""
 
     def __init__(self, store: StoreSpec) -> None:
         self._store = store.name
@@ -79,11 +79,11 @@ class Placement:
         return self._segments is not None
 
     def owners(self, keys: pa.BinaryArray) -> pa.BinaryArray:
-        """What the tasks of the keys are computed from."""
+        """The keys without their window suffix. These are the bytes that are hashed to choose a task or partition."""
         return pc.binary_slice(keys, 0, -_SUFFIX) if self.windowed else keys
 
     def results(self, outputs: pa.RecordBatch, partitions: int) -> dict[int, pa.RecordBatch]:
-        """The result topic's records by partition, in their order; under -1 what the client shall send by its key."""
+        """Group result records by partition, keeping their order. Partition -1 leaves the choice to the producer."""
         if not self.windowed or not len(outputs):
             return {-1: outputs}
         keys, values, times = outputs.columns
@@ -94,13 +94,13 @@ class Placement:
         return {int(each): records.filter(pa.array(owners == each)) for each in np.unique(owners)}
 
     def space(self, key: bytes) -> str:
-        """The space that has the key."""
+        """The column family of a key."""
         if self._segments is None:
             return self._store
         return self._segments.space(self._segments.number(_start(key)))
 
     def placed(self, changes: Iterable[Change]) -> dict[str, list[Change]]:
-        """The changes by space."""
+        """Group changes by column family."""
         if self._segments is None:
             return {self._store: list(changes)}
         found: dict[str, list[Change]] = {}
@@ -109,7 +109,7 @@ class Placement:
         return found
 
     def placed_columns(self, entries: Entries) -> dict[str, Entries]:
-        """`placed` of columns."""
+        """Like `placed`, for columnar entries."""
         if self._segments is None:
             return {self._store: entries}
         return self._segments.placed(entries, _starts(entries.keys))
@@ -117,7 +117,7 @@ class Placement:
     def placed_arrays(
         self, keys: pa.BinaryArray, values: pa.BinaryArray
     ) -> dict[str, tuple[pa.BinaryArray, pa.BinaryArray]]:
-        """Keys and values by space, in their order."""
+        """Group keys and values by column family, keeping their order."""
         if self._segments is None:
             return {self._store: (keys, values)}
         rows = self._segments.rows(_starts(keys))
@@ -128,7 +128,7 @@ class Placement:
     # Expiry.
 
     def live(self, keys: pa.BinaryArray, stream_time_ms: int) -> npt.NDArray[np.bool_]:
-        """Whether each key's segment is kept at that stream time."""
+        """For each key, whether its segment is still retained at this stream time."""
         segments = self._segments
         if segments is None:
             return np.ones(len(keys), np.bool_)
@@ -137,7 +137,7 @@ class Placement:
         return live
 
     def expired(self, spaces: list[str], stream_time_ms: int) -> list[str]:
-        """Those of the spaces whose segment has expired, the oldest first."""
+        """The column families among `spaces` whose segments have expired, oldest first."""
         segments = self._segments
         if segments is None:
             return []
@@ -147,7 +147,7 @@ class Placement:
     # Reading.
 
     def spaces(self, known: list[str]) -> list[str]:
-        """Those of the spaces that are the store's."""
+        """The column families that belong to this store. A windowed store's are picked from `known`."""
         segments = self._segments
         return [self._store] if segments is None else [segments.space(number) for number in segments.numbers(known)]
 
@@ -156,16 +156,16 @@ class Placement:
         return [source.get_many(self.space(key), [key])[0] for key in keys]
 
     def states(self, source: Readable, keys: pa.BinaryArray) -> pa.BinaryArray:
-        """Values of the keys, in their order, null where there is none."""
+        """The values of the keys, in the same order, with null for a missing key."""
 
         def of(space: str, keys: pa.BinaryArray) -> pa.BinaryArray:
             if len(keys) < _SORTED_MIN:
                 return pa.array(source.get_many(space, keys.to_pylist()), pa.binary())
             order = pc.sort_indices(keys).to_numpy()
             found = pa.array(source.get_many(space, keys.take(pa.array(order)).to_pylist()), pa.binary())
-            places = np.empty_like(order)
-            places[order] = np.arange(len(order))
-            return found.take(pa.array(places))
+            inverse = np.empty_like(order)
+            inverse[order] = np.arange(len(order))
+            return found.take(pa.array(inverse))
 
         if self._segments is None:
             return of(self._store, keys)
@@ -181,9 +181,12 @@ class Placement:
     def scan(
         self, source: Readable, *, lower: bytes | None = None, upper: bytes | None = None, stream_time_ms: int = -1
     ) -> Iterator[Entry]:
-        """Entries between two stored keys, both included, in key order; without windows out of retention by then."""
+        """The entries between two stored keys, both inclusive, in key order.
+
+        If `stream_time_ms` is given, windows that are out of retention at that time are skipped.
+        """
         spaces = self.spaces(source.spaces())
-        # Of those that have expired nothing is read, and some have been deleted entry by entry.
+        # Skip expired segments entirely: they have nothing to return, and may be partly deleted.
         dead = set() if stream_time_ms < 0 else set(self.expired(spaces, stream_time_ms))
         scans = [source.scan(space, lower=lower, upper=upper) for space in spaces if space not in dead]
         entries = scans[0] if len(scans) == 1 else merge(*scans, key=lambda entry: entry[0])
