@@ -15,6 +15,7 @@ from pipelines.metastore.command import Change, drop, put
 from pipelines.metastore.file_relations import WholeCatalogue
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
+from pipelines.metastore.replacement import stored_editions
 from pipelines.metastore.statement import DROP, SQL, Statement, deploy_script
 from pipelines.metastore.validate import (
     DESIRED,
@@ -225,7 +226,9 @@ class _Decision:
         topic, tasks = statement.name.text, self.world.default_tasks
         replaced = self.catalogue.find(statement.name.text)
         statement = self.whole.qualified(statement)
-        planned = plan_create(statement, self.whole, topic=topic, tasks=tasks)
+        pipeline = query_pipeline(statement)
+        editions = stored_editions(None if self.world.replaces_queries else self.snapshot.get(PIPELINE, pipeline))
+        planned = plan_create(statement, self.whole, topic=topic, tasks=tasks, editions=editions)
         if replaced is not None:
             _require_upgrade(replaced, planned.relation, statement)
         others = (r for r in self.catalogue.all() if replaced is None or r.name != replaced.name)
@@ -236,7 +239,6 @@ class _Decision:
                 f"topic '{planned.query.output_topic}' belongs to another stream or table",
                 "choose another topic with KAFKA_TOPIC",
             )
-        pipeline = query_pipeline(statement)
         plain = replace(script.with_topic(statement, topic), or_replace=False, if_not_exists=False)
         changes = self._deployed(plain, self._sources(statement.query), pipeline, replaced=replaced is not None)
         relation = replace(planned.relation, query=pipeline.upper())

@@ -23,6 +23,7 @@ from pipelines.deploy import (
 )
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
+from pipelines.plan.editions import editions_of
 from pipelines.plan.table_stages import in_stages
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import is_deployed_as, result_settings
@@ -143,8 +144,9 @@ class _Look:
     def _text(self, row: PipelineDefinition, queries: list[DeployedQuery]) -> Iterator[Finding]:
         """Whether this program reads the statements as the one did that deployed them."""
         tasks = next((deployed.stage.tasks for deployed in queries if not deployed.stage.stateless), 1)
+        editions = editions_of(deployed.stage for deployed in queries)
         try:
-            parsed = parse_pipeline(row.sql, pipeline=row.name, default_tasks=tasks)
+            parsed = parse_pipeline(row.sql, pipeline=row.name, default_tasks=tasks, editions=editions)
         except SqlError as error:
             text = f"its SQL is no longer valid: {str(error).splitlines()[0]}"
             yield Finding(

@@ -12,7 +12,9 @@ from typing import TypeVar
 import structlog
 
 from pipelines.metastore.relations import SnapshotCatalogue
+from pipelines.metastore.replacement import stored_editions
 from pipelines.metastore.validate import PIPELINE
+from pipelines.plan.editions import Editions
 from pipelines.sql import SqlError, parse_pipeline
 from pipelines.sql.codes import Code
 from pipelines.sql.error import invalid_input
@@ -38,7 +40,7 @@ class WholeCatalogue(SnapshotCatalogue):
             if pipeline in of_statements or body.get("script"):
                 continue
             try:
-                relations = file_relations(pipeline, body["sql"])
+                relations = file_relations(pipeline, body["sql"], stored_editions(body))
             except SqlError as error:
                 log.warning("cannot list a pipeline's streams and tables", pipeline=pipeline, error=str(error))
                 continue
@@ -101,9 +103,9 @@ class WholeCatalogue(SnapshotCatalogue):
 
 
 @lru_cache(maxsize=256)
-def file_relations(pipeline: str, sql: str) -> tuple[Relation, ...]:
+def file_relations(pipeline: str, sql: str, editions: Editions) -> tuple[Relation, ...]:
     """A file's relations, with their names and query ids scoped by the pipeline."""
-    parsed, scope = parse_pipeline(sql, pipeline=pipeline), pipeline.upper()
+    parsed, scope = parse_pipeline(sql, pipeline=pipeline, editions=editions), pipeline.upper()
 
     def query_id(query: str) -> str:
         return query and (scope if len(parsed.results) == 1 else f"{scope}.{query.upper()}")

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from pipelines.plan import Query, same_plan
+from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
 from pipelines.plan.table_stages import in_stages
@@ -27,6 +29,11 @@ Create = Callable[[Stage], dict[str, str]]
 def all_entries(body: Body) -> list[dict[str, str]]:
     """The entries of all stages that have topics, retired ones included."""
     return [*body["queries"], *body.get("retired", ())]
+
+
+def stored_editions(body: Body | None) -> Editions:
+    """The editions of a pipeline's queries, retired ones included; none if it is not deployed."""
+    return editions_of(() if body is None else _stages(all_entries(body)))
 
 
 def retired_stages(body: Body) -> dict[str, list[Stage]]:
@@ -50,10 +57,11 @@ def sql_changes(pipeline: str, body: Body, sql: str, default_tasks: int) -> tupl
     stored = {stage.name: stage for stage in _stages(all_entries(body))}
     # State cannot move between tasks, so the `tasks` setting of today does not apply.
     tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)
-    parsed = parse_pipeline(sql, pipeline=pipeline, default_tasks=tasks)
+    parse = partial(parse_pipeline, pipeline=pipeline, default_tasks=tasks, editions=editions_of(stored.values()))
+    parsed = parse(sql)
     # An earlier release may have written the same expressions differently. Compare with today's plan of its statements.
     with suppress(SqlError):
-        for again in parse_pipeline(body["sql"], pipeline=pipeline, default_tasks=tasks).queries if body["sql"] else ():
+        for again in parse(body["sql"]).queries if body["sql"] else ():
             old, new = stored.get(again.name), _as_deployed(again, stored)
             if old is not None and _is_same_query(new, old):
                 stored[old.name] = new

@@ -26,7 +26,14 @@ from typing import Any, Protocol
 
 from pipelines import names
 from pipelines.metastore.command import CODE, Change, drop, put
-from pipelines.metastore.replacement import all_entries, next_revision, require_compatible, sql_changes, with_changes
+from pipelines.metastore.replacement import (
+    all_entries,
+    next_revision,
+    require_compatible,
+    sql_changes,
+    stored_editions,
+    with_changes,
+)
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
 from pipelines.plan.flow import result_query
@@ -38,6 +45,7 @@ from pipelines.plan.table_stages import in_stages
 from pipelines.resolve import is_deployed_as
 from pipelines.schedules import schedule_of, with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
+from pipelines.sql.planner.pipeline import parse_in_any_edition
 from statestore.errors import InvalidInput
 
 PIPELINE, DESIRED, RESULT, DROPPED = "pipeline", "desired", "result", "dropped"
@@ -104,7 +112,7 @@ def check(statement: Statement, default_tasks: int) -> None:
     if statement.kind not in KINDS:
         raise InvalidInput("unknown kind of statement", kind=statement.kind, known=", ".join(KINDS))
     if statement.kind == DEPLOY:
-        parsed = parse_pipeline(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
+        parsed = parse_in_any_edition(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
         if statement.backfill is not None:
             statement.backfill.select(parsed.queries)
 
@@ -134,10 +142,11 @@ def unknown_pipeline(name: str, known: list[str]) -> InvalidInput:
 
 def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool) -> Accepted:
     pipeline = statement.pipeline
-    parsed = parse_pipeline(statement.text, pipeline=pipeline, default_tasks=world.default_tasks)
+    existing = snapshot.get(PIPELINE, pipeline)
+    editions = stored_editions(existing or (snapshot.get(PIPELINE, statement.origin) if statement.origin else None))
+    parsed = parse_pipeline(statement.text, pipeline=pipeline, default_tasks=world.default_tasks, editions=editions)
     for plan in parsed.plans:
         names.require_name(plan.name, "query")
-    existing = snapshot.get(PIPELINE, pipeline)
     if existing is not None and existing["sql"] and statement.replaces:
         return _replaced(statement, existing, snapshot, world)
     if existing is not None:

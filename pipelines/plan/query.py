@@ -186,6 +186,8 @@ class Query:
     `layouts` are the aggregates of earlier versions whose states may still be stored.
 
     `changes_topic` is set at deploy if a stage before this one reads the source; see `plan/table_stages.py`.
+
+    `edition` is that of the rules by which the query is planned; see `plan/editions.py`.
     """
 
     name: str
@@ -220,6 +222,7 @@ class Query:
     max_future_ms: int | None = None
     layouts: tuple[tuple[Aggregate, ...], ...] = ()
     changes_topic: str = ""
+    edition: int = 0
 
     @property
     def stateless(self) -> bool:
@@ -263,6 +266,7 @@ _LATER_QUERY = (
     "max_future_ms",
     "layouts",
     "changes_topic",
+    "edition",
 )
 _LATER_AGGREGATE = ("most", "nulls", "slot")
 _LATER_SOURCE = (

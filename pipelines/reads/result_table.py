@@ -23,6 +23,7 @@ from pipelines.formats.records import GivenRecords, Records
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.validate import Definitions
 from pipelines.plan import Source
+from pipelines.plan.editions import editions_of
 from pipelines.registry import PipelineDefinition
 from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
@@ -57,7 +58,8 @@ def result_tables(row: PipelineDefinition, definitions: Definitions) -> dict[str
     writers = {deployed.stage.output.topic: deployed for deployed in deployed_queries(row)}
     relations = [each for each in SnapshotCatalogue(definitions).all() if each.source.topic in writers and each.query]
     if not relations and not row.script:
-        relations = list(parse_pipeline(row.sql, pipeline=row.name).relations)
+        editions = editions_of(deployed.stage for deployed in writers.values())
+        relations = list(parse_pipeline(row.sql, pipeline=row.name, editions=editions).relations)
     tables = (
         ResultTable(writer.stage.query, relation.source, writer)
         for relation in relations

@@ -9,6 +9,7 @@ import pytest
 import pipelines
 from pipelines.engine.runners import program_of
 from pipelines.plan import query_from_json, query_to_json, same_plan
+from pipelines.plan.editions import ALL_ORIGINAL
 from pipelines.plan.stage import stage_of
 from pipelines.plan.trees import columns_of
 from pipelines.resolve import resolved_as
@@ -81,6 +82,10 @@ def test_the_same_sql_matches_its_version_1_plan():
     assert [query_to_json(each) for each in deployed] == [each["plan"] for each in body["queries"]]
     name = deployed[0].output_topic.removesuffix(f"-{deployed[0].name}")
     tasks = next(each.tasks for each in deployed if not each.stateless)
-    for new, old in zip(parse_pipeline(body["sql"], pipeline=name, default_tasks=tasks).queries, deployed, strict=True):
+    for new, old in zip(
+        parse_pipeline(body["sql"], pipeline=name, default_tasks=tasks, editions=ALL_ORIGINAL).queries,
+        deployed,
+        strict=True,
+    ):
         assert same_plan(resolved_as(new, old), old)
         assert not same_plan(resolved_as(replace(new, sql=f"{new.sql} "), old), old)

@@ -78,6 +78,7 @@ class TestFlights:
                 output_topic="flights-carrier_delays",
                 output_partitions=4,
                 tasks=4,
+                edition=1,
             )
             == carriers
         )
@@ -116,6 +117,7 @@ class TestFlights:
                 output_topic="flights-route_days",
                 output_partitions=4,
                 tasks=4,
+                edition=1,
             )
             == routes
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from pipelines.plan import GroupKey, Output, Source
+from pipelines.plan.editions import EDITION
 from pipelines.plan.flow import AS_OF, SESSION, STREAM_STREAM, Compute, Group, Join, Keyed, Node, Rank, nodes_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
@@ -27,20 +28,22 @@ _MECHANISMS = tuple(each.value for each in TransactionalMechanism)
 
 @dataclass(frozen=True)
 class FlowOptions:
-    """The WITH properties that only flows have."""
+    """The WITH properties that only flows have, and the query's edition."""
 
     ttl_ms: int | None = None
     history_ms: int = DAY_MS
     mechanism: str = ""
+    edition: int = EDITION
 
 
-def read_flow_options(properties: Properties) -> FlowOptions:
+def read_flow_options(properties: Properties, edition: int) -> FlowOptions:
     """STATE_TTL, HISTORY_RETENTION and STORE_MECHANISM."""
     ttl, history = (
         None if (given := text_property(properties, name)) is None else duration_ms(name, *given)
         for name in ("STATE_TTL", "HISTORY_RETENTION")
     )
-    return FlowOptions(ttl, DAY_MS if history is None else history, one_of(properties, "STORE_MECHANISM", _MECHANISMS))
+    mechanism = one_of(properties, "STORE_MECHANISM", _MECHANISMS)
+    return FlowOptions(ttl, DAY_MS if history is None else history, mechanism, edition)
 
 
 def require_applied(properties: Properties, rows: Node | None) -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from pipelines import names
 from pipelines.plan import Query, Source
+from pipelines.plan.editions import ALL_ORIGINAL, NONE_DEPLOYED, Editions
 from pipelines.plan.flow import stages_of
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql.codes import Code
-from pipelines.sql.error import Refusal, locate, nearest, reject
+from pipelines.sql.error import Refusal, SqlError, locate, nearest, reject
 from pipelines.sql.limits import PLAN_BYTES_MAX, QUERIES_MAX, SPLIT_HINT, planning_budget
 from pipelines.sql.names import PLAN_NAME
 from pipelines.sql.parser.printer import print_tree
@@ -57,12 +59,14 @@ class Pipeline:
         return {stage.query: stage.output.topic for stage in map(stage_of, self.plans)}
 
 
-def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
+def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4, editions: Editions = NONE_DEPLOYED) -> Pipeline:
     """The pipeline that the text defines.
 
     `default_tasks` is the number of state partitions of each query, and of its result topic unless the statement
     says otherwise. Raises SqlError, and nothing else, for any text that is not a pipeline; ValueError if `pipeline`
     is not of `[a-z0-9_]+` or `default_tasks` is below 1.
+
+    To plan a deployed pipeline again, pass the `editions` of its queries.
     """
     if not PLAN_NAME.fullmatch(pipeline):
         raise ValueError(f"a pipeline name may contain only a-z, 0-9 and _, pipeline={pipeline!r}")
@@ -71,10 +75,20 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipel
     text = without_variables(text.removeprefix(BOM))
     try:
         with planning_budget():
-            return _Reader(pipeline, default_tasks).read(text)
+            return _Reader(pipeline, default_tasks, editions).read(text)
     except Refusal as refusal:
         error = locate(text, refusal)
     raise error
+
+
+def parse_in_any_edition(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
+    """`parse_pipeline` for checks that cannot see what is deployed: a text may be valid only in an earlier edition."""
+    try:
+        return parse_pipeline(text, pipeline=pipeline, default_tasks=default_tasks)
+    except SqlError:
+        with suppress(SqlError):
+            return parse_pipeline(text, pipeline=pipeline, default_tasks=default_tasks, editions=ALL_ORIGINAL)
+        raise
 
 
 def notices_of(text: str) -> list[str]:
@@ -88,9 +102,10 @@ def notices_of(text: str) -> list[str]:
 class _Reader:
     """Reads statement after statement and remembers what they define."""
 
-    def __init__(self, pipeline: str, default_tasks: int) -> None:
+    def __init__(self, pipeline: str, default_tasks: int, editions: Editions) -> None:
         self.pipeline = pipeline
         self.default_tasks = default_tasks
+        self.editions = editions
         self.relations = Relations()
         self.sources: list[Source] = []
         self.queries: list[Query] = []
@@ -130,7 +145,9 @@ class _Reader:
             return
         if isinstance(statement, InsertSelect):
             number = sum(query.name.startswith("insert_") for query in self.queries)
-            planned = plan_insert(statement, self.relations, name=f"insert_{number}", tasks=self.default_tasks)
+            planned = plan_insert(
+                statement, self.relations, name=f"insert_{number}", tasks=self.default_tasks, editions=self.editions
+            )
             self._query(planned, statement.name.at)
             return
         if isinstance(statement, CreateType):
@@ -179,7 +196,7 @@ class _Reader:
                 "shorten it",
             )
         topic = f"{self.pipeline}-{query_name}"
-        planned = plan_create(statement, self.relations, topic=topic, tasks=self.default_tasks)
+        planned = plan_create(statement, self.relations, topic=topic, tasks=self.default_tasks, editions=self.editions)
         self._check_topic(planned.query, name.at)
         self._query(planned, name.at)
         self.relations.add(planned.relation)

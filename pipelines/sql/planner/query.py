@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
+from pipelines.plan.editions import NONE_DEPLOYED, Editions
 from pipelines.plan.flow import Flow, Node
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
@@ -64,11 +65,13 @@ class Planned:
 
 
 @planning_budget()
-def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int) -> Planned:
+def plan_create(
+    statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int, editions: Editions = NONE_DEPLOYED
+) -> Planned:
     """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table."""
     name = plan_name(statement.name)
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
-    options = read_flow_options(properties)
+    options = read_flow_options(properties, editions.of(name))
     computed, relation, rows = _compute(statement.query, statement.kind, catalogue, statement.name.text, options)
     require_applied(properties, rows)
     source = relation.source
@@ -114,6 +117,7 @@ def plan_create(statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks:
         from_latest=read_from_latest(properties),
         output_replicas=read_replicas(properties),
         output_retention_ms=_retention(properties, statement.kind, computed, kept_type),
+        edition=options.edition,
     )
     check_plan(query, statement.query.at)
     window = computed.window
@@ -170,7 +174,9 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
 
 
 @planning_budget()
-def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tasks: int = 1) -> Planned:
+def plan_insert(
+    statement: InsertSelect, catalogue: Catalogue, *, name: str, tasks: int = 1, editions: Editions = NONE_DEPLOYED
+) -> Planned:
     """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given, and `tasks` those of a flow."""
     target = require(catalogue, statement.name, "stream")
     require_writable(target, statement.name.at)
@@ -182,7 +188,10 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tas
             "use CREATE TABLE ... AS SELECT",
         )
     properties = check_properties(statement.properties, INSERT_PROPERTIES)
-    options = read_flow_options(properties)
+    query_id = text_property(properties, "QUERY_ID")
+    if query_id is not None:
+        name = _given_name(*query_id)
+    options = read_flow_options(properties, editions.of(name))
     computed, relation, rows = _compute(statement.query, STREAM, catalogue, target.name, options)
     require_applied(properties, rows)
     _require_same(computed.columns, target, statement)
@@ -194,9 +203,6 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tas
             f"the query's rows and {target.name} differ in window type or size",
             "insert into a stream with the same window as the rows",
         )
-    query_id = text_property(properties, "QUERY_ID")
-    if query_id is not None:
-        name = _given_name(*query_id)
     query = Query(
         name=name,
         sql=print_tree(statement),
@@ -220,6 +226,7 @@ def plan_insert(statement: InsertSelect, catalogue: Catalogue, *, name: str, tas
         on_error=read_on_error(properties),
         base64_keys=_in_base64(target.key_format, computed),
         from_latest=read_from_latest(properties),
+        edition=options.edition,
     )
     check_plan(query, statement.query.at)
     return Planned(query, target, None if rows is None else Flow(query, rows, options.mechanism))

@@ -1,0 +1,38 @@
+"""Editions of the planning rules. A query keeps the edition of its first deployment, also through replacements.
+
+A correction that changes what the readers of a result topic get applies only from the edition that made it.
+
+    0   plans without `Query.edition`
+    1   results have the headers of the record that caused them; a join's key column is the first one that ON names; a
+        filtered table of a flow has no tombstones for rows that it never showed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from pipelines.plan.flow import result_query
+from pipelines.plan.stage import Stage
+
+EDITION = 1
+
+
+@dataclass(frozen=True)
+class Editions:
+    """The edition of each `deployed` query, by its name, and that of all `others`."""
+
+    deployed: tuple[tuple[str, int], ...] = ()
+    others: int = EDITION
+
+    def of(self, query: str) -> int:
+        """The edition in which to plan the query."""
+        return dict(self.deployed).get(query, self.others)
+
+
+NONE_DEPLOYED, ALL_ORIGINAL = Editions(), Editions(others=0)
+
+
+def editions_of(stages: Iterable[Stage]) -> Editions:
+    """The editions of the SQL queries among these deployed stages."""
+    return Editions(tuple((query.name, query.edition) for query in map(result_query, stages) if query is not None))
