@@ -147,10 +147,11 @@ def _identity(path: Path) -> tuple[int, int] | None:
 
 @contextmanager
 def writing(engine: Engine) -> Iterator[Connection]:
-    """A transaction that reads and then writes, one at a time.
+    """A transaction that reads and then writes. Such transactions run one at a time.
 
-    SQLite takes its write lock now, since later it could not be waited for; PostgreSQL a lock of ours, since the first
-    row of a table cannot be locked before it is there.
+    In SQLite, a transaction that has read does not wait for the write lock: it fails at once with "database is locked"
+    if another connection writes or has committed since. So the lock is taken first. In PostgreSQL an advisory lock is
+    used, because a row that does not exist yet cannot be locked.
     """
     with engine.connect().execution_options(**{_WRITES: True}) as connection, connection.begin():
         if engine.dialect.name == "postgresql":

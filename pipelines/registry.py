@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
-from pipelines.database import Base, open_database
+from pipelines.database import Base, open_database, writing
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, unknown_pipeline
 
@@ -215,7 +215,7 @@ class Registry:
         before that, and would be taken for one of an earlier pipeline of the name.
         """
         now = time.time()
-        with self._session() as session:
+        with writing(self.engine) as connection, Session(connection) as session:
             session.merge(
                 DriverRow(
                     pipeline=pipeline,
@@ -233,6 +233,7 @@ class Registry:
                     agent=agent,
                 )
             )
+            session.flush()
 
     def driver_seen(
         self,
@@ -246,27 +247,25 @@ class Registry:
         servers: Any = None,
     ) -> bool:
         """Heartbeat of this very process; False (and no effect) if the row is another driver's by now, or gone."""
-        with self._session() as session:
-            row = _row_of(session, pipeline, pid=pid, process_started=process_started, host=host)
-            if row is None:
-                return False
-            row.state, row.error, row.heartbeat_at = state, error, time.time()
-            if servers is not None:
-                row.servers = servers
-            return True
+        values = {"state": state, "error": error, "heartbeat_at": time.time()}
+        if servers is not None:
+            values["servers"] = servers
+        return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
     def driver_died(self, seen: DriverRow, cause: str) -> bool:
         """Record that the driver's process is gone. False, and no effect, if its row has changed since it was `seen`."""
-        same = update(DriverRow).filter_by(pipeline=seen.pipeline, started_at=seen.started_at, state=seen.state)
-        with self.engine.begin() as connection:
-            return bool(connection.execute(same.values(state=DEAD, error=cause)).rowcount)
+        values = {"state": DEAD, "error": cause}
+        return self._update_driver(values, pipeline=seen.pipeline, started_at=seen.started_at, state=seen.state)
 
     def spark_page(self, pipeline: str, *, pid: int, process_started: float, host: str, url: str | None) -> None:
         """Where the driver that is this very process shows Spark's own page; no effect if the row is another driver's."""
-        with self._session() as session:
-            row = _row_of(session, pipeline, pid=pid, process_started=process_started, host=host)
-            if row is not None:
-                row.spark_url = url
+        # A pid alone does not identify the process: in containers, every driver may have the same one.
+        self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
+
+    def _update_driver(self, values: dict[str, Any], **where: object) -> bool:
+        """Update the matching row, if any, in one statement. See `writing` for why it is not read first."""
+        with self.engine.begin() as connection:
+            return bool(connection.execute(update(DriverRow).filter_by(**where).values(values)).rowcount)
 
     # Batches and recoveries.
 
@@ -401,13 +400,6 @@ def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -
 def _begun(now: float, deployed_at: float) -> float:
     """`now`, and within a minute of `deployed_at` where that is ahead by up to a week; a later one is later there as well."""
     return max(now, deployed_at - max(0.0, deployed_at - now) / _AHEAD)
-
-
-def _row_of(session: Session, pipeline: str, *, pid: int, process_started: float, host: str) -> DriverRow | None:
-    """The pipeline's row if this process began it. Pids come again: in containers every driver may have the same."""
-    row = session.get(DriverRow, pipeline)
-    mine = row is not None and (row.pid, row.process_started, row.host) == (pid, process_started, host)
-    return row if mine else None
 
 
 def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> PipelineDefinition:
