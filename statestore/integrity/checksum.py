@@ -1,8 +1,8 @@
-"""One number for the content of a store: the sum of its entries' hashes, the same in whatever order they came.
+"""A store's checksum ("digest"): the sum of its entries' hashes, which does not depend on write order.
 
-A put takes the old entry's hash off and adds the new one's, so every committed version has its digest without anybody
-reading the store; reading it once then tells whether the store is that version. The hash is xxh3 of key and value, seeded
-with the key's length so that no byte can pass from one to the other. It finds errors, not forgers.
+A put subtracts the old entry's hash and adds the new one's, so every commit gets a checksum without a scan. One scan
+then shows whether the store matches that commit. An entry's hash is the xxh3 of key and value, seeded with the key's
+length so that the boundary between them matters. It detects errors, not tampering.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _CHUNK = 4096
 
 
 def entry_hashes(keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[int]:
-    """A hash for each entry, below 2**64; 0 where the value is None, which is no entry."""
+    """The 64-bit hash of each entry. A value of None means no entry, and gives 0."""
     if None not in values:
         return list(map(xxh3_64_intdigest, map(add, keys, values), map(len, keys)))
     return [
@@ -31,12 +31,12 @@ def entry_hashes(keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[
 
 
 def changed(digest: str, *, added: Iterable[int], taken: Iterable[int]) -> str:
-    """The digest after entries of these hashes came and went."""
+    """The checksum after entries with the `added` hashes were inserted and those with the `taken` hashes removed."""
     return f"{(int(digest, 16) + sum(added) - sum(taken)) % _MODULUS:016x}"
 
 
 def digest_of(entries: Iterable[Entry]) -> tuple[str, int]:
-    """The digest of all entries, and how many they are."""
+    """The checksum of the entries, and their number."""
     digest, count = EMPTY, 0
     for keys, hashes in hashed(entries):
         digest, count = changed(digest, added=hashes, taken=()), count + len(keys)
@@ -44,7 +44,7 @@ def digest_of(entries: Iterable[Entry]) -> tuple[str, int]:
 
 
 def hashed(entries: Iterable[Entry]) -> Iterator[tuple[Sequence[bytes], list[int]]]:
-    """The keys and hashes of all entries, some thousand at a time."""
+    """Yield the entries' keys and hashes in chunks."""
     rest = iter(entries)
     while chunk := list(islice(rest, _CHUNK)):
         keys, values = zip(*chunk, strict=True)
@@ -52,7 +52,7 @@ def hashed(entries: Iterable[Entry]) -> Iterator[tuple[Sequence[bytes], list[int
 
 
 class Digesting:
-    """Hands entries on and has the `digest` of those that have passed."""
+    """An iterator that passes entries through, and keeps the checksum of those seen so far in `digest`."""
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.digest = EMPTY

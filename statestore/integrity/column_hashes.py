@@ -1,6 +1,6 @@
-"""Hashes of entries for the digest, in columns: the same as `digest.entry_hashes` gives, without an object for any of them.
+"""Computes the same entry hashes as `checksum.entry_hashes` on Arrow columns, without a Python object per entry.
 
-Also which rows of a column have the keys of another one that is in the same order, as what a batch writes and has read.
+`rows_of` matches the keys that a batch writes with those that it read, whose hashes are already known.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ _xxh3 = external(library.__file__, "XXH3_64bits_withSeed", types.uint64, types.i
 
 
 def column_hashes(keys: pa.BinaryArray, values: pa.BinaryArray) -> Hashes:
-    """A hash for each entry; 0 where the value is null, which is no entry."""
+    """The hash of each entry. A null value means no entry, and gives 0."""
     return _hashes(held(keys), held(values))
 
 
 def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
-    """Which row of `known` has each key, where the keys come in the order of `known`: each is looked for behind the one before.
+    """For each key, its row number in `known`, found in one forward pass.
 
-    From the first one on that is not there all have -1, also those that are.
+    This assumes that the keys are in the order of `known`. From the first key that is not found, all results are -1,
+    even for keys that `known` has.
     """
     return _rows_of(held(keys), held(known))
 
@@ -41,7 +42,7 @@ def _hashes(keys: Field, values: Field) -> Hashes:
     for row in range(len(found)):
         size = key_ends[row + 1] - key_ends[row] + value_ends[row + 1] - value_ends[row]
         longest = max(longest, size)
-    # Key and value are one text to the hash.
+    # The key and value are hashed as one byte string.
     entry = np.empty(longest + 1, np.uint8)
     place = entry.ctypes.data
     for row in range(len(found)):
@@ -50,7 +51,7 @@ def _hashes(keys: Field, values: Field) -> Hashes:
             memcpy(place, key_bytes + key_ends[row], key_size)
             memcpy(place + key_size, value_bytes + value_ends[row], value_size)
             found[row] = _xxh3(place, key_size + value_size, np.uint64(key_size))
-    # The last use of its memory.
+    # Keeps `entry` alive until here. Numba would otherwise free it while its address is in use.
     entry[0] = 0
     return found
 
@@ -70,13 +71,13 @@ def _rows_of(keys: Field, known: Field) -> Rows:
                 next_row = candidate + 1
                 break
         else:
-            # To go on would be a search through all of `known` for each.
+            # Stop, because each further miss would scan all of `known`.
             break
     return found
 
 
 def ready() -> None:
-    """Have the machine code of all loops."""
+    """Compile the Numba functions, or load them from the cache, ahead of their first use."""
     nothing = pa.array([], pa.binary())
     column_hashes(nothing, nothing)
     rows_of(nothing, nothing)

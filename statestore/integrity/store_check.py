@@ -1,4 +1,4 @@
-"""Verifies one task's store folder from outside its owner. The command line and remote store servers both use it."""
+"""Verifies a task's local store without owning it. The command line and remote store servers both use this."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ from statestore.timetravel.query_history import look_back
 
 @dataclass(frozen=True)
 class Comparison:
-    """What a store is compared with: its `digest`, `changelog` or `snapshot`; and over which `percent` of its keys.
+    """How to verify a store.
 
-    A digest that differs or is unknown is followed by a comparison with the changelog, which names the keys. A sample has
-    no digest, so it uses the changelog too. A snapshot with the store's digest is not downloaded, unless `full`.
+    against: "digest" (the committed checksum), "changelog" or "snapshot". If the checksum differs or is unknown, the
+    store is also compared with the changelog, which names the keys.
+    percent: the share of keys to compare. A sample has no checksum, so "digest" then uses the changelog.
+    full: download the snapshot and compare keys even if its checksum equals the store's.
     """
 
     against: str = "digest"
@@ -33,7 +35,11 @@ class Comparison:
 
 @dataclass(frozen=True)
 class StoreCheck:
-    """`work` gives an unused path beside a task's store, for the other side of a comparison."""
+    """Runs a `Comparison` on a task's local store.
+
+    work: returns an unused path next to the task's store, where the expected state is built.
+    tell: is called with the task's name and a progress message.
+    """
 
     kafka: KafkaConfig
     snapshots: SnapshotConfig | None
@@ -41,7 +47,10 @@ class StoreCheck:
     tell: Callable[[str, str], None] = lambda _task, _detail: None
 
     def run(self, spec: TaskSpec, how: Comparison, *, has_committed: bool) -> Verified | None:
-        """None if the store is incomplete. Raises `OutOfReach` if no snapshot leads to its batch."""
+        """Verify the store. Returns None if it is incomplete.
+
+        Raises `OutOfReach` if its batch cannot be rebuilt from a snapshot.
+        """
         with closing(TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())) as database:
             if database.checkpoint() is None:
                 return None if has_committed else verify_empty(spec, database, how.against)

@@ -1,15 +1,13 @@
-"""Comparing a store with what was committed, with its changelog, or with a snapshot of it, without stopping anybody.
+"""Compares a store with its committed checksum, its changelog or a snapshot, while the pipeline keeps running.
 
-Every position has the digest of its version (`statestore.integrity.checksum`): the store is read once and its digest compared.
-Where they differ, or nobody knows the digest of the store's batch any more, store and changelog are compared key by key.
+Checksum: each commit record has the store's checksum (`statestore.integrity.checksum`), so one scan is enough. If it
+differs, or the commit record is gone, the store is compared with the changelog.
 
-The changelog is replayed up to the offset at which the store stands into a store of its own, and both are walked side
-by side in key order. Compaction may have dropped a record before that offset because a newer one of its key came
-after it; such keys say nothing about the store as it stands, so keys of the tail are left out and counted.
+Changelog: it is replayed up to the store's offset into a temporary store, and the two are compared in key order. Keys
+with records after that offset are skipped and counted, because compaction may have removed their earlier records.
 
-A snapshot of the store's own batch has the digest of its version in its manifest: the store is read once, and nothing is
-downloaded where that is the store's. An older snapshot is brought to the store's batch with the changelog's tail, which
-takes less than the whole changelog, and both are compared key by key.
+Snapshot: if there is one of the store's batch and the checksums are equal, nothing is downloaded. An older snapshot is
+rolled forward to the store's batch, which is faster than a full replay, and compared key by key.
 """
 
 from __future__ import annotations
@@ -34,14 +32,14 @@ from statestore.recovery.replay import Progress, stored_entries
 from statestore.store import Entry
 from statestore.timetravel.task_version import Base, PastTask
 
-# More names help nobody; the count is exact.
+# At most this many differing keys are listed. All of them are counted.
 MISMATCHES_NAMED = 20
 _BUCKETS = 10_000
 
 
 @dataclass(frozen=True)
 class Mismatch:
-    """One key, in hexadecimal, that differs: `missing`, `unexpected` or `another value`, seen from the store."""
+    """A key, in hexadecimal, that differs. `kind` describes the store's entry: missing, unexpected or another value."""
 
     key: str
     kind: str
@@ -49,11 +47,12 @@ class Mismatch:
 
 @dataclass(frozen=True)
 class Verified:
-    """How a comparison went. `changed_since` counts keys left out because the changelog has newer records of them.
+    """The result of a verification.
 
-    `digest_differs` says that the store's digest is not the one that was committed, whatever the keys say.
-    `against` is what the store was compared with: `digest`, `changelog`, or `snapshot <batch>`. The digests are those of
-    what was compared, the store's and the other's.
+    changed_since: the number of keys that were skipped because the changelog has newer records for them.
+    store_digest, other_digest: the checksums of the compared entries on each side.
+    against: "digest", "changelog" or "snapshot <batch>".
+    digest_differs: the store's checksum is not the committed one, even if no key was found to differ.
     """
 
     task: str
@@ -70,25 +69,23 @@ class Verified:
 
     @property
     def differs(self) -> bool:
-        """Whether anything is not as it has to be."""
+        """Whether the verification failed."""
         return self.digest_differs or self.mismatch_count > 0
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
 def is_sampled(key: bytes, percent: float) -> bool:
-    """Whether a key is in the sample: the same keys every time, whatever order they come in."""
+    """Whether a key is in the sample. This depends only on the key, so both sides pick the same keys."""
     return percent >= 100 or zlib.crc32(key) % _BUCKETS < percent * _BUCKETS / 100
 
 
 def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -> Verified | None:
-    """Read the store of an open database once and compare its digest with the one that was committed with its batch.
+    """Scan the store, and compare its checksum with the one in its batch's commit record.
 
-    None where the batch's position is gone or has no digest. Where they differ, `verify` can name the keys.
-
-    Raises `Unrecoverable` for a store without a version: there is nothing to compare.
+    Returns None if that record is gone or has no checksum. If they differ, `verify` can name the keys. Raises
+    `Unrecoverable` if the store has no checkpoint.
     """
     started, batch = time.monotonic(), _checkpoint(spec, database).batch
     recorded = (one.position for one in batches.positions(spec.number))
@@ -126,9 +123,9 @@ def verify(
     percent: float = 100.0,
     on_progress: Progress = lambda _done, _total: None,
 ) -> Verified:
-    """Compare the store of an open database, which may be read-only, with the changelog. `work` is ours to make.
+    """Compare the store, which may be open read-only, with its changelog.
 
-    Raises `Unrecoverable` for a store without a version: there is nothing to compare.
+    `work` is a scratch directory that this creates and deletes. Raises `Unrecoverable` if the store has no checkpoint.
     """
     started = time.monotonic()
     checkpoint = _checkpoint(spec, database)
@@ -154,12 +151,12 @@ def verify_against(
     percent: float = 100.0,
     full: bool = False,
 ) -> Verified:
-    """Compare the store of an open database with the newest snapshot, brought to the same batch.
+    """Compare the store with the latest snapshot, rolled forward to the store's batch.
 
-    Where the snapshot is of that batch and has its digest, and nothing but whole stores is asked for, an equal digest
-    is enough and the snapshot is only listed; `full` compares the keys all the same.
+    If the snapshot is of that very batch and no sample is requested, equal checksums are enough, and its files are only
+    listed. `full` compares the keys anyway.
 
-    Raises `Unrecoverable` for a store without a version, and `OutOfReach` where no snapshot leads to its batch.
+    Raises `Unrecoverable` if the store has no checkpoint, and `OutOfReach` if its batch cannot be rebuilt.
     """
     started = time.monotonic()
     checkpoint = _checkpoint(spec, database)
@@ -185,7 +182,7 @@ def _name_of(base: Base) -> str:
 
 
 def _by_digest(spec: TaskSpec, database: TaskDatabase, past: PastTask, batch: int) -> Verified | None:
-    """Read the store once and compare its digest with the snapshot's; None where that says nothing of the snapshot."""
+    """Compare the store's checksum with that of a complete snapshot of the same batch; None if there is no such one."""
     bases, _ = past.bases(batch)
     manifest = bases[0].manifest if bases else None
     if manifest is None or manifest.digest is None or len(bases[0].chain) > 1 or not past.is_whole(manifest):
@@ -200,7 +197,7 @@ def _by_digest(spec: TaskSpec, database: TaskDatabase, past: PastTask, batch: in
 def _replay(
     spec: TaskSpec, reader: Reader, expected: TaskDatabase, offset: int, percent: float, on_progress: Progress
 ) -> set[bytes]:
-    """Write the changelog up to `offset` into `expected`; gives the sampled keys that have newer records."""
+    """Replay the changelog up to `offset` into `expected`. Returns the sampled keys that have later records."""
     topic, changed, placement = spec.store.changelog_topic, set[bytes](), Placement(spec.store)
     first, end = reader.begin_and_end(topic, spec.number)
     for chunk in reader.read(topic, spec.number, start=first, end=end):
@@ -220,7 +217,7 @@ def _sampled(spec: TaskSpec, database: TaskDatabase, percent: float, changed: se
 def _compare(
     spec: TaskSpec, batch: int, left: Iterator[Entry], right: Iterator[Entry], changed: int, started: float
 ) -> Verified:
-    """Walk the store (left) and the changelog (right) in key order."""
+    """Compare the store's entries (`left`) with the expected ones (`right`). Both are in key order."""
     stored, compared = Digesting(left), Digesting(right)
     left, right = iter(stored), iter(compared)
     found: list[Mismatch] = []

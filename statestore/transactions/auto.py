@@ -1,9 +1,9 @@
-"""AUTO: an indexed batch that goes on in a secondary store once it would take too much memory.
+"""AUTO: buffers uncommitted writes in memory, and spills them to a secondary store when they grow too large.
 
-A small transaction is committed by one atomic write; a large one spills at `uncommitted_bytes_max`: its changes are
-copied to the secondary store, which then takes every further one until commit or rollback. Readers that hold the
-in-memory part keep it, whole, until they are done. A spill that fails leaves a part of the changes in the secondary
-store: the transaction cannot be committed then, and rolling it back empties both.
+A small transaction is committed with one atomic write. At `uncommitted_bytes_max` the changes are copied to the
+secondary store, which then takes all writes until commit or rollback. Readers that still hold the in-memory buffer keep
+seeing all of it. A failed spill leaves some changes in the secondary store: the transaction then cannot be committed,
+and a rollback empties both.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _CHUNK = 10_000
 
 
 class AutoTransaction(Transaction):
-    """`uncommitted_bytes_max` bounds what the changes take in memory, bookkeeping included."""
+    """A transaction that keeps at most `uncommitted_bytes_max` in memory, including per-entry overhead."""
 
     def __init__(self, large: SecondaryStoreTransaction, *, uncommitted_bytes_max: int) -> None:
         super().__init__(large.store, large.base)
@@ -62,22 +62,22 @@ class AutoTransaction(Transaction):
 
     def put(self, space: str, key: bytes, value: bytes | None) -> None:
         self._active.put(space, key, value)
-        self._keep_bound()
+        self._spill_if_full()
 
     def put_all(self, space: str, changes: Changes) -> None:
-        """In chunks, since a single call may bring more than memory should hold."""
+        """Write in chunks, because one call may exceed the memory limit."""
         if isinstance(changes, ChangeColumns) and len(changes) * ENTRY_OVERHEAD_BYTES <= self.bytes_max:
             self._active.put_all(space, changes)
-            self._keep_bound()
+            self._spill_if_full()
             return
         rest: Iterator[Change] = iter(changes)
         while chunk := list(islice(rest, _CHUNK)):
             self._active.put_all(space, chunk)
-            self._keep_bound()
+            self._spill_if_full()
 
     def delete_range(self, space: str, lower: bytes | None, upper: bytes | None) -> None:
         self._active.delete_range(space, lower, upper)
-        self._keep_bound()
+        self._spill_if_full()
 
     def drop(self, space: str) -> None:
         self._active.drop(space)
@@ -99,7 +99,7 @@ class AutoTransaction(Transaction):
             space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse, isolation=isolation
         )
 
-    def _keep_bound(self) -> None:
+    def _spill_if_full(self) -> None:
         if self._active is self._small and self._small.memory_bytes > self.bytes_max:
             self.spill()
 
@@ -108,12 +108,12 @@ class AutoTransaction(Transaction):
         if self.spilled:
             return
         try:
-            self._move()
+            self._copy_to_secondary()
         except BaseException:
             self._failed = True
             raise
 
-    def _move(self) -> None:
+    def _copy_to_secondary(self) -> None:
         reach("spill.begun")
         small, large = self._small, self._large
         for space in small.dropped:
@@ -138,7 +138,7 @@ class AutoTransaction(Transaction):
         self._active = self._small
 
     def rollback(self) -> None:
-        # Both, since a spill that failed has begun the second.
+        # Roll back both, because a failed spill has written to the secondary store too.
         self._large.rollback()
         self._small.rollback()
         self._active = self._small

@@ -1,8 +1,8 @@
-"""What stands between a store and its base: the mechanism that keeps uncommitted writes apart (KIP-844).
+"""The interface of the mechanisms that isolate a store's uncommitted writes from its storage backend (KIP-844).
 
-Every store kind writes and reads through a `Transaction`, so any kind works with any mechanism and any base. One
-transaction is always open; `commit` makes its changes and the metadata given with it part of the base in one atomic
-step (or in steps that a crash cannot tear apart), and opens the next.
+Every store type reads and writes through a `Transaction`, so any store type works with any mechanism and any backend
+(`Base`). A "space" is a column family. One transaction is always open. `commit` applies its changes and the given
+metadata to the backend, atomically even across a crash, and starts the next.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ P = ParamSpec("P")
 
 
 def owns(store: str, space: str) -> bool:
-    """Whether `space` belongs to `store`: it has the store's name, or begins with it and a dot."""
+    """Whether the column family `space` belongs to `store`: its name is `<store>` or starts with `<store>.`."""
     return space == store or space.startswith(store + ".")
 
 
 def noting_failure(write: Callable[Concatenate[T, P], None]) -> Callable[Concatenate[T, P], None]:
-    """A write of which the transaction remembers that it has failed."""
+    """Decorate a write method so that an error marks the transaction as failed."""
 
     @wraps(write)
     def noted(self: T, /, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -40,9 +40,10 @@ def noting_failure(write: Callable[Concatenate[T, P], None]) -> Callable[Concate
 
 
 class Transaction(ABC):
-    """Uncommitted changes of one store, over any number of spaces. One writer, any number of readers.
+    """The uncommitted changes of one store, in any number of column families ("spaces").
 
-    The store's spaces in the base are the one of its name and those that begin with its name and a dot.
+    Supports one writer and any number of concurrent readers. The store's column families in the backend are those named
+    `<store>` or `<store>.*`.
     """
 
     def __init__(self, store: str, base: Base) -> None:
@@ -51,16 +52,19 @@ class Transaction(ABC):
         self._failed = False
 
     def base_spaces(self) -> list[str]:
-        """The store's committed spaces, sorted."""
+        """The store's committed column families, sorted."""
         return [space for space in self.base.spaces() if owns(self.store, space)]
 
     def restore(self, changes: Mapping[str, Changes]) -> None:
-        """Write committed data that comes from the changelog: one atomic step, past the open transaction."""
+        """Write restored changelog data atomically to the backend, bypassing the open transaction."""
         self.base.write(changes)
 
     @property
     def failed(self) -> bool:
-        """Whether a write has failed since the transaction began: a part of it may be missing, so it is not committed."""
+        """Whether a write has failed in this transaction.
+
+        Some changes may then be missing, so it cannot be committed.
+        """
         return self._failed
 
     def _require_whole(self) -> None:
@@ -75,47 +79,47 @@ class Transaction(ABC):
     @property
     @abstractmethod
     def transactional(self) -> bool:
-        """False if writes go straight in."""
+        """False if writes go directly to the backend."""
 
     @property
     @abstractmethod
     def uncommitted_bytes(self) -> int:
-        """Keys and values written since the last commit, overwrites counted again; 0 if not transactional."""
+        """Bytes of keys and values written since the last commit, counting overwrites; 0 if not transactional."""
 
     @property
     def memory_bytes(self) -> int:
-        """An upper estimate of what the uncommitted changes take in this process; 0 if they are not kept in it."""
+        """An upper estimate of the memory that the uncommitted changes use; 0 if they are not kept in memory."""
         return 0
 
     @abstractmethod
     def get(self, space: str, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:
-        """The value of one key at that isolation."""
+        """The value of one key at this isolation level, or None."""
 
     @abstractmethod
     def get_many(
         self, space: str, keys: list[bytes], isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[bytes | None]:
-        """Values of the keys at that isolation, in their order."""
+        """The values of the keys at this isolation level, in the same order."""
 
     @abstractmethod
     def put(self, space: str, key: bytes, value: bytes | None) -> None:
-        """Set or, with None, delete."""
+        """Write a key. A value of None deletes it."""
 
     @abstractmethod
     def put_all(self, space: str, changes: Changes) -> None:
-        """Set or delete many, in the order given."""
+        """Write or delete many keys, in the order given."""
 
     @abstractmethod
     def delete_range(self, space: str, lower: bytes | None, upper: bytes | None) -> None:
-        """Delete all keys between two, both included; None leaves an end open."""
+        """Delete all keys from `lower` to `upper`, both inclusive. None is unbounded."""
 
     @abstractmethod
     def drop(self, space: str) -> None:
-        """Delete a whole space. Hidden at once from uncommitted reads, dropped from the base at commit."""
+        """Drop a column family. READ_UNCOMMITTED sees that at once; the backend drops it at commit."""
 
     @abstractmethod
     def spaces(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[str]:
-        """Names of the store's spaces that exist at that isolation, sorted."""
+        """The names of the store's column families at this isolation level, sorted."""
 
     @abstractmethod
     def scan(
@@ -128,29 +132,29 @@ class Transaction(ABC):
         reverse: bool = False,
         isolation: Isolation = Isolation.READ_UNCOMMITTED,
     ) -> Iterator[Entry]:
-        """Entries in key order as they are at the call, uncommitted changes laid over committed data."""
+        """The entries in key order as of this call. READ_UNCOMMITTED merges uncommitted changes with committed data."""
 
     def few(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
-        """All entries between two keys, as `scan` gives them, at once if they are few; None: scan."""
+        """A fast path for short scans: the entries between two inclusive keys, or None if the caller must use `scan`."""
         return None
 
     @abstractmethod
     def commit(self, space: str, metadata: Changes) -> None:
-        """Make all changes committed, `metadata` written to `space` in the same atomic step; begin the next.
+        """Commit all changes, atomically with `metadata` in the column family `space`, and start the next transaction.
 
-        Raises `Unavailable` if a write has failed: roll back first.
+        Raises `Unavailable` if a write has failed. The transaction must then be rolled back.
         """
 
     @abstractmethod
     def rollback(self) -> None:
-        """Forget all changes since the last commit; begin the next."""
+        """Discard all changes since the last commit, and start the next transaction."""
 
     @abstractmethod
     def recover(self) -> None:
-        """After a crash: finish a commit that had begun, else forget its changes. Idempotent."""
+        """After a crash, finish a commit that had started, or else discard the uncommitted changes. Idempotent."""
 
     @abstractmethod
     def close(self) -> None:
-        """Forget what is uncommitted, release everything of the mechanism's own. Does not close the base."""
+        """Discard uncommitted changes and release the mechanism's resources. Does not close the backend."""

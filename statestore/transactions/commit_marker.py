@@ -1,10 +1,11 @@
-"""The file that says a transaction in a temporary store is committed, and what its last write has to say.
+"""The marker file that commits a secondary store's transaction, and holds the metadata to write with it.
 
     line 1   CRC-32 of line 2, 8 hex digits
-    line 2   JSON: format, the metadata's space, its entries as pairs of hex strings (null deletes)
+    line 2   JSON: format, the metadata's column family, its entries as pairs of hex strings (null deletes)
 
-It appears whole or not at all: written under another name, synced, renamed, and the folder synced. Its deletion is
-synced, too, before the temporary store takes another write, for a file that came back would commit that one.
+The file is created atomically: written under a temporary name, synced and renamed, and then the directory is synced.
+Its deletion is also synced before the secondary store takes another write. If the file reappeared after a power loss,
+it would commit those later writes.
 """
 
 from __future__ import annotations
@@ -24,37 +25,37 @@ FORMAT = 1
 
 @dataclass(frozen=True)
 class Metadata:
-    """What goes in with the last copied write."""
+    """The entries, such as the checkpoint, that are written to column family `space` with the commit's last write."""
 
     space: str
     entries: list[Change]
 
     def to_bytes(self) -> bytes:
-        """Line 2."""
+        """The JSON line of the commit file."""
         pairs = [(key.hex(), None if value is None else value.hex()) for key, value in self.entries]
         return json.dumps({"format": FORMAT, "space": self.space, "entries": pairs}, separators=(",", ":")).encode()
 
 
 class CommitFile:
-    """One path. It exists while a committed transaction is being copied."""
+    """The commit marker file. It exists while a committed transaction is being copied to the main store."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def write(self, metadata: Metadata) -> None:
-        """Make the file, durably."""
+        """Create the file atomically and durably."""
         line = metadata.to_bytes()
-        unnamed = self.path.with_name(self.path.name + ".tmp")
-        with unnamed.open("wb") as file:
+        temporary = self.path.with_name(self.path.name + ".tmp")
+        with temporary.open("wb") as file:
             file.write(b"%08x\n%s\n" % (zlib.crc32(line), line))
             file.flush()
             os.fsync(file.fileno())
         reach("secondary.commit-file-unnamed")
-        unnamed.rename(self.path)
+        temporary.rename(self.path)
         self._sync_folder()
 
     def read(self) -> Metadata | None:
-        """What it says; None if there is none. Raises `TaskCorrupted` if it is damaged."""
+        """The file's metadata, or None if there is no file. Raises `TaskCorrupted` if it is corrupt."""
         try:
             checksum, line = self.path.read_bytes().rstrip(b"\n").split(b"\n")
         except FileNotFoundError:
@@ -77,7 +78,7 @@ class CommitFile:
         return Metadata(fields["space"], entries)
 
     def delete(self) -> None:
-        """Delete the file, durably. Harmless if there is none."""
+        """Delete the file durably, if it exists."""
         self.path.unlink(missing_ok=True)
         self._sync_folder()
 

@@ -1,7 +1,7 @@
-"""Not transactional: every write goes straight into the base, one by one.
+"""The non-transactional mechanism: every write goes directly to the backend.
 
-What Kafka Streams' stores do without KIP-844. Nothing keeps the writes since the last commit apart, so a crash leaves
-a state that belongs to no commit; under exactly-once the store's version says so while it is open.
+This is how Kafka Streams' stores work without KIP-844. A crash leaves state that matches no commit. So under
+exactly-once, the store's checkpoint marks it as dirty while it is open.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from statestore.transactions.base import Transaction, noting_failure
 
 
 class DirectTransaction(Transaction):
-    """Both isolation levels see every write at once."""
+    """A `Transaction` without isolation: both isolation levels see every write at once."""
 
     def __init__(self, store: str, base: Base) -> None:
         super().__init__(store, base)
@@ -75,16 +75,16 @@ class DirectTransaction(Transaction):
         return self.base.few(space, lower, upper)
 
     def commit(self, space: str, metadata: Changes) -> None:
-        """Only the metadata: the writes are in."""
+        """Write the metadata. The changes are already in the backend."""
         self._require_whole()
         self.base.write({space: metadata})
         self.dirty = False
 
     def rollback(self) -> None:
-        """Nothing can be taken back."""
+        """Does nothing, because direct writes cannot be undone."""
 
     def recover(self) -> None:
-        """Nothing to finish."""
+        """Does nothing, because a commit is a single write."""
 
     def close(self) -> None:
-        """Nothing of its own."""
+        """Does nothing, because this mechanism holds no resources."""

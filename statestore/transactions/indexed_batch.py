@@ -1,8 +1,8 @@
-"""INDEXED_BATCH: uncommitted changes in memory, one atomic write at commit (KIP-844, its in-memory alternative).
+"""INDEXED_BATCH: buffers uncommitted changes in memory and commits them with one atomic write (see KIP-844).
 
-A crash leaves the last committed version and nothing else: rolling back is forgetting. Range deletions stay in the
-overlay until commit. A dropped space is emptied in the atomic write and its files go afterwards, so dying between the
-two leaves an empty space at worst.
+A crash leaves exactly the last committed version, and a rollback just discards the buffer. Range deletes are buffered
+too. A dropped column family is emptied in the atomic write and its files are deleted afterwards, so a crash in between
+leaves at worst an empty column family.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from statestore.transactions.write_buffer import Overlay, merge
 
 Copied = TypeVar("Copied")
 Read = TypeVar("Read")
-# What CPython spends on an entry beside its bytes: two bytes objects and a dict slot. Measured, rounded up.
+# CPython's memory overhead per entry: two bytes objects and a dict slot. Measured, and rounded up.
 ENTRY_OVERHEAD_BYTES = 200
 
 
 class IndexedBatchTransaction(Transaction):
-    """One overlay a space."""
+    """A transaction with one in-memory write buffer (`Overlay`) per column family."""
 
     def __init__(self, store: str, base: Base) -> None:
         super().__init__(store, base)
         self.overlays: dict[str, Overlay] = {}
         self.dropped: set[str] = set()
         self._bytes = 0
-        # Counts ended transactions: a scan that saw one end between its two parts is taken again.
+        # The number of commits and rollbacks. A scan is retried if this changes between reading the buffer and the
+        # backend.
         self._ended = 0
 
     @property
@@ -54,7 +55,7 @@ class IndexedBatchTransaction(Transaction):
     def _overlay(self, space: str) -> Overlay:
         overlay = self.overlays.get(space)
         if overlay is None:
-            # Readers iterate over the dict: it is replaced, never grown.
+            # Copy on write, because readers may be iterating over the dict.
             overlay = Overlay()
             self.overlays = {**self.overlays, space: overlay}
         return overlay
@@ -119,7 +120,7 @@ class IndexedBatchTransaction(Transaction):
         overlay = self.overlays.get(space)
         if not overlay or isolation is Isolation.READ_COMMITTED:
             return self.base.scan(space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse)
-        (changes, deleted), base = self._together(
+        (changes, deleted), base = self._read_consistently(
             lambda: overlay.slice(lower, upper, upper_inclusive=upper_inclusive, reverse=reverse),
             lambda: self.base.scan(space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse),
         )
@@ -131,16 +132,17 @@ class IndexedBatchTransaction(Transaction):
         overlay = self.overlays.get(space)
         if not overlay or isolation is Isolation.READ_COMMITTED:
             return self.base.few(space, lower, upper)
-        (changes, deleted), base = self._together(
+        (changes, deleted), base = self._read_consistently(
             lambda: overlay.slice(lower, upper), lambda: self.base.few(space, lower, upper)
         )
         return None if base is None else list(merge(iter(base), changes, deleted))
 
-    def _together(self, copy: Callable[[], Copied], read: Callable[[], Read]) -> tuple[Copied, Read]:
-        """What is copied of an overlay and what is read of the base, of one moment.
+    def _read_consistently(self, copy: Callable[[], Copied], read: Callable[[], Read]) -> tuple[Copied, Read]:
+        """Copy from the write buffer and read from the backend, consistently with each other.
 
-        The overlay is copied before the base is opened: a commit between the two shows a change twice, which the merge
-        folds, and never zero times. One that has ended by then may have been followed by others.
+        The buffer is copied first. A concurrent commit then shows a change in both, which the merge deduplicates, and
+        never in neither. If a transaction has ended meanwhile, later ones may have committed too, so both are read
+        again.
         """
         while True:
             ended = self._ended
@@ -155,7 +157,7 @@ class IndexedBatchTransaction(Transaction):
         deleted = {name: overlay.deleted for name, overlay in self.overlays.items() if overlay.deleted}
         reach("indexed.before-write")
         empty = self.dropped - changes.keys()
-        # Files that are deleted do not come back with an older version, so the newer one must not get lost then.
+        # Sync before dropping a column family: a power loss could otherwise leave the old version without its files.
         self.base.write({**changes, space: metadata}, deleted, sync=bool(empty))
         reach("indexed.written")
         self.rollback()
@@ -166,14 +168,14 @@ class IndexedBatchTransaction(Transaction):
     def rollback(self) -> None:
         for overlay in self.overlays.values():
             overlay.clear()
-        # None is kept for a segment that may never be written again.
+        # Drop the buffers too, because a segment may never be written again.
         self.overlays = {}
         self.dropped = set()
         self._bytes = 0
         self._ended += 1
 
     def recover(self) -> None:
-        """Nothing uncommitted reaches the base, so there is nothing to finish: only to forget."""
+        """Discard the buffer. Uncommitted changes never reach the backend, so there is no commit to finish."""
         self.rollback()
 
     def close(self) -> None:

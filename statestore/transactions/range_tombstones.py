@@ -1,4 +1,4 @@
-"""Sets of keys given by their ends: what a transaction has deleted by range."""
+"""The key ranges that a transaction has deleted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Range = tuple[bytes | None, bytes | None]
 
 
 class Ranges:
-    """Disjoint ranges in key order. Never changed once made, so readers may hold one while the writer goes on."""
+    """Disjoint key ranges in key order. Immutable, so readers can keep one while the writer continues."""
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self._ranges: list[tuple[bytes, bytes | None]] = []
@@ -30,11 +30,11 @@ class Ranges:
         return iter(self._ranges)
 
     def with_range(self, added: Range) -> Ranges:
-        """These and one more."""
+        """A copy with one more range."""
         return Ranges([*self._ranges, added])
 
     def cover(self, key: bytes) -> bool:
-        """Whether `key` lies in one of them."""
+        """Whether `key` lies in one of the ranges."""
         at = bisect_right(self._lowers, key) - 1
         if at < 0:
             return False

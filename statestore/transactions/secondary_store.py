@@ -1,24 +1,24 @@
-"""SECONDARY_STORE: uncommitted changes in a temporary RocksDB, copied at commit (KIP-844's own mechanism).
+"""SECONDARY_STORE: keeps uncommitted changes in a temporary RocksDB, and copies them at commit, as in KIP-844.
 
-    <task>/<store>.uncommitted/   a family for each space; and one, `.ranges`, for what was deleted by range
+    <task>/<store>.uncommitted/   a column family for each of the store's, and `.ranges` for range deletes
     <task>/<store>.commit         see `CommitFile`
 
-An entry's value begins with one byte: 1 for a value that follows, 0 for a deletion. The temporary store has no
-write-ahead log: without a commit file it is worth nothing, and before there is one it is flushed and synced.
+Each value starts with one byte: 1 if a value follows, 0 for a tombstone. The temporary store has no write-ahead log.
+Its contents matter only once the commit file exists, and it is flushed and synced before that.
 
-Commit, in steps that a crash cannot tear apart:
+A commit is atomic across crashes:
 
-1. The temporary store is flushed and synced; then what the commit file will say is written there, too, and synced. A
-   temporary store that has lost any of its files' ends since has lost that last.
-2. The commit file appears. From here on the transaction is committed, whatever happens.
-3. The changes are copied to the base in bounded writes, deleted ranges first. The metadata goes with the last one,
-   which is synced together with all before it.
-4. Dropped spaces go.
-5. The commit file is deleted.
-6. The temporary store is emptied.
+1. Flush and sync the temporary store. Then write a copy of the commit file's contents into it, and sync again. If its
+   files are truncated later, this last write is lost first, which recovery detects.
+2. Create the commit file. From here on the transaction is committed.
+3. Copy the changes to the main store in writes of bounded size, range deletes first. The last write includes the
+   metadata, and syncs all earlier ones.
+4. Drop the column families that the transaction dropped.
+5. Delete the commit file.
+6. Empty the temporary store.
 
-Dying before 2 rolls back, dying later repeats from 3: copying the same changes again gives the same base. While the
-base is between two versions, committed reads are served from a view of the older one.
+A crash before step 2 rolls back. After a later crash the commit is repeated from step 3, which is idempotent. During
+the copy, READ_COMMITTED reads use a point-in-time view of the previous version.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _decode(raw: bytes) -> bytes | None:
 
 
 class SecondaryStoreTransaction(Transaction):
-    """Bounded memory however much is written. `copy_bytes_max` bounds one write of the copy."""
+    """A transaction of any size in bounded memory. `copy_bytes_max` limits the size of each write during commit."""
 
     base: Database
 
@@ -78,8 +78,8 @@ class SecondaryStoreTransaction(Transaction):
         self._numbered = 0
         self._bytes = 0
         self._view: View | None = None
-        # Counts the moments at which the parts of a read may not fit together: such a read is taken again.
-        self._turn = 0
+        # Incremented whenever a concurrent read could see inconsistent parts. Such a read is retried.
+        self._generation = 0
 
     @property
     def transactional(self) -> bool:
@@ -104,7 +104,7 @@ class SecondaryStoreTransaction(Transaction):
     @noting_failure
     def put_all(self, space: str, changes: Changes) -> None:
         columns = ChangeColumns.of(changes)
-        # In key order: RocksDB takes them in for less than in any other, the sorting included.
+        # Sorting first is faster overall, because RocksDB inserts sorted keys more cheaply.
         last = dict(iter(columns))
         keys = sorted(last)
         self._opened().write({space: ChangeColumns(keys, [_encode(last[key]) for key in keys])})
@@ -121,7 +121,7 @@ class SecondaryStoreTransaction(Transaction):
         self._dropped = {*self._dropped, space}
 
     def _delete_range(self, space: str, deleted: Range, *, drop: bool) -> None:
-        # Hidden before its newer values are gone: a reader must not see the base's value come through.
+        # Record the range before its uncommitted values are deleted, or a reader would see the committed values again.
         self._ranges = {**self._ranges, space: self._ranges.get(space, Ranges()).with_range(deleted)}
         ends = [None if end is None else end.hex() for end in deleted]
         record = json.dumps({"space": space, "ends": ends, "drop": drop}).encode()
@@ -130,18 +130,18 @@ class SecondaryStoreTransaction(Transaction):
 
     # Reading.
 
-    def _steady(self, read: Callable[[Database | View], T]) -> T:
-        """A read of a base that did not turn from one version to the next meanwhile."""
+    def _read_consistently(self, read: Callable[[Database | View], T]) -> T:
+        """Run `read` on the committed data, and retry it if the version changed meanwhile."""
         while True:
-            turn = self._turn
+            generation = self._generation
             result = read(self._view or self.base)
-            if turn == self._turn:
+            if generation == self._generation:
                 return result
 
     def _find(self, space: str, key: bytes, isolation: Isolation) -> tuple[bool, bytes | None]:
         if isolation is Isolation.READ_COMMITTED or self._temporary is None:
             return False, None
-        # The ranges are taken first: whoever empties the temporary store forgets them first.
+        # Read the ranges before the temporary store, because `_empty` clears them in that order.
         ranges = self._ranges.get(space)
         raw = self._temporary.get(space, key)
         if raw is not None:
@@ -153,7 +153,7 @@ class SecondaryStoreTransaction(Transaction):
             decided, value = self._find(space, key, isolation)
             return value if decided else base.get(space, key)
 
-        return self._steady(read)
+        return self._read_consistently(read)
 
     def get_many(
         self, space: str, keys: list[bytes], isolation: Isolation = Isolation.READ_UNCOMMITTED
@@ -161,7 +161,7 @@ class SecondaryStoreTransaction(Transaction):
         def read(base: Database | View) -> list[bytes | None]:
             if isolation is Isolation.READ_COMMITTED or self._temporary is None:
                 return base.get_many(space, keys)
-            # The ranges are taken first, as in `_find`.
+            # Read the ranges first, as in `_find`.
             ranges = self._ranges.get(space)
             raws = self._temporary.get_many(space, keys)
             if ranges is not None:
@@ -169,16 +169,16 @@ class SecondaryStoreTransaction(Transaction):
             rest = iter(base.get_many(space, [key for key, raw in zip(keys, raws, strict=True) if raw is None]))
             return [next(rest) if raw is None else _decode(raw) for raw in raws]
 
-        return self._steady(read)
+        return self._read_consistently(read)
 
     def spaces(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[str]:
-        committed = {space for space in self._steady(lambda base: base.spaces()) if owns(self.store, space)}
+        committed = {space for space in self._read_consistently(lambda base: base.spaces()) if owns(self.store, space)}
         if isolation is Isolation.READ_COMMITTED or self._temporary is None:
             return sorted(committed)
         return sorted(committed - self._dropped | self._written())
 
     def _written(self) -> set[str]:
-        """Spaces with changes of their own in the temporary store."""
+        """The column families that have entries in the temporary store."""
         temporary = self._opened()
         spaces = (space for space in temporary.spaces() if space != _RANGES)
         return {space for space in spaces if next(temporary.scan(space), None) is not None}
@@ -206,7 +206,7 @@ class SecondaryStoreTransaction(Transaction):
             changes = ((key, _decode(raw)) for key, raw in changed)
             return merge(within(base), changes, deleted, reverse=reverse)
 
-        return self._steady(read)
+        return self._read_consistently(read)
 
     def few(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
@@ -216,13 +216,13 @@ class SecondaryStoreTransaction(Transaction):
                 return None
             return self.base.few(space, lower, upper)
 
-        return self._steady(read)
+        return self._read_consistently(read)
 
     def _is_untouched(self, space: str) -> bool:
-        """Whether nothing is uncommitted there."""
+        """Whether the column family has no uncommitted changes."""
         return self._temporary is None or not (self._temporary.has(space) or space in self._ranges)
 
-    # Committing: see the steps above.
+    # Committing. The module's docstring describes the steps.
 
     def commit(self, space: str, metadata: Changes) -> None:
         self._require_whole()
@@ -230,36 +230,36 @@ class SecondaryStoreTransaction(Transaction):
             self.base.write({space: metadata}, sync=True)
             return
         about = Metadata(space, list(metadata))
-        # 1
+        # 1. Make the temporary store durable.
         self._temporary.flush()
         self._temporary.put(_RANGES, _COMMIT, about.to_bytes())
         self._temporary.flush()
         reach("secondary.synced")
-        # 2
+        # 2. The commit point.
         self.commit_file.write(about)
         reach("secondary.commit-file-written")
         self._finish(about)
 
     def _finish(self, metadata: Metadata) -> None:
-        # One that failed on its way has left its view: the base is of no version before this is through. What the older
-        # version stands at is in it, too.
+        # After a failed attempt, reuse its view: the main store is between two versions until the copy completes. The
+        # view also covers the previous version's metadata.
         view = self._view = self._view or self.base.view([*self.base_spaces(), metadata.space])
-        self._turn += 1
-        # 3
+        self._generation += 1
+        # 3. Copy the changes and the metadata.
         self._copy(metadata)
         reach("secondary.copied")
-        # 4
+        # 4. Drop column families.
         for name in self._dropped - self._written():
             self.base.drop(name)
             reach("secondary.in-drop")
         reach("secondary.dropped")
         self._view = None
-        self._turn += 1
+        self._generation += 1
         view.close()
-        # 5
+        # 5. Delete the commit file.
         self.commit_file.delete()
         reach("secondary.commit-file-deleted")
-        # 6
+        # 6. Empty the temporary store.
         self._empty()
         reach("secondary.emptied")
 
@@ -277,14 +277,17 @@ class SecondaryStoreTransaction(Transaction):
         self.base.write({**last, metadata.space: metadata.entries}, sync=True)
 
     def _batches(self) -> Iterator[tuple[str, ChangeColumns]]:
-        """The changes, space by space, in pieces of about `copy_bytes_max`."""
+        """The changes of each column family, in pieces of about `copy_bytes_max`."""
         for name in sorted(self._written()):
             for keys, raws in self._opened().columns(name, self._copy_bytes_max):
-                # `_decode` of each, without a call a value.
+                # `_decode`, inlined to save a call per value.
                 yield name, ChangeColumns(keys, [raw[1:] if raw[0] else None for raw in raws])
 
     def rollback(self) -> None:
-        """Forget the changes; under a commit file they are committed already, and this finishes the commit."""
+        """Discard the changes.
+
+        If the commit file exists they are already committed, and the commit is finished instead.
+        """
         if self.commit_file.path.exists():
             self.recover()
         else:
@@ -297,7 +300,7 @@ class SecondaryStoreTransaction(Transaction):
             for name in self._temporary.spaces():
                 self._temporary.drop(name)
         self._failed = False
-        self._turn += 1
+        self._generation += 1
 
     def recover(self) -> None:
         metadata = self.commit_file.read()
@@ -325,12 +328,12 @@ class SecondaryStoreTransaction(Transaction):
                 self._dropped.add(name)
 
     def _discard(self) -> None:
-        """Delete the temporary store's folder: nothing in it was committed."""
+        """Delete the temporary store's directory. Nothing in it may have been committed."""
         temporary, self._temporary = self._temporary, None
         self._ranges, self._dropped = {}, set()
         self._bytes = self._numbered = 0
         self._failed = False
-        self._turn += 1
+        self._generation += 1
         if temporary is not None:
             temporary.close()
         if self._folder.exists():
@@ -338,7 +341,7 @@ class SecondaryStoreTransaction(Transaction):
         reach("secondary.discarded")
 
     def close(self) -> None:
-        """Uncommitted changes go, except under a commit file: then the next opening finishes."""
+        """Discard uncommitted changes. If the commit file exists, keep them for `recover` to finish the commit."""
         if not self.commit_file.path.exists():
             self._discard()
         elif self._temporary is not None:

@@ -1,9 +1,9 @@
-"""The writes of an open transaction, kept in memory in front of a base that they do not touch yet.
+"""The in-memory write buffer of an open transaction.
 
-A dict answers point reads; the sorted key list that ranges need is made when a range is asked for, so a batch that
-only writes never pays for order. What comes in order as a whole is kept as it came until a key of it is asked for: most
-batches are written and never read. A deletion is kept as None and hides the base's entry; a range deletion forgets the
-writes it covers and hides the base's entries between its ends until the transaction ends.
+A dict serves point reads. The sorted key list for range scans is built on demand, so a batch that only writes never
+pays for it. A sorted bulk write is kept as columns until it is read, because most batches are never read. A delete is
+stored as None, which hides the committed entry. A range delete removes the buffered writes in the range, and hides the
+committed entries in it until the transaction ends.
 """
 
 from __future__ import annotations
@@ -22,66 +22,69 @@ _INSERT_MAX = 100
 
 
 class Overlay:
-    """Uncommitted changes of one space. Safe for one writer and any number of readers."""
+    """The uncommitted changes of one column family. Safe for one writer and any number of readers."""
 
     def __init__(self) -> None:
         self._changes: dict[bytes, bytes | None] = {}
-        # All changes, in key order, in place of the dict.
-        self._whole: ChangeColumns | None = None
+        # If set, this holds all changes in key order, and the dict is empty.
+        self._columns: ChangeColumns | None = None
         self._sorted: list[bytes] | None = None
         self._unsorted: list[bytes] = []
         self._ranges = Ranges()
         self._lock = Lock()
 
     def __len__(self) -> int:
-        whole = self._whole
-        return len(self._changes) if whole is None else len(whole)
+        columns = self._columns
+        return len(self._changes) if columns is None else len(columns)
 
     def __bool__(self) -> bool:
-        """Whether it decides over any key."""
-        return bool(self._whole or self._changes or self._ranges)
+        """Whether it has any write, delete or range delete."""
+        return bool(self._columns or self._changes or self._ranges)
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Set or, with None, delete."""
+        """Write a key. A value of None deletes it."""
         with self._lock:
-            self._unfold()
+            self._materialize()
             if self._sorted is not None and key not in self._changes:
                 self._unsorted.append(key)
             self._changes[key] = value
 
     def put_all(self, changes: Iterable[Change]) -> None:
-        """Set or delete many at once; the last of equal keys wins."""
+        """Write or delete many keys. For a repeated key the last value wins."""
         with self._lock:
             if not self and isinstance(changes, ChangeColumns) and _ascending(changes.keys):
-                self._whole = changes
+                self._columns = changes
                 self._forget_order()
                 return
-            self._unfold()
-            # Columns have `keys`, by which a dict would take them for a mapping.
+            self._materialize()
+            # Without `iter`, `dict.update` would take `ChangeColumns` for a mapping, because it has `keys`.
             self._changes.update(iter(changes))
             self._forget_order()
 
-    def _unfold(self) -> None:
-        """Make the dict. Who reads without the lock finds the changes in one of the two."""
-        if self._whole is not None:
-            self._changes = dict(iter(self._whole))
-            self._whole = None
+    def _materialize(self) -> None:
+        """Convert the columns to the dict.
+
+        It is filled first, so lock-free readers always find the changes in one form.
+        """
+        if self._columns is not None:
+            self._changes = dict(iter(self._columns))
+            self._columns = None
 
     def delete_range(self, lower: bytes | None, upper: bytes | None) -> None:
-        """Delete everything between two keys, both included, here and in the base."""
+        """Delete the buffered and the committed entries from `lower` to `upper`, both inclusive."""
         with self._lock:
-            self._unfold()
+            self._materialize()
             self._ranges = self._ranges.with_range((lower, upper))
             covered = Ranges([(lower, upper)])
-            # A new dict: readers look without the lock and must find the old or the new changes.
+            # Copy on write, because readers do not take the lock.
             self._changes = {key: value for key, value in self._changes.items() if not covered.cover(key)}
             self._forget_order()
 
     def find(self, key: bytes) -> tuple[bool, bytes | None]:
-        """(True, value) if the overlay decides over `key`, (False, None) if the base does."""
-        if self._whole is not None:
+        """(True, value) if the key was written or deleted here; (False, None) if the committed value applies."""
+        if self._columns is not None:
             with self._lock:
-                self._unfold()
+                self._materialize()
         try:
             return True, self._changes[key]
         except KeyError:
@@ -89,36 +92,39 @@ class Overlay:
 
     def items(self) -> Iterable[Change]:
         """The changes in the order in which their keys were first written."""
-        whole = self._whole
-        return self._changes.items() if whole is None else whole
+        columns = self._columns
+        return self._changes.items() if columns is None else columns
 
     def in_order(self) -> ChangeColumns:
-        """The changes in key order: RocksDB takes them in for less than in any other, the sorting included."""
-        whole = self._whole
-        if whole is not None:
-            return whole
+        """The changes in key order.
+
+        Sorting first is faster overall, because RocksDB inserts sorted keys more cheaply.
+        """
+        columns = self._columns
+        if columns is not None:
+            return columns
         keys = sorted(self._changes)
         return ChangeColumns(keys, list(map(self._changes.__getitem__, keys)))
 
     @property
     def deleted(self) -> Ranges:
-        """What was deleted by range; a change in `items` is newer."""
+        """The deleted ranges. Changes in `items` are newer, and take precedence."""
         return self._ranges
 
     def clear(self) -> None:
-        """Forget everything. Scans under way keep what they copied."""
+        """Discard all changes. Running scans keep their copies."""
         with self._lock:
             self._changes = {}
-            self._whole = None
+            self._columns = None
             self._ranges = Ranges()
             self._forget_order()
 
     def slice(
         self, lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool = True, reverse: bool = False
     ) -> tuple[list[Change], Ranges]:
-        """A copy of the changes between two keys, in key order, and the ranges that are deleted in the base."""
+        """A copy of the changes between two keys, in key order, and the ranges that hide committed entries."""
         with self._lock:
-            self._unfold()
+            self._materialize()
             keys = self._order()
             first = 0 if lower is None else bisect_left(keys, lower)
             if upper is None:
@@ -130,7 +136,7 @@ class Overlay:
         return (taken[::-1] if reverse else taken), ranges
 
     def _order(self) -> list[bytes]:
-        """All keys, sorted. A few new ones are put in their places, since a store may read after every write."""
+        """All keys, sorted. A few new keys are inserted in place, because a store may scan after every write."""
         if self._sorted is None:
             self._sorted = sorted(self._changes)
         elif len(self._unsorted) <= _INSERT_MAX:
@@ -154,7 +160,7 @@ def _ascending(keys: list[bytes]) -> bool:
 def merge(
     base: Iterator[Entry], changes: Iterable[Entry | Change], deleted: Ranges | None = None, *, reverse: bool = False
 ) -> Iterator[Entry]:
-    """The base's entries without what is deleted, the changes laid over them; both are in the same key order."""
+    """Merge committed entries with uncommitted changes and range deletes. Both inputs must have the same key order."""
     if deleted:
         covers = deleted.cover
         base = (entry for entry in base if not covers(entry[0]))
