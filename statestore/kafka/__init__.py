@@ -1,13 +1,13 @@
-"""Kafka, as this project uses it. The only folder that imports the client.
+"""The Kafka layer. No other package imports the Kafka client.
 
-    connection.py   what every client of it has in common: settings, errors, questions asked again
+    connection.py   shared client settings, error classification and retries
     refusals.py     errors that a retry cannot fix: rejected client settings and requests
-    admin.py        topics, settings, groups
-    producer.py     a transaction: begin, produce, send offsets, commit
-    reader.py       a log from an offset to its end, record by record
-    blocks.py       the same in columns, a range whole or not at all; for large logs and input
-    librdkafka.py   the client's messages as columns and columns as its messages, by the loops of messages.py
+    admin.py        topics, their settings, and consumer groups
+    producer.py     transactions: begin, produce, send offsets, commit
+    reader.py       reads a partition from an offset to its end, as records
+    blocks.py       reads a complete offset range as Arrow columns; for large logs and source topics
+    librdkafka.py   converts between librdkafka's messages and columns, with the compiled loops of messages.py
 
-Errors of the client become ours here and nowhere else: retriable ones are retried inside the client and within the time
-limit, then `Unavailable`; abortable ones are `TransactionAborted`; fatal ones are `ProducerFatal`.
+The client's errors are translated only here. Retriable ones are retried until the request timeout and then raise
+`Unavailable`, abortable ones raise `TransactionAborted`, and fatal ones raise `ProducerFatal`.
 """

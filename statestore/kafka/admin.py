@@ -1,4 +1,4 @@
-"""Topics, their settings and ends, and consumer groups: what an administrator asks and changes."""
+"""Admin requests: topics, their settings and offsets, and consumer groups."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ log = structlog.get_logger()
 # The id of every topic on a cluster without topic ids.
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 _SETTINGS_REFUSED = (ck.KafkaError.INVALID_CONFIG, ck.KafkaError.POLICY_VIOLATION)
-# What a broker says of a time that all its records are older than.
+# The offset that a broker returns for a timestamp later than all its records.
 _NO_RECORD = -1
-_NOT_TO_BE_SEEN = (ck.KafkaError.UNKNOWN_TOPIC_OR_PART, ck.KafkaError.TOPIC_AUTHORIZATION_FAILED)
+_NOT_VISIBLE = (ck.KafkaError.UNKNOWN_TOPIC_OR_PART, ck.KafkaError.TOPIC_AUTHORIZATION_FAILED)
 
 
 @dataclass(frozen=True)
 class Topic:
-    """A topic as the cluster describes it. `topic_id` changes when a topic is deleted and made again."""
+    """A topic's metadata. `topic_id` changes when the topic is deleted and recreated."""
 
     name: str
     topic_id: str
@@ -35,7 +35,7 @@ class Topic:
 
 
 class Admin(Asking):
-    """Topics: describe, create, delete. Nothing else creates a topic."""
+    """A Kafka admin client. It is the only thing that creates topics: auto-creation is off in the other clients."""
 
     def describe(self, names: Sequence[str]) -> dict[str, Topic]:
         """The topics that exist among `names`."""
@@ -48,7 +48,7 @@ class Admin(Asking):
         timeout = self._config.request_timeout_s
         futures = self._admin.describe_topics(ck.TopicCollection(list(names)), request_timeout=timeout)
         for name, future in futures.items():
-            # Raised here it would be in a cycle with the futures, and with the client.
+            # Inspect the error without raising it, which would put the futures and the client in a reference cycle.
             error = future.exception()
             if isinstance(error, ck.KafkaException) and error.args[0].code() == ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
                 continue
@@ -73,11 +73,11 @@ class Admin(Asking):
         return ask(self._admin, self._config, "describe_configs", question, topic=topic)
 
     def is_compacted(self, topic: str) -> bool:
-        """Whether Kafka drops records of the topic that a newer one of their key has followed."""
+        """Whether the topic's `cleanup.policy` includes `compact`."""
         return "compact" in self.configs(topic).get("cleanup.policy", "")
 
     def broker_configs(self) -> dict[str, str]:
-        """Settings of one broker, which are the cluster's where the brokers agree; none if this user may not read them."""
+        """The settings of one broker, taken to represent the cluster. Empty if this user may not read them."""
 
         def question() -> dict[str, str]:
             broker = next(iter(self._admin.list_topics(timeout=self._config.request_timeout_s).brokers))
@@ -94,7 +94,10 @@ class Admin(Asking):
         return ask(self._admin, self._config, "describe_configs", question, broker="any")
 
     def authorized(self, names: Sequence[str]) -> dict[str, set[str]]:
-        """What this user may do (`READ`, `WRITE`, …) with those of the topics that exist and that it may describe."""
+        """The operations (`READ`, `WRITE`, …) that this user is allowed on each topic.
+
+        Topics that do not exist, or that the user may not describe, are left out.
+        """
 
         def question() -> dict[str, set[str]]:
             futures = self._admin.describe_topics(
@@ -107,14 +110,14 @@ class Admin(Asking):
                 try:
                     found[name] = {operation.name for operation in future.result().authorized_operations or []}
                 except ck.KafkaException as raised:
-                    if raised.args[0].code() not in _NOT_TO_BE_SEEN:
+                    if raised.args[0].code() not in _NOT_VISIBLE:
                         raise
             return found
 
         return ask(self._admin, self._config, "describe_topics", question, topics=", ".join(names))
 
     def create(self, name: str, *, partitions: int, settings: Mapping[str, str], replication: int = -1) -> Topic:
-        """Create the topic unless it exists. Raises `InvalidConfig` if it exists with other partitions."""
+        """Create the topic unless it exists. Raises `InvalidConfig` if it exists with another partition count."""
         return self.create_all({name: (partitions, settings)}, replication=replication)[name]
 
     def create_with_defaults(self, name: str) -> None:
@@ -126,9 +129,10 @@ class Admin(Asking):
     def create_all(
         self, wanted: Mapping[str, tuple[int, Mapping[str, str]]], *, replication: int = -1
     ) -> dict[str, Topic]:
-        """Create those of the topics, name: (partitions, settings), that do not exist, in one request; gives them all.
+        """Create the missing topics in one request, and return all of them.
 
-        Raises `InvalidConfig` if one exists with other partitions.
+        `wanted` maps names to (partitions, settings). Raises `InvalidConfig` if a topic exists with another partition
+        count.
         """
         names = list(wanted)
         missing = sorted(set(names) - set(self.describe(names)))
@@ -152,14 +156,14 @@ class Admin(Asking):
         return found
 
     def _create(self, topics: list[NewTopic]) -> None:
-        """A topic whose settings the cluster refuses is created with as many of the optional ones as it accepts."""
-        refused = self._refusals(topics)
+        """Create topics. If the cluster rejects a topic's settings, retry with the optional ones that it accepts."""
+        refused = self._try_create(topics)
         for topic in (topic for topic in topics if topic.topic in refused):
             wanted: dict[str, str] = topic.config or {}
             accepts = partial(self._accepts, topic)
             is_possible = accepts(topic_settings.required(wanted))
             chosen = topic_settings.most_accepted(wanted, accepts) if is_possible else topic_settings.required(wanted)
-            if reason := self._refusals([_with_settings(topic, chosen)]).get(topic.topic):
+            if reason := self._try_create([_with_settings(topic, chosen)]).get(topic.topic):
                 hint = "correct the topic's settings, or ask the cluster's administrator to allow them or to create it"
                 raise InvalidConfig(
                     "kafka rejected a request", topic=topic.topic, settings=chosen, error=reason, hint=hint
@@ -172,10 +176,10 @@ class Admin(Asking):
             )
 
     def _accepts(self, topic: NewTopic, settings: dict[str, str]) -> bool:
-        return not self._refusals([_with_settings(topic, settings)], validate_only=True)
+        return not self._try_create([_with_settings(topic, settings)], validate_only=True)
 
-    def _refusals(self, topics: list[NewTopic], *, validate_only: bool = False) -> dict[str, str]:
-        """Create the topics; gives the broker's reason for each one whose settings it refuses."""
+    def _try_create(self, topics: list[NewTopic], *, validate_only: bool = False) -> dict[str, str]:
+        """Create the topics, and return the broker's error for each one whose settings it rejects."""
         timeout, refused = self._config.request_timeout_s, {}
         futures = self._admin.create_topics(topics, request_timeout=timeout, validate_only=validate_only)
         for name, future in futures.items():
@@ -198,7 +202,7 @@ class Admin(Asking):
         return found
 
     def await_gone(self, name: str) -> None:
-        """Return when the topic is deleted: that goes on after `delete` has returned."""
+        """Wait until the topic is gone. Deletion continues in the background after `delete` has returned."""
         deadline = time.monotonic() + self._config.request_timeout_s
         while self.describe([name]):
             if time.monotonic() >= deadline:
@@ -206,7 +210,7 @@ class Admin(Asking):
             time.sleep(0.05)
 
     def delete(self, names: Sequence[str]) -> None:
-        """Delete the topics that exist among `names`; another may do so at the same time."""
+        """Delete the topics that exist among `names`. A concurrent deletion is not an error."""
         present = list(self.describe(names))
         if not present:
             return
@@ -218,7 +222,7 @@ class Admin(Asking):
                     raise unavailable("delete_topics", raised.args[0].str(), self._config, topic=name) from raised
 
     def configure(self, topic: str, settings: Mapping[str, str]) -> None:
-        """Set these settings of the topic, leaving its others."""
+        """Change these settings of the topic, and keep the others."""
         entries = [
             ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET) for name, value in settings.items()
         ]
@@ -252,7 +256,7 @@ class Admin(Asking):
         return ask(self._admin, self._config, "list_consumer_groups", question)
 
     def delete_groups(self, names: Sequence[str]) -> None:
-        """Delete the groups that exist among `names`; another may do so at the same time."""
+        """Delete the groups that exist among `names`. A concurrent deletion is not an error."""
         present = sorted(set(names) & self.groups())
         if not present:
             return
@@ -267,29 +271,29 @@ class Admin(Asking):
                     ) from raised
 
     def ends(self, topic: str, *, partitions: int) -> dict[int, int]:
-        """The offset after the last record of every partition."""
+        """The end offset of each partition, including open transactions."""
         wanted = {ck.TopicPartition(topic, number): OffsetSpec.latest() for number in range(partitions)}
         return {number: at for (_, number), at in list_offsets(self._admin, self._config, wanted).items()}
 
     def stable_ends(self, topic: str, *, partitions: int) -> dict[int, int]:
-        """The offset of every partition where the first open transaction begins; the log's end if none is open."""
+        """The last stable offset of each partition: the start of its first open transaction, or else its end."""
         wanted = {ck.TopicPartition(topic, number): OffsetSpec.latest() for number in range(partitions)}
         return {n: at for (_, n), at in list_offsets(self._admin, self._config, wanted, committed=True).items()}
 
     def begins(self, topic: str, *, partitions: int) -> dict[int, int]:
-        """The first offset present in every partition."""
+        """The log start offset of each partition."""
         wanted = {ck.TopicPartition(topic, number): OffsetSpec.earliest() for number in range(partitions)}
         return {number: at for (_, number), at in list_offsets(self._admin, self._config, wanted).items()}
 
     def at_time(self, topic: str, time_ms: int, *, partitions: int) -> dict[int, int]:
-        """The first offset of every partition whose record is of that time or later; the log's end where there is none.
+        """For each partition, the first offset whose timestamp is `time_ms` or later, or else its end offset.
 
-        Records of that time that come after the question are behind every offset given. Raises `InvalidInput` for a time
-        before 1970, which no record has: to a broker small negative times mean other questions.
+        Records that arrive after this call are at or after the returned offsets. Raises `InvalidInput` for a time
+        before 1970, because ListOffsets gives small negative timestamps special meanings.
         """
         if time_ms < 0:
             raise InvalidInput("time is before 1970", time_ms=time_ms, hint="use a time from 1970-01-01 onwards")
-        # The ends first: a record that comes between the questions must not be left out.
+        # Get the end offsets first, so that a record that arrives between the two requests is not skipped.
         ends = self.ends(topic, partitions=partitions)
         wanted = {ck.TopicPartition(topic, n): OffsetSpec.for_timestamp(time_ms) for n in range(partitions)}
         found = list_offsets(self._admin, self._config, wanted, none=_NO_RECORD)
@@ -308,5 +312,5 @@ def _with_settings(topic: NewTopic, settings: dict[str, str]) -> NewTopic:
 
 
 def is_same_id(recorded: str, found: str) -> bool:
-    """Whether a topic may be the one whose id was recorded. An id from before the cluster had topic ids fits any."""
+    """Whether `found` may be the topic whose id was `recorded`. An id from before topic ids existed matches any."""
     return recorded in (found, NO_TOPIC_ID)

@@ -1,14 +1,15 @@
-"""Ranges of a log read in large blocks, as fast as the client can: what Spark's workers read their input with.
+"""Reads offset ranges in large columnar blocks, as fast as the client allows. Spark's workers read their input this
+way.
 
-A range is read whole or not at all: `read` gives exactly the committed records from its start to its end, or raises.
+`read` returns exactly the committed records of the range, or raises:
 
-    at the end     a record at or past it, or the partition's end event there: markers of transactions, aborted and
-                   compacted records take offsets and are not delivered
-    too short      the log ends before the range does: an error, since what there is would pass for all of it
-    gone           the log begins behind the next offset to read
+- The range is complete at a record or a partition EOF at or past its end. Its last offsets may never be delivered,
+  because transaction markers and aborted or compacted records also take offsets.
+- If the log ends before the range does, that is an error: a partial read would pass for a complete one.
+- If the log starts after the next offset to read, the records were deleted, and that is an error too.
 
-A consumer is kept for the next range, so that a batch makes no connection. Between ranges it has no partition, so it
-fetches nothing; after any error it is closed.
+Consumers are pooled, so a batch opens no connection. An idle consumer has no assignment and fetches nothing. After any
+error the consumer is closed.
 """
 
 from __future__ import annotations
@@ -39,20 +40,20 @@ from statestore.kafka.connection import (
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
 
-# Larger blocks decode no faster, and their columns leave the processor's cache.
+# Larger blocks decode no faster, and their columns no longer fit the CPU cache.
 BLOCK_RECORDS = 10_000
 _BLOCK_BYTES = 16 * 1024 * 1024
-# The client waits its whole time for a full block, also where the range's last offsets hold no records.
+# Short, because the client waits this long for a full block even if the range's last offsets hold no records.
 _WAIT_S = 0.01
-# Consumers of this process that read nothing just now, by their configuration.
+# This process's idle consumers, by configuration.
 _idle: dict[str, list[Consumer]] = {}
 
 
 @dataclass(frozen=True)
 class Block:
-    """A run of committed records of one partition, as columns.
+    """Consecutive committed records of one partition, as columns.
 
-    `keys` and `values` are null where a record has none. Offsets grow, with holes where a log has them.
+    `keys` and `values` are null where a record has none. Offsets ascend, but may have gaps.
     """
 
     runs: Sequence[Records]
@@ -62,17 +63,16 @@ class Block:
 
     @property
     def partition(self) -> int:
-        """The partition of all of them."""
         return self.runs[0].partition
 
     @property
     def next_offset(self) -> int:
-        """The offset after the last of them."""
+        """The offset after the last record."""
         return int(self.runs[-1].offsets[-1]) + 1
 
     @property
     def headers(self) -> Iterator[Headers]:
-        """Of those that have any, in their order."""
+        """The headers of the records that have any, in record order."""
         return chain.from_iterable(run.headers for run in self.runs)
 
     @property
@@ -86,22 +86,19 @@ class Block:
 
     @cached_property
     def keys(self) -> pa.BinaryArray:
-        """The keys."""
         return self._column(lambda run: run.keys)
 
     @cached_property
     def values(self) -> pa.BinaryArray:
-        """The values."""
         return self._column(lambda run: run.values)
 
     @cached_property
     def offsets(self) -> pa.Int64Array:
-        """The offsets."""
         return self._column(lambda run: pa.array(run.offsets))
 
     @cached_property
     def times(self) -> pa.Int64Array:
-        """Each record's time in ms since the epoch, of its creation or its arrival as the topic has it."""
+        """Each record's timestamp in ms: CreateTime or LogAppendTime, as the topic is configured."""
         return self._column(lambda run: pa.array(run.times_ms))
 
     def _column(self, of: Callable[[Records], pa.Array]) -> pa.Array:
@@ -110,35 +107,35 @@ class Block:
 
 
 class BlockReader:
-    """Reads ranges with a consumer of this process, one range at a time. Belongs to no group and commits nothing."""
+    """Reads offset ranges with this process's pooled consumers. Joins no group and commits no offsets."""
 
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
 
     def read(self, topic: str, partition: int, *, start: int, end: int) -> Iterator[Block]:
-        """The committed records from `start`, included, to `end`, not included. Nobody looks at their headers.
+        """Yield the committed records from `start` (inclusive) to `end` (exclusive), without their headers.
 
-        Raises `OffsetsGone` where the log begins behind the next of them, and `Unavailable` when the log ends before
-        `end` or Kafka stays silent for the time limit.
+        Raises `OffsetsGone` if some of them were deleted, and `Unavailable` if the log ends before `end` or Kafka sends
+        nothing within the request timeout.
         """
         if start >= end:
             return
-        kept = _idle.setdefault(json.dumps(asdict(self._config), sort_keys=True), [])
+        pool = _idle.setdefault(json.dumps(asdict(self._config), sort_keys=True), [])
         try:
-            consumer = kept.pop()
+            consumer = pool.pop()
         except IndexError:
-            # What is fetched past a range's end is thrown away, parsed in vain: so a fetch, in compressed bytes, and what
-            # is held are no more than keep the reader busy.
+            # Records prefetched past the range's end are parsed and then discarded. So the fetch size, in compressed
+            # bytes, and the queue are only as large as needed to keep the reader busy.
             consumer = self._consumer({"queued.min.messages": 30_000, "fetch.message.max.bytes": 512 * 1024})
-        with ExitStack() as lost:
-            lost.callback(consumer.close)
+        with ExitStack() as on_error:
+            on_error.callback(consumer.close)
             yield from _Range(consumer, self._config, topic, partition, start, end).blocks()
             consumer.unassign()
-            lost.pop_all()
-        kept.append(consumer)
+            on_error.pop_all()
+        pool.append(consumer)
 
     def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
-        """`read` of a range that may be long, by a consumer of its own; with `headers` if asked for."""
+        """Like `read`, for a long range: uses a dedicated consumer with larger fetches, and can return `headers`."""
         if start >= end:
             return
         consumer = self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)
@@ -158,7 +155,7 @@ class BlockReader:
             "allow.auto.create.topics": False,
             "queued.max.messages.kbytes": 32 * 1024,
             "fetch.wait.max.ms": END_WAIT_MS,
-            # With a full queue the client pauses for a second by default, in which the reader empties it.
+            # By default the client pauses for a second when its queue is full, and the reader would empty it sooner.
             "fetch.queue.backoff.ms": 5,
             "reconnect.backoff.max.ms": 1_000,
             **fetching,
@@ -167,7 +164,7 @@ class BlockReader:
 
 
 class _Range:
-    """One range on its way."""
+    """The state of reading one offset range."""
 
     def __init__(
         self, consumer: Consumer, config: KafkaConfig, topic: str, partition: int, start: int, end: int
@@ -203,21 +200,24 @@ class _Range:
         self._consumer.assign(self._topic, self._partition, self._next)
 
     def _consumed(self, most: int) -> Iterator[Records]:
-        """The range's records of one call. Goes on from behind them, and notes the range's end."""
+        """Poll once and yield the records within the range. Advances the position, and detects the range's end."""
         for found in self._consumer.consume(most, _WAIT_S):
             if self._ended:
                 return
             if isinstance(found, Event):
-                self._heed(found)
+                self._handle_event(found)
                 continue
-            self._require_mine(found, int(found.offsets[0]))
+            self._require_expected(found, int(found.offsets[0]))
             self._advance(int(found.offsets[-1]) + 1)
             records = found.until(self._end)
             if len(records):
                 yield records
 
-    def _require_mine(self, found: Records | Event, offset: int) -> None:
-        """The client forgets what it had fetched for the range before. If it did not, a hole would look right."""
+    def _require_expected(self, found: Records | Event, offset: int) -> None:
+        """Check that the client has discarded what it prefetched for the previous range.
+
+        A stale message would otherwise advance the position, and the skipped records would look like a gap in the log.
+        """
         where = (found.topic, found.partition)
         if where != (self._topic, self._partition) or offset < self._next:
             raise InvariantBroken(
@@ -231,16 +231,16 @@ class _Range:
         self._next = to
         self._ended = to >= self._end
 
-    def _heed(self, event: Event) -> None:
-        """Note the log's end, or raise what will not pass. A broken connection may: the deadline bounds it."""
+    def _handle_event(self, event: Event) -> None:
+        """Handle a partition EOF or an error. Transient errors, such as a lost connection, are left to the deadline."""
         if event.code == PARTITION_END:
-            self._require_mine(event, event.offset)
+            self._require_expected(event, event.offset)
             self._ended = event.offset >= self._end
             if not self._ended:
-                self._require_there()
+                self._require_in_log()
         elif event.code == LOST_ITS_PLACE:
-            # The client gives its place up too when a broker comes back; only the log can tell.
-            self._require_there()
+            # The client also reports an offset reset after a broker restart, so check the log's real bounds.
+            self._require_in_log()
             self._assign()
         elif event.code in DAMAGED:
             if event.offset < self._end:
@@ -249,8 +249,8 @@ class _Range:
         elif event.code in DEFINITE:
             raise unavailable("read of a range", event.text, self._config, **self._where())
 
-    def _require_there(self) -> None:
-        """Raise unless the log has all offsets that are left of the range."""
+    def _require_in_log(self) -> None:
+        """Raise unless the log still covers the rest of the range."""
         first, last = LogBounds(self._config).begin_and_end(self._topic, self._partition)
         if self._next < first:
             raise OffsetsGone(

@@ -1,4 +1,4 @@
-"""What every client of the cluster has in common: settings, the first connection, which errors pass, questions asked again."""
+"""What all Kafka clients share: settings, the first connection, error classification and retries."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ DEFINITE = {
     ck.KafkaError._UNKNOWN_PARTITION,
     ck.KafkaError._AUTHENTICATION,
 }
-# A record batch that cannot be read. The client would go on behind it.
+# Errors for a corrupt or unreadable record batch. The client would skip the batch and continue.
 DAMAGED = {ck.KafkaError._BAD_MSG, ck.KafkaError._BAD_COMPRESSION, ck.KafkaError._NOT_IMPLEMENTED}
-_PASSING = {
+_TRANSIENT = {
     ck.KafkaError._TRANSPORT,
     ck.KafkaError._ALL_BROKERS_DOWN,
     ck.KafkaError._TIMED_OUT,
@@ -42,7 +42,7 @@ _PASSING = {
     ck.KafkaError.UNKNOWN_LEADER_EPOCH,
     ck.KafkaError.NOT_LEADER_FOR_PARTITION,
     ck.KafkaError.LEADER_NOT_AVAILABLE,
-    # A new leader says so until its high watermark has caught up.
+    # A new leader returns this until its high watermark has caught up.
     ck.KafkaError.OFFSET_NOT_AVAILABLE,
     ck.KafkaError.REPLICA_NOT_AVAILABLE,
     ck.KafkaError.KAFKA_STORAGE_ERROR,
@@ -56,11 +56,11 @@ _PASSING = {
 
 
 def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
-    """The settings of every client, and those given."""
+    """The settings for any client, plus `settings`, in whose names underscores stand for dots."""
     return {
         "bootstrap.servers": config.bootstrap_servers,
         "socket.keepalive.enable": True,
-        # Half of it is also how long the client waits before it connects to a second broker: with the default 50 ms.
+        # The client also waits half of this before it connects to a second broker, which is 50 ms by default.
         "reconnect.backoff.ms": 20,
         "log_level": 2,
         **config.client,
@@ -82,23 +82,23 @@ def damaged(error: str, topic: str | None, partition: int | None, offset: int) -
 
 
 def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]) -> Client:
-    """A client with these settings. Raises `InvalidConfig`, without their values, if it rejects one."""
+    """Create a client with `make`. A rejected setting raises `InvalidConfig`, with the settings' values masked."""
     try:
         return make(with_provider(settings))
     except ck.KafkaException as raised:
         reason = raised.args[0].str()
     except (TypeError, ValueError, AttributeError) as raised:
         reason = str(raised)
-    # Raised out here, so that the client's error and the value in it are not its context.
+    # Raised outside the `except` block, so that the client's error, which may quote a secret, is not chained.
     raise rejected_setting(reason, config.client)
 
 
 def connected(client: Connecting) -> Connecting:
-    """The client, once it is connected to a broker.
+    """Wait until the client has a lasting connection to a broker, and return the client.
 
-    The first answer of all ends the bootstrap connection. What else is being asked over it is lost, and asked again
-    after three seconds (offsets) or half a second (the coordinator of a transaction). So there are two questions: the
-    second waits for a connection that stays. Where no broker answers, whatever comes next says so.
+    The first metadata response closes the bootstrap connection. Other requests on it are lost, and are retried only
+    after three seconds (offsets) or half a second (transaction coordinator). So this requests metadata twice; the
+    second request waits for the permanent connection. If no broker answers, the caller's next request reports it.
     """
     for _ in range(2):
         with suppress(ck.KafkaException):
@@ -107,7 +107,7 @@ def connected(client: Connecting) -> Connecting:
 
 
 def unavailable(what: str, error: object, config: KafkaConfig, **fields: object) -> Unavailable:
-    """The error of a call that Kafka did not answer."""
+    """Build the error for a request that Kafka did not answer. Credentials in addresses are masked."""
     return Unavailable(
         f"kafka does not answer: {what}",
         error=_CREDENTIALS.sub("***@", str(error)),
@@ -118,27 +118,31 @@ def unavailable(what: str, error: object, config: KafkaConfig, **fields: object)
 
 
 def may_pass(error: BaseException) -> bool:
-    """Whether asking again can help: the broker is away, or not the leader just now."""
+    """Whether the error is transient, such as an unreachable broker or a change of leader."""
     if not isinstance(error, ck.KafkaException):
         return False
     cause: ck.KafkaError = error.args[0]
-    return cause.retriable() or cause.code() in _PASSING
+    return cause.retriable() or cause.code() in _TRANSIENT
 
 
 def ask(
     admin: AdminClient | ck.Consumer, config: KafkaConfig, what: str, question: Callable[[], Answer], **fields: object
 ) -> Answer:
-    """The answer of an admin request, asked again within the time limit; then `Unavailable`."""
+    """Run the request `question`, retrying transient errors until the request timeout. Failures raise `Unavailable`."""
     try:
-        answer: Answer = _asking(config.request_timeout_s)(_answer, admin, question)
+        answer: Answer = _retry_policy(config.request_timeout_s)(_answer, admin, question)
         return answer
     except ck.KafkaException as raised:
         raise unavailable(what, raised.args[0].str(), config, **fields) from raised.with_traceback(None)
 
 
 @cache
-def _asking(seconds: float) -> Retrying:
-    """One for every question: each is in a cycle, so with a question of its own in it a client would outlive its last use."""
+def _retry_policy(seconds: float) -> Retrying:
+    """A retry policy that all requests share.
+
+    A `Retrying` object is part of a reference cycle. One per request would keep the request's client alive until the
+    next garbage collection.
+    """
     return Retrying(
         retry=retry_if_exception(may_pass),
         stop=stop_after_delay(seconds),
@@ -152,19 +156,19 @@ def _answer(_: AdminClient | ck.Consumer, question: Callable[[], Answer]) -> Ans
     try:
         return question()
     except ck.KafkaException as raised:
-        # Its traceback holds the client, and is held by the futures that it goes through.
+        # Break a reference cycle: the futures hold the traceback, which holds the client.
         raised.__traceback__ = None
         raise
 
 
 def _refresh(admin: AdminClient | ck.Consumer) -> None:
-    """Fetch the metadata anew: the client repeats a request with the leader epoch it knows, which may be the error."""
+    """Refresh the metadata. The client would otherwise retry with its cached leader epoch, which may be the cause."""
     with suppress(ck.KafkaException):
         admin.list_topics(timeout=2)
 
 
 class Asking:
-    """What asks a cluster; it connects with its first question, or shares the connection of one that stands `beside`."""
+    """The base of classes that send admin requests. Connects lazily, or shares the admin client of `beside`."""
 
     def __init__(self, config: KafkaConfig, beside: Asking | None = None) -> None:
         self._config = config
@@ -179,9 +183,9 @@ class Asking:
 
     @property
     def config(self) -> KafkaConfig:
-        """How the cluster is reached."""
+        """The connection settings."""
         return self._config
 
     def connect(self) -> None:
-        """Be connected when the first question comes. Where no broker answers, that question says so."""
+        """Connect ahead of the first request. If no broker answers, that request reports it."""
         _ = self._admin

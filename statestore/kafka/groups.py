@@ -15,7 +15,7 @@ TopicPartition = tuple[str, int]
 
 
 class GroupOffsets:
-    """What a consumer group has committed, without being a member of it."""
+    """Reads and commits a consumer group's offsets without joining the group."""
 
     def __init__(self, config: KafkaConfig, group: str) -> None:
         self._config = config
@@ -24,20 +24,20 @@ class GroupOffsets:
     def committed(
         self, partitions: Iterable[TopicPartition], *, stable: bool = True
     ) -> dict[TopicPartition, tuple[int, str]]:
-        """Next-to-read offset and note of each partition that has one.
+        """The committed offset and its metadata string, for each partition that has one.
 
-        `stable` waits until no open transaction can change them (KIP-447); without it they are as last committed.
+        With `stable`, this waits for open transactions that commit offsets to end (KIP-447).
         """
         wanted = [ck.TopicPartition(topic, partition) for topic, partition in partitions]
         timeout = self._config.request_timeout_s
         found = self._with_consumer(
-            "committed", lambda consumer: _whole(consumer.committed(wanted, timeout=timeout)), stable=stable
+            "committed", lambda consumer: _checked(consumer.committed(wanted, timeout=timeout)), stable=stable
         )
         return {(one.topic, one.partition): (one.offset, one.metadata or "") for one in found if one.offset >= 0}
 
     def commit(self, positions: list[ck.TopicPartition]) -> None:
         """Commit outside of any transaction."""
-        self._with_consumer("commit", lambda consumer: _whole(consumer.commit(offsets=positions, asynchronous=False)))
+        self._with_consumer("commit", lambda consumer: _checked(consumer.commit(offsets=positions, asynchronous=False)))
 
     def _with_consumer(self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True) -> Answer:
         isolation = "read_committed" if stable else "read_uncommitted"
@@ -49,8 +49,8 @@ class GroupOffsets:
             consumer.close()
 
 
-def _whole(found: list[ck.TopicPartition]) -> list[ck.TopicPartition]:
-    """An answer of which every partition is right. An error of one would look like an offset that was never committed."""
+def _checked(found: list[ck.TopicPartition]) -> list[ck.TopicPartition]:
+    """Raise if any partition has an error, which would otherwise look like an offset that was never committed."""
     for one in found:
         if one.error is not None:
             raise ck.KafkaException(one.error)

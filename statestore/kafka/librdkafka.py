@@ -1,11 +1,11 @@
-"""librdkafka's messages as columns, and columns as its messages, without a Python object for any of them.
+"""Consumes and produces Kafka records as Arrow columns, without a Python object per record.
 
-The binding makes an object of each message, and each field of it is a call: a microsecond a record, several times what
-the client itself takes. Here the library that the binding has loaded is called by its public C interface, and its
-messages are copied into Arrow columns by compiled loops (`messages.py`):
+The confluent-kafka binding creates an object per message and needs a call per field. That costs a microsecond per
+record, several times what librdkafka itself takes. This module calls the public C API of the librdkafka that the
+binding has loaded, and the compiled loops in `messages.py` copy the data:
 
-    consume_batch ──► n pointers ──► runs of records of one partition, and events between them ──► given back
-    columns ──► a call for each record ──► the queue of a producer of the binding
+    consume_batch ──► n message pointers ──► runs of records of one partition, and events ──► messages freed
+    columns ──► one C call per record ──► the queue of a confluent-kafka producer
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from statestore.layouts.timestamped import header_time
 
 Integers = npt.NDArray[np.int64]
 
-# Symbols are looked for in what the binding was linked with, too. The first lets other threads run meanwhile, the second
-# does not, which costs more than the short functions themselves.
+# Symbol lookup includes the libraries that the binding is linked with. `_LIBRARY` releases the GIL during a call.
+# `_SHORT` does not, because for short functions that would cost more than the call.
 _LIBRARY = ctypes.CDLL(binding.__file__)
 _SHORT = ctypes.PyDLL(binding.__file__)
 _POINTER, _SIZE, _TEXT = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p
@@ -103,7 +103,7 @@ _header_get_all = _function(
 
 @dataclass(frozen=True)
 class Event:
-    """What a consumer says instead of a record: an error, or a partition's end. `offset` is -1001 where it has none."""
+    """A consumer error or partition EOF. `offset` is -1001 if the event has none."""
 
     code: int
     text: str
@@ -114,13 +114,13 @@ class Event:
 
 @dataclass(frozen=True)
 class Records:
-    """A run of records of one topic's partition, as columns.
+    """Consecutive records of one partition, as columns.
 
     keys, values: null where a record has none.
-    offsets, times_ms: one a record; a record without a time has -1. If headers are read, the timestamp header of a
-        changelog record takes precedence.
-    headers: of those records that have any, in their order; none if they were not asked for.
-    header_rows: the positions of those records.
+    offsets, times_ms: one per record, with -1 for a missing timestamp. If headers are read, the timestamp header of a
+    changelog record takes precedence.
+    headers: the headers of the records that have any, in record order. Empty unless they were requested.
+    header_rows: the row numbers of those records.
     """
 
     topic: str
@@ -137,12 +137,12 @@ class Records:
 
     @property
     def bytes(self) -> int:
-        """Of keys and values, bookkeeping included."""
+        """The size of the keys and values, including Arrow's offsets and validity bitmaps."""
         size: int = self.keys.nbytes + self.values.nbytes
         return size
 
     def until(self, end: int) -> Records:
-        """Those of offsets below `end`."""
+        """The records whose offsets are below `end`."""
         count = int(np.searchsorted(self.offsets, end))
         if count == len(self):
             return self
@@ -159,13 +159,16 @@ class Records:
 
 
 class Consumer:
-    """A consumer of one partition at a time, for one thread at a time, that commits nothing. Headers are read if asked for."""
+    """A librdkafka consumer that reads one partition at a time and commits no offsets. Not thread-safe.
+
+    Record headers are read only if `headers` is set.
+    """
 
     def __init__(self, settings: Mapping[str, object], *, headers: bool = False) -> None:
         self._headers = headers
         plain = oauth.with_provider(settings)
         provider = plain.pop(oauth.CALLBACK, None)
-        # The client calls it for as long as it lives.
+        # Keep a reference: librdkafka calls this callback for as long as the client lives.
         self._refresh = None if provider is None else _Refresh(partial(_refresh_token, provider))
         self._handle: int | None = _consumer(plain, self._refresh)
         _poll_set_consumer(self._handle)
@@ -173,7 +176,7 @@ class Consumer:
         self._pointers = np.zeros(0, np.int64)
 
     def assign(self, topic: str, partition: int, offset: int) -> None:
-        """Read this partition from here on; what was fetched before is forgotten."""
+        """Start reading this partition at `offset`, and discard anything that was prefetched."""
         partitions = _partitions_new(1)
         _partitions_add(partitions, topic.encode(), partition)
         _partitions_set_offset(partitions, topic.encode(), partition, offset)
@@ -185,11 +188,11 @@ class Consumer:
             )
 
     def unassign(self) -> None:
-        """Read nothing."""
+        """Stop fetching."""
         _assign(self._handle, None)
 
     def consume(self, most: int, timeout_s: float) -> list[Records | Event]:
-        """What comes within the time, in its order, up to so many records and events; it waits for all of them."""
+        """Wait until `most` records and events have arrived or the timeout expires, and return them in order."""
         if len(self._pointers) < most:
             self._pointers = np.zeros(most, np.int64)
         count = _consume_batch(self._queue, int(timeout_s * 1000), self._pointers.ctypes.data, most)
@@ -202,7 +205,7 @@ class Consumer:
             messages.give_back(found)
 
     def close(self) -> None:
-        """Release connections and memory. Does nothing the second time."""
+        """Release connections and memory. Idempotent."""
         handle, self._handle = self._handle, None
         if handle is not None:
             _queue_destroy(self._queue)
@@ -211,20 +214,19 @@ class Consumer:
 
 
 def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0) -> int:
-    """Queue records (columns key, value, time_ms) at a producer of the binding, in their order, copied.
+    """Copy records (columns key, value, time_ms) into a confluent-kafka producer's queue, in order.
 
-    partition: -1 for the one of the record's key.
-    skip: how many bytes of each value are left out, its first; none is shorter.
+    Returns how many were queued before the client rejected one. No timestamp may be 0, because the client would replace
+    it with the current time.
 
-    No time is 0, which the client takes for now: what is read again would have another time than what was meant.
-
-    Gives how many the client took before it refused one.
+    partition: -1 partitions by key.
+    skip: the number of leading bytes to drop from each value. No value may be shorter.
     """
     keys, values, times_ms = records.columns
     times = fixed(times_ms.to_numpy())
     if not times.all():
         raise InvariantBroken("record has the time 0", topic=topic)
-    # An object of the binding holds the client's own handle first.
+    # The first field of the binding's producer object is the `rd_kafka_t` handle.
     handle = ctypes.c_void_p.from_address(id(producer) + object.__basicsize__).value
     if handle is None:
         raise InvariantBroken("producer has no client", hint="use the pinned confluent-kafka")
@@ -240,7 +242,7 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
 def queue_but(
     producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0
 ) -> Iterator[Timed]:
-    """`queue` all records. Gives each one that the client refuses, before it queues those behind it."""
+    """`queue` all records, and yield each one that the client rejects before queueing those after it."""
     while len(records := records.slice(queue(producer, topic, records, partition, skip=skip))):
         key, value, time_ms = (column[0].as_py() for column in records.columns)
         yield key, None if value is None else value[skip:], time_ms
@@ -248,7 +250,7 @@ def queue_but(
 
 
 def _refresh_token(provider: oauth.Provider, handle: int, config: bytes | None, _opaque: int | None) -> None:
-    """Give the client a new token. It calls this from its background thread, and again 10 s after a failure."""
+    """Fetch a new OAuth token. librdkafka calls this from its background thread, and again 10 s after a failure."""
     error = ctypes.create_string_buffer(_ERROR_BYTES)
     try:
         token, expiry_s, *rest = provider(None if config is None else config.decode())
@@ -258,7 +260,7 @@ def _refresh_token(provider: oauth.Provider, handle: int, config: bytes | None, 
         if _set_token(handle, *about, error, _ERROR_BYTES):
             _set_token_failure(handle, b"the token function returned an invalid or expired token")
     except Exception as raised:
-        # Its text may hold a secret.
+        # Report only the type, because the error's text may hold a secret.
         _set_token_failure(handle, f"the token function raised {type(raised).__name__}".encode())
 
 
@@ -285,7 +287,7 @@ def _consumer(settings: Mapping[str, object], refresh: Any) -> int:
 
 
 def _runs(found: Integers, *, headers: bool) -> Iterator[Records | Event]:
-    """Runs of records of one partition, and the events between them."""
+    """Split the messages into runs of records of one partition, and the events between them."""
     end = 0
     while end < len(found):
         start = end
@@ -297,7 +299,7 @@ def _runs(found: Integers, *, headers: bool) -> Iterator[Records | Event]:
 
 
 class _Message:
-    """One message of the client, until it is given back."""
+    """A view of one `rd_kafka_message_t`, valid until the message is freed."""
 
     def __init__(self, address: int) -> None:
         self._address = address
@@ -306,7 +308,7 @@ class _Message:
 
     @property
     def code(self) -> int:
-        """Not 0 where it is an event."""
+        """The error code: 0 for a record, anything else for an event."""
         return _lower(self._words[messages.ERR])
 
     @property
@@ -320,12 +322,12 @@ class _Message:
 
     def event(self) -> Event:
         text = _message_errstr(self._address)
-        said = text.decode(errors="replace") if text else ""
-        return Event(self.code, said, self.topic, self.partition, int(self._words[messages.OFFSET]))
+        description = text.decode(errors="replace") if text else ""
+        return Event(self.code, description, self.topic, self.partition, int(self._words[messages.OFFSET]))
 
 
 def _lower(word: np.int64) -> int:
-    """The number in the lower half of a word."""
+    """The signed 32-bit integer in the lower half of a 64-bit word."""
     return ctypes.c_int32(int(word) & 0xFFFFFFFF).value
 
 
@@ -349,7 +351,7 @@ def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int,
 
 @dataclass(frozen=True)
 class _Field:
-    """Room for one field of each record: its bytes, where each ends behind the 0 at which the first begins, its nulls."""
+    """The buffers for one binary column: its data, Arrow offsets (`ends`, starting with 0) and null flags."""
 
     data: pa.Buffer
     ends: npt.NDArray[np.int32]
@@ -368,7 +370,7 @@ class _Field:
 
 
 def _headers(messages: Sequence[int]) -> dict[int, Headers]:
-    """Of the messages that have any, by row."""
+    """The headers of the messages that have any, by row number."""
     held = ctypes.c_void_p()
     errors = map(_message_headers, messages, repeat(ctypes.byref(held)))
     return {row: _pairs(held) for row, error in enumerate(errors) if not error}

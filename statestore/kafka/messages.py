@@ -1,12 +1,11 @@
-"""The client's messages read where they lie, and columns queued as messages: the loops of `librdkafka.py`, compiled.
+"""The Numba loops of `librdkafka.py`, which read librdkafka's messages in place and queue columns as messages.
 
-    n pointers ──► runs of one partition ──► bytes of keys, of values, ends of each, offsets, times
-                                        └──► given back
+    n message pointers ──► runs of one partition ──► key and value bytes with their offsets, Kafka offsets, timestamps
+                                                └──► messages freed
+    key and value bytes with their offsets, timestamps ──► one `rd_kafka_produceva` call per record
 
-    bytes of keys, of values, ends of each, times ──► a call of the client for each record
-
-Which words of a message's struct are what, and of an argument's, is the client's public ABI; a record's time its own
-function says.
+The struct layouts used here are part of librdkafka's public ABI. The timestamp is not in the message struct, and is
+read with `rd_kafka_message_timestamp`.
 """
 
 from __future__ import annotations
@@ -23,20 +22,21 @@ from statestore.columnar.jit import compiled, external, fixed, memcpy
 
 Integers = npt.NDArray[np.int64]
 
-# `rd_kafka_message_t` in words of eight bytes; an error's and a partition's number are the lower halves of theirs.
+# The fields of `rd_kafka_message_t`, as indexes of 8-byte words. ERR and PARTITION use only the lower half of theirs.
 ERR, TOPIC, PARTITION, PAYLOAD, LEN, KEY, KEY_LEN, OFFSET = range(8)
 _LOWER = 0xFFFFFFFF
 _WORD = 8
-# `rd_kafka_vu_t`, an argument of `rd_kafka_produceva`, in words: what it is, then what it holds.
+# The size in words of `rd_kafka_vu_t`, an argument of `rd_kafka_produceva`: a type tag followed by the value.
 _ARGUMENT = 9
 _TOPIC_HANDLE, _TO_PARTITION, _VALUE, _KEY, _FLAGS, _TIMESTAMP = 2, 3, 4, 5, 7, 8
 _COPIED = 2
 
 
-class _Everything:
-    """This process's memory as words: word n is at address 8 (n + 1), since numpy takes 0 for no address.
+class _AddressSpace:
+    """The process's address space as an array of words. Word n is at address 8 (n + 1), because numpy rejects address
+    0.
 
-    What is not mapped must not be looked at.
+    Reading an unmapped address crashes the process.
     """
 
     __array_interface__: ClassVar[dict[str, object]] = {
@@ -47,11 +47,11 @@ class _Everything:
     }
 
 
-MEMORY: Integers = np.asarray(_Everything())
+MEMORY: Integers = np.asarray(_AddressSpace())
 
 
 def _client(name: str, result: Any, *arguments: Any) -> Any:
-    """A function of the library that the binding has loaded."""
+    """Declare a librdkafka function for use in compiled code."""
     return external(binding.__file__, f"rd_kafka_{name}", result, *arguments)
 
 
@@ -63,9 +63,9 @@ _error_destroy = _client("error_destroy", types.void, types.intp)
 
 @compiled
 def run(memory: Integers, messages: Integers, start: int) -> tuple[int, int, int]:
-    """Where the run that begins at `start` ends, and the bytes of its keys and of its values.
+    """The end index of the run that begins at `start`, and the total sizes of its keys and of its values.
 
-    A run is of records of one partition, or a single event.
+    A run is consecutive records of one partition, or a single event.
     """
     first = messages[start] // _WORD - 1
     if memory[first + ERR] & _LOWER:
@@ -94,9 +94,9 @@ def copy(
     offsets: Integers,
     times_ms: Integers,
 ) -> None:
-    """Copy a run's records: the bytes of keys and values one after the other, the rest into these arrays.
+    """Copy a run's keys, values, offsets and timestamps into the given buffers.
 
-    Ends have one entry more than there are records: the first is 0.
+    The `ends` of `keys` and `values` are Arrow offsets: one more than there are records, starting with 0.
     """
     (key_bytes, key_ends, key_nulls), (value_bytes, value_ends, value_nulls) = keys, values
     key_end = value_end = 0
@@ -116,7 +116,7 @@ def copy(
 
 @compiled
 def give_back(messages: Integers) -> None:
-    """Give the messages back to the client: what they point to is gone."""
+    """Free the messages. Their pointers are invalid afterwards."""
     for message in messages:
         _message_destroy(message)
 
@@ -131,10 +131,11 @@ def queue(
     skip: int,
     times_ms: Integers,
 ) -> int:
-    """Queue records at a producer; gives how many it took before it refused one.
+    """Queue records in a producer, and return how many were queued before it rejected one.
 
-    partition: -1 for the one of the record's key. Ends are as in `copy`, but for the first, which may be any.
-    skip: so many bytes of each value are left out, its first; none is shorter.
+    partition: -1 partitions by key.
+    keys, values: as in `copy`, except that the first Arrow offset need not be 0.
+    skip: the number of leading bytes to drop from each value. No value may be shorter.
     """
     (key_bytes, key_ends, key_nulls), (value_bytes, value_ends, value_nulls) = keys, values
     arguments = np.zeros((6, _ARGUMENT), np.int64)
@@ -154,7 +155,7 @@ def queue(
 
 
 def ready() -> None:
-    """Have the machine code of all loops, an eighth of a second before anybody waits for it."""
+    """Compile the Numba functions, or load them from the cache in about 0.1 s, ahead of their first use."""
     nobody, none = np.zeros(OFFSET + 1, np.int64), np.zeros(0, np.int64)
     no_ends, no_nulls = np.zeros(1, np.int32), np.zeros(0, np.bool_)
     written, read = (0, no_ends, no_nulls), (0, fixed(no_ends), fixed(no_nulls))

@@ -17,7 +17,8 @@ CALLBACK = "oauth_cb"
 CONFIG = "sasl.oauthbearer.config"
 _METHOD, _TYPE = "sasl.oauthbearer.method", "sasl.oauthbearer.metadata.authentication.type"
 _EXTENSIONS = "sasl.oauthbearer.extensions"
-# Takes the value of `CONFIG`. Gives the token, its expiry in seconds since the epoch, and optionally principal and extensions.
+# Is called with the value of `CONFIG`. Returns the token, its expiry in seconds since the epoch, and optionally the
+# principal and extensions.
 Provider = Callable[[str | None], tuple[Any, ...]]
 
 

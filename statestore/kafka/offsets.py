@@ -1,4 +1,4 @@
-"""Where logs begin and end, as their leaders say."""
+"""Queries partition leaders for start and end offsets."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError
 from statestore.kafka.connection import Asking, ask
 
-# A reader learns that a log has ended when the broker has waited so long for more: behind the marker of a transaction
-# there is no record that would tell.
+# The readers' `fetch.wait.max.ms`. If a log ends with a transaction marker, a reader sees the end only when a fetch
+# returns empty, so this delay is added to the read.
 END_WAIT_MS = 2
 
 
 class OffsetsGone(RollforwardError):
-    """The offset asked for lies outside of the log."""
+    """The requested offset is no longer in the log."""
 
 
 class LogBounds(Asking):
-    """Asks where partitions begin and end."""
+    """Looks up the start and end offsets of partitions."""
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
-        """First offset present and the offset after the last, open transactions included."""
+        """The partition's log start offset and end offset, including open transactions."""
         return self.begins_and_ends(topic, [partition])[partition]
 
     def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
@@ -45,9 +45,9 @@ def list_offsets(
     committed: bool = False,
     none: int | None = None,
 ) -> dict[tuple[str, int], int]:
-    """Offsets as `read_uncommitted` sees them, or `read_committed`, keyed by topic and partition.
+    """Run a ListOffsets request, with `read_committed` if `committed`. The result is keyed by (topic, partition).
 
-    `none` is a broker's answer that there is no such offset, where there may be such an answer.
+    `none` is the negative value, if any, that is accepted as the answer "there is no such offset".
     """
     return list_all_offsets(admin, config, [wanted], committed=committed, none=none)[0]
 
@@ -60,7 +60,7 @@ def list_all_offsets(
     committed: bool = False,
     none: int | None = None,
 ) -> list[dict[tuple[str, int], int]]:
-    """`list_offsets` of each, asked at the same time: one request has one offset of a partition."""
+    """Run several `list_offsets` requests concurrently. One request can ask for only one offset per partition."""
     isolation = ck.IsolationLevel.READ_COMMITTED if committed else ck.IsolationLevel.READ_UNCOMMITTED
 
     def question() -> list[dict[tuple[str, int], int]]:
@@ -78,11 +78,12 @@ def list_all_offsets(
 
 
 def require_led(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck.TopicPartition]) -> None:
-    """Return when the client knows a leader of each of these partitions; else raise an error of Kafka's that may pass.
+    """Make sure that the client has cached a leader for each partition. Raises a `KafkaException` if one has none.
 
-    Where it does not, librdkafka asks for the leader in two threads, and either may free the question while the other
-    still writes to it: a segmentation fault, once in some ten thousand questions about offsets (`query_leaders_async`
-    in rdkafka_partition.c, 2.16). An answer to a question for metadata is in the client's cache before it is given.
+    This avoids a crash in librdkafka 2.16 (`query_leaders_async` in rdkafka_partition.c). Without a cached leader it
+    looks one up in two threads, and either may free the request while the other still writes to it. That causes a
+    segmentation fault about once in tens of thousands of offset requests. A metadata response is cached before it is
+    returned.
     """
     numbers: dict[str, list[int]] = {}
     for where in partitions:
@@ -97,7 +98,7 @@ def require_led(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck
 
 
 def _offset(future: Future[Any]) -> int:
-    """The offset of a partition that has a leader. A broker that has just started may not know it yet."""
+    """The offset from a response. "Unknown partition" is made retriable: a broker may just have started."""
     error = future.exception()
     if isinstance(error, ck.KafkaException) and error.args[0].code() == ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
         raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, error.args[0].str()))
@@ -106,10 +107,10 @@ def _offset(future: Future[Any]) -> int:
 
 
 def _real(offset: int, none: int | None) -> int:
-    """An offset, or `none`, that a broker has said.
+    """Return the offset, or raise a retriable error if it is negative and not `none`.
 
-    When its time is over before the broker has answered, the client may give -1001 (no offset) as a result without an
-    error. Taken for a log's end it would make a full log an empty one.
+    On a timeout the client may return -1001 (no offset) without an error. Used as an end offset, that would make the
+    log look empty.
     """
     if offset < 0 and offset != none:
         raise ck.KafkaException(ck.KafkaError(ck.KafkaError._TIMED_OUT, f"no broker returned the offset: {offset}"))

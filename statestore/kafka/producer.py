@@ -1,4 +1,4 @@
-"""Producers of transactions, and what ends one: aborted, fenced, of no more use."""
+"""The transactional producer, and the errors for an aborted transaction and a fenced or failed producer."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 Headers = list[tuple[str, bytes]]
-# It takes some ms; a new producer is ready in less than a second.
+# The timeout of `send_offsets`. It normally takes milliseconds, and replacing a stuck producer takes under a second.
 _SEND_OFFSETS_S = 10.0
-# For `close`: it takes some ms, and who interrupts a transaction does not want to wait for a Kafka that is away.
+# How long `close` should wait for an abort. It normally takes milliseconds, and must not hang if Kafka is down.
 ABORT_S = 5.0
 
 
 _FENCED = {ck.KafkaError._FENCED, ck.KafkaError.INVALID_PRODUCER_EPOCH}
-# The group has given the partitions to somebody else, or is about to.
+# The consumer group has reassigned the partitions, or is about to.
 _NOT_A_MEMBER = {
     ck.KafkaError.ILLEGAL_GENERATION,
     ck.KafkaError.UNKNOWN_MEMBER_ID,
@@ -36,10 +36,10 @@ _NOT_A_MEMBER = {
     ck.KafkaError.REBALANCE_IN_PROGRESS,
 }
 
-# The client's own limit is a megabyte, less than brokers take: how large a record may be is the topic's to say.
+# The client's default limit of 1 MB is lower than the brokers'. Leave the limit to the topic.
 _MESSAGE_BYTES = 1_000_000_000
-# What a transaction does by itself: a record that is refused is an error of all, and not told to nobody; none is given up.
-_NOTHING_LEFT_OUT = {"enable.idempotence": True, "enable.gapless.guarantee": True, "message.timeout.ms": 0}
+# Without transactions, these settings make any rejected record a fatal error, and stop records from timing out.
+_GAPLESS_SETTINGS = {"enable.idempotence": True, "enable.gapless.guarantee": True, "message.timeout.ms": 0}
 _HINTS = {
     ck.KafkaError.INVALID_TIMESTAMP: "a record's timestamp is too far from the broker's clock: set message.timestamp.after.max.ms (or before.max.ms) of its topic to 9223372036854775807, or correct the timestamp column",
     ck.KafkaError.MSG_SIZE_TOO_LARGE: "set a larger max.message.bytes of the topic, or a smaller batch.size under [kafka], and start again",
@@ -47,44 +47,47 @@ _HINTS = {
 
 
 def message_bytes(config: KafkaConfig) -> int:
-    """How large a record may be for the client, whatever its topic takes; it has a limit where its settings say one."""
+    """The client's own limit on a record's size, `message.max.bytes`. The topic's limit may be lower."""
     with suppress(ValueError, TypeError):
         return int(config.client.get("message.max.bytes", _MESSAGE_BYTES))
     raise rejected_setting("message.max.bytes must be an integer", config.client)
 
 
 def sent_time_ms(time_ms: int) -> int:
-    """A record's time as it is sent: 1 ms in place of 0, which the client takes for the time of now."""
+    """The timestamp to send. 0 becomes 1, because the client would replace 0 with the current time."""
     return time_ms or 1
 
 
 class TransactionAborted(RollforwardError):
-    """The transaction was aborted and the producer can begin another: do the work again."""
+    """The transaction was aborted. The producer is still usable, and the work must be repeated."""
 
 
 class ProducerFatal(RollforwardError):
-    """The producer is of no more use (fenced, timed out, id expired). The newest `driver started` tells what to do."""
+    """The producer is unusable: it was fenced, timed out or its id expired.
+
+    The latest "driver started" record tells whether the caller still owns the id and may create a new one.
+    """
 
 
 class ProducerFenced(ProducerFatal):
-    """A newer producer has the transactional id, or the broker has timed the transaction out: it cannot be told."""
+    """A newer producer has the transactional id, or the transaction timed out. The client cannot tell which."""
 
 
 class TransactionalProducer:
-    """One `transactional.id`. `init` fences every older producer of the same id and aborts its open transaction.
+    """A producer with one `transactional.id`. `init` fences older producers and aborts their open transaction.
 
-    With `transactions` off it only queues and delivers, without fencing and without atomicity. A record that Kafka refuses
-    ends it: `flush` raises `ProducerFatal`.
+    With `transactions` off, there is no fencing and no atomicity, and a record that Kafka rejects makes `flush` raise
+    `ProducerFatal`.
     """
 
     def __init__(self, config: KafkaConfig, transactional_id: str, *, transactions: bool = True) -> None:
         self.transactional_id = transactional_id
         self._transactions = transactions
         self._config = config
-        # The client calls back into what does not lead to it: in a cycle it would outlive its last use, with its threads.
+        # The error callback must not reference `self`: the cycle would keep the client and its threads alive.
         self._errors: deque[ck.KafkaError] = deque(maxlen=1)
         self._fatal: ck.KafkaError | None = None
-        # Topic and partition, or -1, of records that were queued since the last flush.
+        # The (topic, partition) of the records queued since the last flush. The partition may be -1.
         self._sent_to: set[tuple[str, int]] = set()
         self._begun = False
         self._members: dict[str, object] = {}
@@ -93,7 +96,7 @@ class TransactionalProducer:
             config,
             {
                 "message.max.bytes": _MESSAGE_BYTES,
-                # Above what a topic takes (`max.message.bytes`) a whole batch of small records would be refused.
+                # A batch larger than the topic's `max.message.bytes` would be rejected, even if its records are small.
                 "batch.size": 512 * 1024,
                 **client_settings(config),
                 **(
@@ -102,7 +105,7 @@ class TransactionalProducer:
                         "transaction.timeout.ms": config.transaction_timeout_ms,
                     }
                     if transactions
-                    else _NOTHING_LEFT_OUT
+                    else _GAPLESS_SETTINGS
                 ),
                 "acks": "all",
                 "partitioner": "murmur2_random",
@@ -119,13 +122,13 @@ class TransactionalProducer:
 
     @property
     def _producer(self) -> ck.Producer:
-        """The client. Raises `ProducerFatal` behind `close`, as of any producer that is of no more use."""
+        """The underlying client. Raises `ProducerFatal` after `close`."""
         if self._client is None:
             raise ProducerFatal("producer is closed", transactional_id=self.transactional_id)
         return self._client
 
-    def _bounded(self, what: str, call: Callable[[float], object], limit_s: float | None = None) -> None:
-        """Run `call(timeout_s)` until it succeeds, retrying what the client calls retriable within the time limit."""
+    def _call(self, what: str, call: Callable[[float], object], limit_s: float | None = None) -> None:
+        """Run `call(timeout_s)`, retry retriable errors until the timeout, and translate all others."""
         deadline = time.monotonic() + (self._config.request_timeout_s if limit_s is None else limit_s)
         while True:
             try:
@@ -134,7 +137,7 @@ class TransactionalProducer:
             except (ck.KafkaException, SystemError) as raised:
                 error = _error_of(raised)
                 if error.fatal():
-                    # The client tells it once.
+                    # Remember it, because the client reports a fatal error only once.
                     self._fatal = error
                     kind = ProducerFenced if error.code() in _FENCED else ProducerFatal
                     raise kind(
@@ -156,15 +159,15 @@ class TransactionalProducer:
                 time.sleep(0.05)
 
     def init(self) -> None:
-        """Take the id over: returns when no older transaction of it is open any more."""
+        """Take over the transactional id. Returns once its earlier transactions are completed or aborted."""
         if self._transactions:
             connected(self._producer)
-            self._bounded("init_transactions", self._producer.init_transactions)
+            self._call("init_transactions", self._producer.init_transactions)
 
     def begin(self) -> None:
         """Begin a transaction."""
         if self._transactions:
-            self._bounded("begin_transaction", lambda _: self._producer.begin_transaction())
+            self._call("begin_transaction", lambda _: self._producer.begin_transaction())
             self._begun = True
 
     def produce(
@@ -178,9 +181,9 @@ class TransactionalProducer:
         headers: Headers | None = None,
         on_offset: Callable[[int], None] | None = None,
     ) -> None:
-        """Queue one record. `on_offset` is called from `flush` with the offset it got.
+        """Queue one record. `on_offset` is called from `flush` with the record's offset.
 
-        Its time is that of now where none is given or it is not known, which is below 0; see `sent_time_ms`.
+        If `timestamp_ms` is None or negative, the current time is used. See `sent_time_ms` for 0.
         """
         extra: dict[str, Any] = {}
         if partition >= 0:
@@ -205,24 +208,24 @@ class TransactionalProducer:
                 self._await_room()
             except ck.KafkaException as raised:
                 if self._transactions and raised.args[0].code() == ck.KafkaError._STATE:
-                    # It has failed of a record before this one. Its commit cannot succeed, and tells why.
+                    # An earlier record has failed the transaction. The commit cannot succeed, and raises the cause.
                     self.commit()
-                self._bounded("produce", _raising(raised))
+                self._call("produce", _raising(raised))
 
     def _await_room(self) -> None:
         try:
             self._producer.poll(0.5)
         except (ck.KafkaException, SystemError) as raised:
-            self._bounded("produce", _raising(raised))
+            self._call("produce", _raising(raised))
 
     def produce_many(self, topic: str, records: pa.RecordBatch, *, partition: int = -1, skip: int = 0) -> None:
         """Queue records of `columns.RECORDS` in their order, without the first `skip` bytes of each value."""
-        # Imports Numba, which those do not need who produce single records.
+        # Imported late because it loads Numba, which callers that produce single records do not need.
         from statestore.kafka import librdkafka
 
         self._sent_to.add((topic, partition))
         for key, value, time_ms in librdkafka.queue_but(self._producer, topic, records, partition, skip=skip):
-            # The binding's call tells why it was refused, or waits for room.
+            # The binding's `produce` waits for room in the queue, or raises the reason for the rejection.
             self.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms)
 
     def flush(self) -> None:
@@ -240,7 +243,11 @@ class TransactionalProducer:
         self._sent_to.clear()
 
     def _require_all_sent(self) -> None:
-        """Without transactions a record that Kafka refuses is a fatal error, but one that has no topic or partition is not."""
+        """Without transactions, raise `ProducerFatal` if a record was not delivered.
+
+        A rejected record is a fatal error of the client, but a missing topic or partition is not, so that is checked
+        here.
+        """
         if self._fatal is not None:
             raise ProducerFatal("a record was not delivered", error=self._fatal.str()) from ck.KafkaException(
                 self._fatal
@@ -256,20 +263,21 @@ class TransactionalProducer:
                 raise ProducerFatal("a record was not delivered", topic=topic, error=error)
 
     def _flush_some(self) -> int:
-        """Wait up to a second; gives how many records are still on their way."""
+        """Flush for up to a second, and return the number of records still in flight."""
         try:
             return self._producer.flush(1.0)
         except (ck.KafkaException, SystemError) as raised:
-            self._bounded("flush", _raising(raised))
+            self._call("flush", _raising(raised))
             return len(self._producer)
 
     def send_offsets(
         self, group: str, offsets: Mapping[TopicPartition, int], *, note: str = "", member: object = None
     ) -> None:
-        """Commit next-to-read offsets for a consumer group inside the transaction; without transactions, at once.
+        """Commit a consumer group's offsets in the transaction, or at once if transactions are off.
 
-        `note` is kept beside each offset, up to 4096 bytes. `member` is what `consumer_group_metadata()` of a member
-        of the group gives: the commit is then refused with `Fenced` once the group has rebalanced without it.
+        note: the offset commit metadata, up to 4096 bytes.
+        member: the `consumer_group_metadata()` of a group member. With it, the commit raises `Fenced` if the group has
+        rebalanced without that member.
         """
         positions = [
             ck.TopicPartition(topic, partition, at, metadata=note) for (topic, partition), at in offsets.items()
@@ -280,21 +288,21 @@ class TransactionalProducer:
             return
         metadata = member or self._member(group)
         producer = self._producer
-        self._bounded(
+        self._call(
             "send_offsets_to_transaction",
-            lambda timeout: self._in_time(
+            lambda timeout: self._call_with_timeout(
                 "send_offsets_to_transaction",
                 lambda: producer.send_offsets_to_transaction(positions, metadata, timeout),
                 min(timeout, _SEND_OFFSETS_S),
             ),
         )
 
-    def _in_time(self, what: str, call: Callable[[], object], timeout_s: float) -> None:
-        """Run a call that may hang in the client. Raises `ProducerFatal` then: this producer is of no more use.
+    def _call_with_timeout(self, what: str, call: Callable[[], object], timeout_s: float) -> None:
+        """Run a client call that may hang. If it does, raise `ProducerFatal`.
 
-        The client does not look at the time limit of this one call, and after the group's coordinator has been
-        restarted it may wait for ever for a connection to the old one (librdkafka issues 5456 and 5511). The thread
-        that hangs keeps the client alive until the call returns, if it does.
+        `send_offsets_to_transaction` ignores its timeout, and after the group coordinator restarts it may wait forever
+        for the old one (librdkafka issues 5456 and 5511). The stuck thread keeps the client alive until the call
+        returns.
         """
         try:
             within(timeout_s, what, call)
@@ -306,7 +314,7 @@ class TransactionalProducer:
             ) from error
 
     def _member(self, group: str) -> object:
-        """What names the group in a commit from outside of it."""
+        """Group metadata for committing offsets without being a member of the group."""
         if group not in self._members:
             consumer = new_client(ck.Consumer, self._config, client_settings(self._config, group_id=group))
             try:
@@ -316,9 +324,9 @@ class TransactionalProducer:
         return self._members[group]
 
     def commit(self) -> None:
-        """Commit. `Unavailable` leaves the outcome unknown: only a new producer of the same id can tell."""
+        """Commit. After `Unavailable` the outcome is unknown until a new producer with the same id is initialized."""
         if self._transactions:
-            self._bounded("commit_transaction", self._producer.commit_transaction)
+            self._call("commit_transaction", self._producer.commit_transaction)
             self._begun = False
         else:
             self.flush()
@@ -330,14 +338,14 @@ class TransactionalProducer:
     def _abort(self, limit_s: float | None) -> None:
         self._producer.purge()
         if self._transactions:
-            self._bounded("abort_transaction", self._producer.abort_transaction, limit_s)
+            self._call("abort_transaction", self._producer.abort_transaction, limit_s)
             self._begun = False
 
     def close(self, *, abort_within_s: float = 0.0) -> None:
-        """Forget the producer.
+        """Close the producer. Idempotent; afterwards other calls raise `ProducerFatal`.
 
-        An open transaction is aborted if Kafka does that in time. Else readers wait for it until the next owner's `init`,
-        or until it times out. Does nothing the second time; every other call raises `ProducerFatal` from now on.
+        An open transaction is aborted if that succeeds within `abort_within_s`. Otherwise it blocks `read_committed`
+        readers until the next owner's `init`, or until it times out.
         """
         if self._client is None:
             return
@@ -345,27 +353,30 @@ class TransactionalProducer:
             with suppress(RollforwardError):
                 self._abort(abort_within_s)
         self._producer.purge()
-        # What was queued is in reports now, which are freed as they are given out.
-        while self._gives_out():
+        # Purged records become delivery reports, which are freed only when they are polled.
+        while self._poll_events():
             pass
-        # With its last reference go its threads, connections and queue.
+        # Dropping the last reference stops the client's threads and frees its connections and queue.
         self._client = None
 
-    def _gives_out(self) -> bool:
-        """Take reports and errors of the client; False if there were none."""
+    def _poll_events(self) -> bool:
+        """Poll delivery reports and errors once. Returns False if there were none."""
         try:
             return self._producer.poll(0) > 0
         except (ck.KafkaException, SystemError):
-            # A fatal error is raised, and what comes behind it waits for the next call.
+            # A fatal error interrupts the poll, so more events may be waiting.
             return True
 
 
 def _error_of(raised: ck.KafkaException | SystemError) -> ck.KafkaError:
-    """What the client says. It calls reports on behind a fatal error that it is about to raise, of which Python complains."""
-    said = raised if isinstance(raised, ck.KafkaException) else raised.__cause__
-    if not isinstance(said, ck.KafkaException):
+    """The `KafkaError` of an exception.
+
+    If the binding runs delivery callbacks while a fatal error is pending, Python wraps that error in a `SystemError`.
+    """
+    cause = raised if isinstance(raised, ck.KafkaException) else raised.__cause__
+    if not isinstance(cause, ck.KafkaException):
         raise raised
-    error: ck.KafkaError = said.args[0]
+    error: ck.KafkaError = cause.args[0]
     return error
 
 

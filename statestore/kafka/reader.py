@@ -1,8 +1,8 @@
-"""Logs read to their ends, record by record.
+"""Reads partitions to their end, as lists of records.
 
-The end offset is captured as `read_uncommitted` (an open transaction must not hide committed records behind it),
-records are read as `read_committed`, and reading stops on the partition-EOF event at or past the captured end, never by
-comparing with a message's offset: markers, aborted and compacted records take offsets too.
+The end offset is fetched with `read_uncommitted`, so that an open transaction cannot hide the committed records after
+it. Records are read with `read_committed`. The reader cannot rely on receiving the last offset, because transaction
+markers and aborted or compacted records also take offsets. So it also stops at a partition EOF at or past the end.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _ERROR = methodcaller("error")
 
 
 class _Ended(Enum):
-    """Why no more records of a chunk count: the end that was asked for, or the client has lost its place."""
+    """Why the rest of a chunk is ignored: the end offset was reached, or the client reported an offset reset."""
 
     AT_STOP = "at stop"
     ASTRAY = "astray"
@@ -60,7 +60,7 @@ class _Ended(Enum):
 
 @dataclass
 class _Span:
-    """What is left to read of a partition: from `next`, included, to `stop`, not included."""
+    """The offsets of a partition that are left to read: from `next` (inclusive) to `stop` (exclusive)."""
 
     next: int
     stop: int
@@ -73,9 +73,10 @@ def _assign(consumer: ck.Consumer, topic: str, spans: Mapping[int, _Span]) -> No
 def _by_partition(
     messages: list[ck.Message], spans: Mapping[int, _Span], *, alone: bool
 ) -> dict[int, list[ck.Message]]:
-    """Those of spans that are still read, in their order. An error that names no partition counts for each.
+    """Group messages by partition, keeping only those in `spans`. An error without a partition goes to all of them.
 
-    `alone` says that no other partition was ever assigned: one that has been read to its end goes on sending.
+    `alone` skips the grouping. It is valid only if no other partition was ever assigned, because a finished partition
+    keeps delivering messages.
     """
     if alone:
         return dict.fromkeys(spans, messages) if messages else {}
@@ -89,34 +90,34 @@ def _by_partition(
 
 
 class Reader(LogBounds):
-    """Reads logs from given offsets to their ends. Belongs to no group and commits nothing. For any number of threads."""
+    """Reads partitions from given offsets. Joins no group and commits no offsets. Thread-safe."""
 
     def __init__(self, config: KafkaConfig, beside: Asking | None = None) -> None:
         super().__init__(config, beside)
-        self._keeping = threading.Lock()
-        self._keepers = 0
-        # Those that read nothing just now, by isolation level.
+        self._pool_lock = threading.Lock()
+        self._pool_users = 0
+        # The idle consumers, each with its isolation level.
         self._idle: list[tuple[str, ck.Consumer]] = []
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """The consumer of one read is kept for the next until the end: a new one makes three connections."""
-        with self._keeping:
-            self._keepers += 1
+        """Reuse consumers between reads inside this block. A new consumer has to open three connections."""
+        with self._pool_lock:
+            self._pool_users += 1
         try:
             yield
         finally:
-            with self._keeping:
-                self._keepers -= 1
-                ended = [] if self._keepers else self._idle
-                self._idle = self._idle if self._keepers else []
+            with self._pool_lock:
+                self._pool_users -= 1
+                ended = [] if self._pool_users else self._idle
+                self._idle = self._idle if self._pool_users else []
             for _, consumer in ended:
                 consumer.close()
 
     @contextmanager
     def _consumer(self, isolation: str) -> Iterator[ck.Consumer]:
-        """One that has no partition. After an error, and where nobody keeps it, it is closed."""
-        with self._keeping:
+        """Borrow an unassigned consumer. It is closed afterwards, unless `kept` is active and there was no error."""
+        with self._pool_lock:
             found = next((kept for kept in self._idle if kept[0] == isolation), None)
             if found is not None:
                 self._idle.remove(found)
@@ -124,8 +125,8 @@ class Reader(LogBounds):
         with ExitStack() as closing:
             closing.callback(consumer.close)
             yield consumer
-            with self._keeping:
-                if self._keepers:
+            with self._pool_lock:
+                if self._pool_users:
                     consumer.unassign()
                     self._idle.append((isolation, consumer))
                     closing.pop_all()
@@ -150,10 +151,11 @@ class Reader(LogBounds):
         )
 
     def require_reach(self, committed: Mapping[tuple[str, int], int]) -> None:
-        """Raise `Unavailable` if a log (topic, partition) ends before what was committed of it: brokers have lost its end.
+        """Raise `Unavailable` if a partition ends before its `committed` offset, which means that Kafka has lost
+        records.
 
-        Ask before writing there. What is written lies where the lost records were, and stays if it is aborted: the log is
-        as long again, and nobody can see that it lacks something.
+        Call this before writing to the partition. New records, even aborted ones, would reuse the lost offsets and hide
+        the loss.
         """
         wanted = {ck.TopicPartition(*where): OffsetSpec.latest() for where, offset in committed.items() if offset > 0}
         ends = list_offsets(self._admin, self._config, wanted) if wanted else {}
@@ -170,7 +172,7 @@ class Reader(LogBounds):
                 )
 
     def stable_end(self, topic: str, partition: int) -> int:
-        """The offset where the first open transaction begins; the log's end if none is open."""
+        """The last stable offset: the start of the first open transaction, or else the end offset."""
         where = ck.TopicPartition(topic, partition)
         wanted = {where: OffsetSpec.latest()}
         return list_offsets(self._admin, self._config, wanted, committed=True)[(topic, partition)]
@@ -184,12 +186,12 @@ class Reader(LogBounds):
         end: int | None = None,
         uncommitted: bool = False,
     ) -> Generator[list[Record], None, None]:
-        """Chunks of the committed records from `start` up to `end` (exclusive), or to the log's end.
+        """Yield chunks of the committed records from `start` to `end` (exclusive), or to the end of the log.
 
-        With `uncommitted` those of aborted and of open transactions are among them.
+        With `uncommitted`, records of aborted and open transactions are included.
 
-        Raises `Unavailable` when Kafka stays silent for the time limit or the log ends before `end`, and
-        `TaskCorrupted`'s cause, `OffsetsGone`, when `start` lies before the log.
+        Raises `Unavailable` if Kafka sends nothing within the request timeout or the log ends before `end`, and
+        `OffsetsGone` if `start` is before the log start offset.
         """
         isolation = "read_uncommitted" if uncommitted else "read_committed"
         for messages in self._messages(topic, partition, start, end, isolation, _REPLAY_CHUNK):
@@ -198,7 +200,7 @@ class Reader(LogBounds):
     def newest(
         self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
     ) -> dict[int, dict[bytes, Record]]:
-        """The last record of each key in each partition, of the committed ones unless `uncommitted`."""
+        """The latest record of each key, by partition. Only committed records count, unless `uncommitted` is set."""
         found: dict[int, dict[bytes, Record]] = {partition: {} for partition in partitions}
         spans = {n: _Span(*span) for n, span in self.begins_and_ends(topic, partitions).items()}
         isolation = "read_uncommitted" if uncommitted else "read_committed"
@@ -208,7 +210,7 @@ class Reader(LogBounds):
         return found
 
     def _records(self, topic: str, messages: list[ck.Message]) -> list[Record]:
-        """Of one partition."""
+        """Convert one partition's messages to records."""
         try:
             return [_record(message, tuple(message.headers() or ())) for message in messages]
         except (SystemError, UnicodeDecodeError):
@@ -225,12 +227,12 @@ class Reader(LogBounds):
     def _messages(
         self, topic: str, partition: int, start: int, end: int | None, isolation: str, most: int
     ) -> Iterator[list[ck.Message]]:
-        """At most so many at a time, none of them an event or at the end or after it."""
+        """Yield the records before `end` in chunks of at most `most` messages, without events."""
         if end is not None and start >= end:
             return
         first, last = self.begin_and_end(topic, partition)
         if end is not None and last < end:
-            # To read what there is would pass for all of it.
+            # A partial read would pass for a complete one.
             raise Unavailable(
                 "the partition ends before the requested offset",
                 topic=topic,
@@ -250,7 +252,7 @@ class Reader(LogBounds):
         yield from self._consumed(topic, {partition: _Span(start, last if end is None else end)}, isolation, most)
 
     def _consumed(self, topic: str, spans: dict[int, _Span], isolation: str, most: int) -> Iterator[list[ck.Message]]:
-        """The messages of all spans, each chunk of one partition."""
+        """Yield the messages of all spans in chunks. Each chunk belongs to one partition."""
         spans = {partition: span for partition, span in spans.items() if span.next < span.stop}
         if not spans:
             return
@@ -259,16 +261,17 @@ class Reader(LogBounds):
             alone = len(spans) == 1
             deadline = time.monotonic() + self._config.request_timeout_s
             while spans:
-                # The client waits its whole time for a full chunk: so for one first, then a moment for those behind it.
+                # `consume` waits its whole timeout for a full chunk. So wait for one message, then briefly for the
+                # rest.
                 messages = consumer.consume(1, timeout=0.2)
                 messages += consumer.consume(most - 1, timeout=0.001) if messages else []
                 for partition, chunk in _by_partition(messages, spans, alone=alone).items():
                     span = spans[partition]
-                    taken, ended_by = self._taken(chunk, span.stop)
+                    taken, ended_by = self._records_before(chunk, span.stop)
                     if taken:
                         span.next = taken[-1].offset() + 1  # type: ignore[operator]
                         yield taken
-                        # Behind that: how long the caller takes is not Kafka's silence.
+                        # Reset after the yield, so that the caller's processing time does not count as a timeout.
                         deadline = time.monotonic() + self._config.request_timeout_s
                     if ended_by is _Ended.AT_STOP:
                         del spans[partition]
@@ -285,9 +288,9 @@ class Reader(LogBounds):
                         ends=[span.stop for _, span in sorted(spans.items())],
                     )
 
-    def _taken(self, messages: list[ck.Message], stop: int) -> tuple[list[ck.Message], _Ended | None]:
-        """The records among one partition's messages up to `stop`, and what ended them before the messages did."""
-        # An error is true, whatever it says; comparing one with None would raise.
+    def _records_before(self, messages: list[ck.Message], stop: int) -> tuple[list[ck.Message], _Ended | None]:
+        """The records before `stop` among one partition's messages, and why reading must stop or restart, if it must."""
+        # Test errors by truth value, because comparing a `KafkaError` with None raises.
         if not any(map(_ERROR, messages)) and (last := messages[-1].offset()) < stop:  # type: ignore[operator]
             return messages, _Ended.AT_STOP if last == stop - 1 else None
         taken: list[ck.Message] = []
@@ -312,11 +315,14 @@ class Reader(LogBounds):
                 raise unavailable(
                     "read", error.str(), self._config, topic=topic, partition=partition
                 ) from ck.KafkaException(error)
-            # Anything else, a broken connection above all, may pass: the deadline bounds it.
+            # Other errors, such as a lost connection, may be transient, and are left to the deadline.
         return taken, ended_by
 
     def _require_present(self, topic: str, partition: int, wanted: int) -> None:
-        """The client gives its place up too when a broker comes back; only the log can tell."""
+        """Raise `OffsetsGone` if the offset was deleted.
+
+        The client also reports an offset reset after a broker restart.
+        """
         first, _ = self.begin_and_end(topic, partition)
         if wanted < first:
             raise OffsetsGone(

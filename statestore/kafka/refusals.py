@@ -35,32 +35,34 @@ _CONFIG_HINTS = {
 _SETTING_NAME = re.compile(r"[a-z][a-z0-9._]{0,79}")
 _WORD = re.compile(r"""[^\s"'`,;:=()]+""")
 _HIDDEN = "***"
-# A shorter word of an error text is in some value by chance.
+# Shorter words are not matched as substrings, because they would occur in some value by chance.
 _FRAGMENT_MIN = 4
 
 
 def refusal(error: BaseException, **record: object) -> RollforwardError | None:
-    """The error to raise if Kafka will answer every retry in the same way; None if a retry can help.
+    """Translate a Kafka error that every retry would meet again. Returns None if a retry can help.
 
-    `record` describes the record that is most likely too large.
+    `record` holds error fields that describe the largest record, in case the error is about size.
     """
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, ck.KafkaException):
         cause = cause.__cause__
     if cause is None:
         return None
-    said: ck.KafkaError = cause.args[0]
-    code = said.code()
+    kafka_error: ck.KafkaError = cause.args[0]
+    code = kafka_error.code()
     if code == _E._GAPLESS_GUARANTEE:
         # A producer without transactions names the broker's error only in the text.
-        code = next((known for known in (*_RECORD_HINTS, *_CONFIG_HINTS) if _E(known).str() in said.str()), code)
+        code = next((known for known in (*_RECORD_HINTS, *_CONFIG_HINTS) if _E(known).str() in kafka_error.str()), code)
     if hint := _RECORD_HINTS.get(code):
         fields = record if hint == _TOO_LARGE else {}
-        return InvalidInput("kafka rejected a record; nothing was committed", error=said.str(), **fields, hint=hint)
+        return InvalidInput(
+            "kafka rejected a record; nothing was committed", error=kafka_error.str(), **fields, hint=hint
+        )
     if hint := _CONFIG_HINTS.get(code):
         topic = error.fields.get("topic") if isinstance(error, RollforwardError) else None
         return InvalidConfig(
-            "kafka rejected a request", error=said.str(), **({"topic": topic} if topic else {}), hint=hint
+            "kafka rejected a request", error=kafka_error.str(), **({"topic": topic} if topic else {}), hint=hint
         )
     return None
 

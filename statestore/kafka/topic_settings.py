@@ -37,14 +37,17 @@ def most_accepted(wanted: Mapping[str, str], accepts: Callable[[dict[str, str]],
 
 
 def _fallbacks(name: str, wanted: str) -> list[str]:
-    """A record size is refused for being too large, the others for being too small."""
+    """The values to try instead of `wanted`: smaller ones for the record size, larger ones for the other settings."""
     if not wanted.isdecimal():
         return []
     return [str(value) for value in OPTIONAL[name] if (value < int(wanted)) == (name == RECORD_BYTES)]
 
 
 def differences(wanted: Mapping[str, str], found: Mapping[str, str]) -> dict[str, str]:
-    """The wanted settings that a topic lacks, except for what `most_accepted` or the broker puts in their place."""
+    """The wanted settings that a topic lacks.
+
+    A fallback chosen by `most_accepted` or by the broker counts as a match.
+    """
     return {name: value for name, value in wanted.items() if not _is_met(name, value, found.get(name))}
 
 
