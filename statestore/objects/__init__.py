@@ -1,1 +1,1 @@
-"""Object storage: one interface, a local folder and S3 behind it."""
+"""Object storage: one interface, implemented for a local directory and for S3."""

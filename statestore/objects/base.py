@@ -1,11 +1,10 @@
-"""What snapshots ask of object storage.
+"""The object storage interface that snapshots use.
 
-Keys are relative paths of letters, digits, `.`, `_` and `-`. An object appears whole or not at all, and a new key is
-seen by the next `list`, `head` and `get` (S3 promises so since 2020, a file system anyway). Times are the storage's
-own clock, never this machine's.
+Keys are relative paths of letters, digits, `.`, `_` and `-`. Writes are atomic, and the next `list`, `head` and `get`
+see a new key, as S3 has guaranteed since 2020. Times come from the storage's clock, never this machine's.
 
-A conditional write whose answer was lost is in doubt, so `put_if_absent` reads back: the body must be the writer's
-alone (carry a random id), and an equal body found afterwards means that the write was ours.
+If the reply to a conditional write is lost, `put_if_absent` reads the object back, and takes an equal body as its own
+write. So each writer's body must be unique, for example by including a random id.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ _KEY = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*
 
 
 class ObjectMissing(RollforwardError):
-    """There is no object of this key."""
+    """No object has this key."""
 
 
 @dataclass(frozen=True)
 class ObjectInfo:
-    """One object: its size in bytes and when it was last written, in seconds since the epoch by the storage's clock."""
+    """An object's size and modification time, in seconds since the epoch by the storage's clock."""
 
     key: str
     bytes: int
@@ -38,7 +37,7 @@ class ObjectInfo:
 
 @dataclass(frozen=True)
 class UnfinishedUpload:
-    """An upload in parts that is under way, or whose uploader died; `begun_at_s` as `ObjectInfo.modified_at_s`."""
+    """A multipart upload that is in progress or abandoned. `begun_at_s` is by the storage's clock."""
 
     key: str
     id: str
@@ -46,16 +45,19 @@ class UnfinishedUpload:
 
 
 def require_key(key: str) -> str:
-    """The key, if it is one: no part begins with a dot, so none leaves its root or meets a temporary file."""
+    """Validate a key and return it.
+
+    No path component may start with a dot, so a key cannot escape the root or collide with a temporary file.
+    """
     if not _KEY.fullmatch(key):
         raise InvalidInput("invalid object key", key=key)
     return key
 
 
 class ObjectStore(ABC):
-    """A flat map from keys to bodies. Every method may be called from any thread.
+    """A flat map from keys to byte strings. Thread-safe.
 
-    Raises `Unavailable` when the storage does not answer within its attempts, `InvalidConfig` when it refuses us.
+    Methods raise `Unavailable` if the storage still fails after retries, and `InvalidConfig` if it denies access.
     """
 
     parallel: int = 4
@@ -63,7 +65,7 @@ class ObjectStore(ABC):
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where it is, for people; holds no secret."""
+        """The storage's location, for messages. Contains no secret."""
 
     @abstractmethod
     def put(self, key: str, body: bytes) -> None:
@@ -71,27 +73,27 @@ class ObjectStore(ABC):
 
     @abstractmethod
     def put_if_absent(self, key: str, body: bytes) -> bool:
-        """Write an object unless the key exists; True if the object is there with this very body."""
+        """Write an object unless the key exists. Returns True if the object now has exactly this body."""
 
     @abstractmethod
     def get(self, key: str) -> bytes:
-        """The body. Raises `ObjectMissing`."""
+        """The object's contents. Raises `ObjectMissing`."""
 
     @abstractmethod
     def head(self, key: str) -> ObjectInfo | None:
-        """What `list` would say of the object; None if there is none."""
+        """The object's size and modification time, or None if it does not exist."""
 
     @abstractmethod
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        """Objects whose key begins with `prefix`, in key order. A listing proposes: some servers list unfinished puts."""
+        """The objects whose keys start with `prefix`, in key order. Some servers also list incomplete uploads."""
 
     @abstractmethod
     def delete(self, keys: Iterable[str]) -> None:
-        """Delete objects; those that are missing are no error."""
+        """Delete objects. A missing one is not an error."""
 
     @abstractmethod
     def refresh(self, key: str) -> bool:
-        """Make an object as young as if it were put again, without sending it; False if there is none."""
+        """Update an object's modification time without uploading it again. Returns False if it does not exist."""
 
     @abstractmethod
     def upload(self, path: Path, key: str) -> None:
@@ -99,26 +101,29 @@ class ObjectStore(ABC):
 
     @abstractmethod
     def download(self, key: str, path: Path, size: int | None = None) -> None:
-        """Write an object of any size to a file, which is not synced. Raises `ObjectMissing`.
+        """Download an object of any size to a file, without syncing it. Raises `ObjectMissing`.
 
-        `size` is how many bytes it should have, where that is known: it only saves asking.
+        `size` is the expected size, if known. It only saves a request.
         """
 
     def unfinished(self, prefix: str) -> Iterator[UnfinishedUpload]:
-        """Uploads in parts to keys that begin with `prefix`; none where files do not go in parts.
+        """The incomplete multipart uploads under `prefix`; none if the storage does not use multipart uploads.
 
-        No listing of objects shows them, and their parts take space until they are aborted.
+        `list` does not show them, and their parts take up space until they are aborted.
         """
         return iter(())
 
     def abort(self, upload: UnfinishedUpload) -> None:  # noqa: B027  (a folder has none)
-        """Free the parts of an upload. One that has ended meanwhile is no error; one that is under way fails."""
+        """Abort a multipart upload.
+
+        It is no error if the upload has ended; if it is still running, its uploader fails.
+        """
 
     def close(self) -> None:  # noqa: B027  (a folder has none)
         """Release connections."""
 
     def upload_all(self, files: Sequence[tuple[Path, str]], on_file: Callable[[Path, str], None]) -> None:
-        """Upload files, `parallel` at a time; `on_file` is told of each that has arrived."""
+        """Upload files, `parallel` at a time, and call `on_file` after each."""
 
         def one(path: Path, key: str) -> None:
             self.upload(path, key)
@@ -127,7 +132,7 @@ class ObjectStore(ABC):
         self._all(files, one)
 
     def download_all(self, files: Sequence[tuple[Path, str, int]], on_file: Callable[[Path, str], None]) -> None:
-        """Download objects of known sizes to files, `parallel` at a time; `on_file` runs beside the other downloads."""
+        """Download (path, key, size) triples, `parallel` at a time. `on_file` is called after each, in its thread."""
 
         def one(path: Path, key: str, size: int) -> None:
             self.download(key, path, size)
@@ -136,7 +141,7 @@ class ObjectStore(ABC):
         self._all(files, one)
 
     def _all(self, files: Sequence[tuple[Any, ...]], one: Callable[..., None]) -> None:
-        """Run every transfer; on the first failure those not begun are dropped and it is raised."""
+        """Run all transfers in a thread pool. The first failure cancels those that have not started, and is raised."""
         with ThreadPoolExecutor(max_workers=self.parallel, thread_name_prefix="transfer") as workers:
             running = [workers.submit(one, *file) for file in files]
             done, _ = wait(running, return_when=FIRST_EXCEPTION)

@@ -1,9 +1,8 @@
-"""Objects as files below one folder.
+"""An object store in a local directory, with one file per object.
 
-A body is written to a temporary file in `<root>/.tmp`, synced, and then renamed (put) or linked (put_if_absent: a link
-fails where the name exists) to its place, so that a file under its own name is whole, whoever is killed when. What is
-left in `.tmp` for a day is swept. The folder survives a kill of any process, and, as files and their folders are
-synced, power loss.
+An object is written to a temporary file in `<root>/.tmp` and synced. `put` then renames it into place, and
+`put_if_absent` hard-links it, which fails if the name exists. So a crash never leaves a partial object. Directories are
+synced too, so objects survive a power loss. Temporary files older than a day are deleted.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _SWEEP_AFTER_S = 86_400.0
 
 
 class LocalObjects(ObjectStore):
-    """Objects below `root`, which the first write makes, for its user alone. Safe for many processes at once."""
+    """Stores objects under `root`, which the first write creates with mode 0700. Safe for concurrent processes."""
 
     def __init__(self, root: Path, *, parallel: int = 4, bandwidth_bytes_per_s: int = 0) -> None:
         self._root = root.absolute()
@@ -43,9 +42,9 @@ class LocalObjects(ObjectStore):
         return self._root / require_key(key)
 
     def _sweep(self) -> None:
-        """Remove what killed writers have left."""
+        """Delete old temporary files that crashed writers have left."""
         for left in self._temporary.glob("*"):
-            # A writer that lives may just have placed it.
+            # A running writer may just have renamed it.
             with suppress(FileNotFoundError):
                 if time.time() - left.stat().st_mtime > _SWEEP_AFTER_S:
                     left.unlink()
@@ -79,8 +78,8 @@ class LocalObjects(ObjectStore):
 
     @contextmanager
     def _new_file(self) -> Iterator[Path]:
-        """A name for a temporary file, which is gone afterwards."""
-        # One after the other: folders above the last have the mode that they would have anyway.
+        """Yield a path for a temporary file, and delete the file afterwards."""
+        # Create them one by one, because `mkdir` applies the mode only to the last directory.
         for folder in (self._root, self._temporary):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         path = self._temporary / uuid.uuid4().hex
@@ -130,16 +129,16 @@ class LocalObjects(ObjectStore):
         with self._errors("list", prefix):
             if not self._root.exists():
                 return
-            # What is no folder must not look like an empty one.
+            # Raise if the root is not a readable directory, instead of listing it as empty.
             next(self._root.iterdir(), None)
             keys = sorted(path.relative_to(self._root).as_posix() for path in self._files(folder))
         for key in keys:
-            # What was deleted since is not listed.
+            # Skip files that were deleted since the walk.
             if key.startswith(prefix) and (about := self.head(key)) is not None:
                 yield about
 
     def _files(self, folder: Path) -> Iterator[Path]:
-        """Everything below a folder but for temporary files. What may not be read must not look like what is empty."""
+        """All files under `folder` except temporary ones. An unreadable directory raises, instead of looking empty."""
         for name, _, files in os.walk(folder, onerror=_raise_unless_missing):
             for path in (Path(name, file) for file in files):
                 if path.is_file() and not path.is_relative_to(self._temporary):
@@ -180,7 +179,7 @@ class LocalObjects(ObjectStore):
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    """What was deleted since is not listed."""
+    """An `os.walk` error handler that ignores only directories deleted during the walk."""
     if not isinstance(error, FileNotFoundError):
         raise error
 
@@ -191,7 +190,7 @@ def _write(path: Path, body: bytes) -> None:
 
 
 def _sync(path: Path) -> None:
-    """Make a file's content, or a folder's names, outlive power loss."""
+    """Fsync a file or directory."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,4 @@
-"""From a URL to the object store behind it."""
+"""Opens the object store that a URL names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _S3 = "statestore.objects.s3"
 
 
 def modules_of(config: ObjectsConfig) -> tuple[str, ...]:
-    """What opening it imports, if that takes long."""
+    """The slow-to-import modules that opening this store needs, so that a process can load them in advance."""
     return (_S3,) if urlsplit(config.url).scheme == "s3" else ()
 
 
@@ -26,7 +26,7 @@ def open_objects(config: ObjectsConfig) -> ObjectStore:
             Path(unquote(url.path)), parallel=config.parallel, bandwidth_bytes_per_s=config.bandwidth_bytes_per_s
         )
     if url.scheme == "s3" and url.netloc:
-        # boto3 takes a third of a second and 20 MB to import: only who needs it pays.
+        # Imported late, because boto3 takes a third of a second and 20 MB.
         from statestore.objects.s3 import S3Objects
 
         return S3Objects(url.netloc, url.path, config)

@@ -1,9 +1,11 @@
-"""Objects in an S3 bucket, below a prefix.
+"""An object store in an S3 bucket, under a prefix.
 
-Credentials come from boto3's own chain, or from profile `default` of a file that is named. botocore repeats what may pass (connections, 5xx, throttling with back-off).
-Large files go in parts, in parallel, through one transfer manager, whose bandwidth limit therefore holds for all of
-them together. It does not see uploads of less than a quarter MiB, and small downloads go past it: small files wait for a
-limit of their own, at the same rate. `upload` knows no `If-None-Match`, so only small bodies are written conditionally.
+Credentials come from boto3's default chain, or from the profile `default` of a configured file. botocore retries
+transient errors: connection failures, 5xx responses and throttling.
+
+Large files are transferred in parallel parts by one transfer manager, whose bandwidth limit covers them all. That limit
+misses uploads under 256 KiB, and small downloads bypass the manager, so small files have a second limiter with the same
+rate. The manager does not support `If-None-Match`, so only small bodies can be written conditionally.
 """
 
 from __future__ import annotations
@@ -34,26 +36,26 @@ from statestore.objects.s3_client import new_client
 from statestore.objects.throttle import Throttle
 
 _MISSING = {"404", "NoSuchKey", "NotFound"}
-_TAKEN = {"PreconditionFailed", "412"}
-# Amazon answers so when two conditional writes of one key meet: asking again settles it.
+_ALREADY_EXISTS = {"PreconditionFailed", "412"}
+# Amazon returns these when two conditional writes of one key race. A retry resolves it.
 _CONFLICT = {"ConditionalRequestConflict", "409", "OperationAborted"}
 _REFUSED = {
     *("403", "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "NoSuchBucket", "InvalidBucketName"),
     *("AuthorizationHeaderMalformed", "ExpiredToken", "PermanentRedirect", "InvalidRequest", "InvalidArgument"),
 }
-# Answers to more requests than the bucket takes just now; one to HEAD has no body and so no other code.
+# Throttling errors. A response to HEAD has no body, so its only code is the HTTP status.
 _THROTTLED = {"SlowDown", "ServiceUnavailable", "503", "TooManyRequests", "RequestLimitExceeded", "Throttling"}
 _DELETE_MAX = 1000
 _SMALL = 64 * 1024
-# Uploads of less are not seen by the transfer manager's limit (s3transfer's `BandwidthLimitedStream`).
-_UNSEEN = 256 * 1024
+# The transfer manager's bandwidth limit ignores smaller uploads (s3transfer's `BandwidthLimitedStream`).
+_UNTHROTTLED_BYTES = 256 * 1024
 _CONFLICT_TRIES = 5
-# Answers of servers that lack multi-object deletion.
+# Errors from servers that do not support multi-object delete.
 _UNSUPPORTED = {"NotImplemented", "501", "MethodNotAllowed"}
 
 
-class _CutOff(OSError):
-    """The body of an answer ended early."""
+class _TruncatedBody(OSError):
+    """A response body was truncated."""
 
 
 def _code(error: ClientError) -> str:
@@ -84,7 +86,7 @@ class S3Objects(ObjectStore):
 
     @contextmanager
     def _errors(self, what: str, key: str = "") -> Iterator[None]:
-        """S3's errors become ours here and nowhere else."""
+        """Translate boto3's errors into `RollforwardError`s."""
         try:
             yield
         except ClientError as error:
@@ -146,31 +148,36 @@ class S3Objects(ObjectStore):
             except ClientError as error:
                 if _code(error) in _CONFLICT and attempt < _CONFLICT_TRIES:
                     time.sleep(0.1 * attempt)
-                elif _code(error) in _TAKEN:
-                    # The one who took it may be an attempt of our own whose answer was lost.
-                    return self._holds(key, body)
+                elif _code(error) in _ALREADY_EXISTS:
+                    # The existing object may be from our own earlier attempt, whose reply was lost.
+                    return self._has_body(key, body)
                 else:
-                    return self._settle(key, body, self._client_error("put_if_absent", key, error))
+                    return self._resolve_put(key, body, self._client_error("put_if_absent", key, error))
             except (BotoCoreError, OSError) as error:
-                return self._settle(key, body, self._unavailable("put_if_absent", key, error))
+                return self._resolve_put(key, body, self._unavailable("put_if_absent", key, error))
         raise AssertionError("the last attempt answers or raises")
 
-    def _holds(self, key: str, body: bytes) -> bool:
+    def _has_body(self, key: str, body: bytes) -> bool:
         try:
             return self.get(key) == body
         except ObjectMissing:
-            # Deleted in between: it was somebody's, and it is not ours now.
+            # The object does not exist now, so our write is not in effect.
             return False
 
-    def _settle(self, key: str, body: bytes, doubt: RollforwardError) -> bool:
-        """After an error the object may be there all the same: what is read back decides; without an answer, the error."""
-        if isinstance(doubt, InvalidConfig) or not self._holds(key, body):
+    def _resolve_put(self, key: str, body: bytes, doubt: RollforwardError) -> bool:
+        """Resolve a failed conditional write by reading the object back.
+
+        Raises `doubt` unless the write took effect.
+        """
+        if isinstance(doubt, InvalidConfig) or not self._has_body(key, body):
             raise doubt
         return True
 
     def get(self, key: str) -> bytes:
-        # botocore's own retries end when the headers have arrived.
-        again = Retrying(retry=retry_if_exception_type(_CutOff), stop=stop_after_attempt(self._attempts), reraise=True)
+        # botocore retries only until the response headers arrive, so a truncated body is retried here.
+        again = Retrying(
+            retry=retry_if_exception_type(_TruncatedBody), stop=stop_after_attempt(self._attempts), reraise=True
+        )
         with self._errors("get", key):
             return again(self._get, key)
 
@@ -179,7 +186,7 @@ class S3Objects(ObjectStore):
         try:
             body: bytes = stream.read()
         except (IncompleteReadError, ReadTimeoutError, ResponseStreamingError) as error:
-            raise _CutOff(str(error)) from error
+            raise _TruncatedBody(str(error)) from error
         return body
 
     def head(self, key: str) -> ObjectInfo | None:
@@ -212,7 +219,7 @@ class S3Objects(ObjectStore):
                 )
 
     def _delete(self, names: Sequence[str]) -> Sequence[dict[str, str]]:
-        """Gives the errors of single objects."""
+        """Delete objects, and return the per-object errors. Falls back to one request per object if it must."""
         try:
             objects = {"Objects": [{"Key": name} for name in names], "Quiet": True}
             errors: Sequence[dict[str, str]] = self._client.delete_objects(Bucket=self._bucket, Delete=objects).get(
@@ -234,7 +241,7 @@ class S3Objects(ObjectStore):
         name = self._key(key)
         try:
             with self._errors("refresh", key):
-                # A copy onto itself, which S3 only takes when something of it is replaced.
+                # Copy the object onto itself. S3 allows that only if something, here the metadata, is replaced.
                 self._client.copy_object(
                     Bucket=self._bucket,
                     Key=name,
@@ -249,7 +256,7 @@ class S3Objects(ObjectStore):
     def upload(self, path: Path, key: str) -> None:
         with self._errors("upload", key):
             size = path.stat().st_size
-            if size < _UNSEEN:
+            if size < _UNTHROTTLED_BYTES:
                 self._throttle.take(size)
             self._transfers.upload(str(path), self._bucket, self._key(key), extra_args=dict(self._extra)).result()
 
@@ -257,7 +264,7 @@ class S3Objects(ObjectStore):
         with self._errors("download", key):
             if size is not None and size <= _SMALL:
                 self._throttle.take(size)
-                # The transfer manager would ask for its size first. Logs of a store at rest are empty.
+                # The transfer manager would send a HEAD request first. A flushed store's WAL files are empty.
                 path.write_bytes(self.get(key) if size else b"")
                 return
             self._transfers.download(self._bucket, self._key(key), str(path)).result()

@@ -53,10 +53,11 @@ def _add_content_md5(request: Any, **_: Any) -> None:
 def _session(credentials_file: str) -> botocore.session.Session:
     if not credentials_file:
         return botocore.session.Session()
-    # A profile by name, or the environment's keys would go first, and its AWS_PROFILE would have to be in this file.
+    # Name the profile explicitly. Otherwise the environment's keys would win, and AWS_PROFILE would have to exist in
+    # this file.
     core = botocore.session.Session(profile=_PROFILE)
     core.set_config_variable("credentials_file", credentials_file)
-    # A role or a sign-on of that name in ~/.aws/config would go before the file's key, too.
+    # A role or SSO profile of that name in ~/.aws/config would also take precedence over the file's key.
     provider = _FileProvider(credentials_file)
     if provider.load() is not None:
         core.register_component("credential_provider", CredentialResolver([provider]))
@@ -77,7 +78,7 @@ class _FileProvider(SharedCredentialProvider):  # type: ignore[misc]
 
 
 class _FileCredentials(Credentials):  # type: ignore[misc]
-    """Follows its file, so that a rotated key is used from the next request on."""
+    """Credentials that are reloaded when their file changes, so a rotated key is used from the next request on."""
 
     def __init__(self, provider: _FileProvider, key: Credentials) -> None:
         super().__init__(key.access_key, key.secret_key, key.token)
@@ -85,7 +86,7 @@ class _FileCredentials(Credentials):  # type: ignore[misc]
         self._version: tuple[int, int, int] | None = None
 
     def get_frozen_credentials(self) -> Any:
-        # A file that is being replaced leaves the last key in use.
+        # While the file is being replaced, keep using the previous key.
         with suppress(OSError, BotoCoreError):
             stat = os.stat(os.path.expanduser(self._provider.path))
             version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)

@@ -1,4 +1,4 @@
-"""A bound on bytes per second over everything that asks it."""
+"""A bandwidth limiter that threads can share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from threading import Lock
 
 
 class Throttle:
-    """Lets bytes through at a rate; `bytes_per_s` of 0 is no bound. Clock and sleep are given for tests."""
+    """Limits throughput to `bytes_per_s`; 0 means no limit. Tests can replace `now` and `sleep`."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class Throttle:
         return self._rate > 0
 
     def take(self, size: int) -> None:
-        """Return when `size` more bytes may pass."""
+        """Block until `size` more bytes may be transferred."""
         if not self._rate:
             return
         with self._lock:
