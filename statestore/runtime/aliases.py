@@ -29,7 +29,7 @@ class _Aliases(MetaPathFinder, Loader):
 
 
 def alias_modules(moved: Mapping[str, str]) -> None:
-    """Make each old module name import the very module that it maps to."""
+    """Make each old module name import the same module object as its new name."""
     sys.meta_path.append(_Aliases(moved))
 
 

@@ -1,11 +1,12 @@
-"""The C library's allocator, told to give back what is free.
+"""Makes glibc's allocator return free memory to the operating system.
 
-RocksDB makes a memtable of pieces of 1 MiB and frees them all when it is flushed. glibc takes them from its heaps, each
-thread's from another, and from between what lives long; so a heap's end is seldom free, and by itself it gives back
-nothing else: after hours the process has the most that every heap has ever had. So pieces of that size are mapped each
-for itself, and unmapped when they are freed; glibc does so anyway until the first is freed, and then never again. What is
-smaller lies in the heaps, of which a driver's many threads have one each, and free pages of them are given back often:
-that takes a millisecond or two.
+RocksDB allocates a memtable in 1 MiB blocks and frees them all when it is flushed. glibc serves them from per-thread
+arenas, between long-lived allocations, and only ever trims the end of an arena. After some hours the process therefore
+holds the peak size of every arena.
+
+So the mmap threshold is fixed at the block size, and such blocks are unmapped when they are freed. By default glibc
+raises that threshold as soon as the first one is freed. For smaller allocations, `malloc_trim` releases the arenas'
+free pages periodically, which takes a millisecond or two.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ import threading
 import time
 
 EVERY_S = 10.0
-# A piece of a memtable.
+# The size of a memtable's blocks.
 _MAPPED_BYTES = 1024 * 1024
 _M_MMAP_THRESHOLD = -3
 
 
 def give_back() -> None:
-    """Give free pages of all heaps back to the system. Does nothing with other C libraries than glibc."""
+    """Return the free pages of all arenas to the operating system. Does nothing without glibc."""
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim"):
         library.malloc_trim(0)
 
 
 def give_back_often() -> None:
-    """Map large pieces each for itself, and `give_back` every ten seconds, by a thread that lasts as long as the process."""
+    """Fix the mmap threshold, and start a daemon thread that calls `give_back` every `EVERY_S` seconds."""
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):
         library.mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)

@@ -1,4 +1,4 @@
-"""Wall time, as records and manifests carry it, and how long ago something was."""
+"""Wall-clock timestamps, and elapsed time that includes pauses of the machine."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ def now_ms() -> int:
 
 
 def up_ms() -> int:
-    """Milliseconds since the machine's start, those included in which it slept: the monotonic clock stands still then."""
+    """Milliseconds since boot. Unlike the monotonic clock, this includes time spent suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
 class Moment:
-    """The time at which it is made, by both clocks.
+    """A point in time, read from both the wall clock and the boot clock.
 
-    A virtual machine's own clock stands still while it is paused, and its wall clock is put right afterwards; that one may
-    be put back as well. So the larger difference counts: who must not do something too late does it too early at worst.
+    The boot clock stops while a virtual machine is paused, and the wall clock can be set back. So `age_s` takes the
+    larger of the two differences, and a deadline based on it expires early at worst.
     """
 
     def __init__(self) -> None:
@@ -27,5 +27,5 @@ class Moment:
         self._up_ms = up_ms()
 
     def age_s(self) -> float:
-        """Seconds since then."""
+        """The seconds since this object was created."""
         return max(now_ms() - self.at_ms, up_ms() - self._up_ms) / 1000

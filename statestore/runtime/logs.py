@@ -1,4 +1,4 @@
-"""Where the lines of the structured log go: to the stderr of the moment, since stdout is for answers and for the wire."""
+"""Configures structured logging. Logs go to stderr, because stdout carries command output and protocol data."""
 
 import sys
 from collections.abc import Callable, MutableMapping
@@ -9,10 +9,11 @@ import structlog
 
 
 def to_stderr(*lines: Any) -> None:
-    """Every line of this process goes to stderr, rendered by the `lines` in turn, with its level and an ISO time in UTC.
+    """Send this process's log to stderr, with the level and an ISO time in UTC. `lines` are further structlog
+    processors.
 
-    The stream is looked up when a logger is made, not now: a program that calls the command line within itself gives it
-    a stderr that is closed afterwards, and whoever logs next must not write there.
+    `sys.stderr` is looked up whenever a logger is created. A program that runs the command line in-process gives it a
+    temporary stderr, which must not be written to after it is closed.
     """
     structlog.configure(
         processors=[structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso"), *lines],
@@ -21,7 +22,10 @@ def to_stderr(*lines: Any) -> None:
 
 
 def json_to_stderr() -> None:
-    """As `to_stderr`, one JSON object a line; a traceback is a text of it, without local variables, which may be secrets."""
+    """Log one JSON object per line to stderr.
+
+    Tracebacks are plain text without local variables, which may be secrets.
+    """
     to_stderr(structlog.processors.format_exc_info, structlog.processors.JSONRenderer())
 
 
@@ -46,12 +50,12 @@ def _stderr_logger(*_: object) -> structlog.PrintLogger:
 
 
 class _Lossy:
-    """A stream that loses what cannot be written, as to a full disk: no commit and no watching thread ends of its log."""
+    """A stream that ignores write errors, such as a full disk, so that logging cannot fail a commit or kill a thread."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 
-    # The lock that keeps lines apart is the stream's, whatever it is wrapped in.
+    # structlog keeps one write lock per stream, so wrappers of the same stream must compare equal.
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Lossy) and other._stream is self._stream
@@ -60,12 +64,10 @@ class _Lossy:
         return hash(self._stream)
 
     def write(self, text: str) -> int:
-        """Gives the characters of `text`, whatever became of them."""
         with suppress(OSError):
             self._stream.write(text)
         return len(text)
 
     def flush(self) -> None:
-        """As far as it goes."""
         with suppress(OSError):
             self._stream.flush()

@@ -1,7 +1,7 @@
-"""Arrow without pandas: a process that makes no frames does not load it.
+"""Stops Arrow from importing pandas in processes that do not use it.
 
-Arrow imports pandas at its first conversion wherever it is installed, and it is, since Spark asks for it. That takes more
-than a second of CPU and 50 MB in each process.
+Arrow imports pandas on its first conversion if pandas is installed, which it is for Spark. That costs each process more
+than a second of CPU time and 50 MB.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ class _NoPandas(MetaPathFinder):
 
 
 def keep_pandas_out() -> None:
-    """Let Arrow look for pandas now and not find it: it asks only once. `import pandas` works afterwards as ever.
+    """Trigger Arrow's one-time check for pandas, and make it fail. `import pandas` still works afterwards.
 
-    Does nothing where pandas is loaded already.
+    Does nothing if pandas is already imported.
     """
     finder = _NoPandas()
     sys.meta_path.insert(0, finder)

@@ -1,4 +1,4 @@
-"""Waiting for a call that cannot be told how long it may take."""
+"""A timeout for calls that do not accept one."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ Answer = TypeVar("Answer")
 
 
 def within(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
-    """What comes of the call. Raises `TimeoutError` where it takes longer: it goes on then, and keeps no process alive."""
+    """Run `call` in a daemon thread named `what`, and return its result or raise its error.
+
+    Raises `TimeoutError` after `seconds`. The call then keeps running, but does not prevent the process from exiting.
+    """
     answers: list[Answer] = []
     raised: list[BaseException] = []
 
@@ -18,7 +21,7 @@ def within(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
         try:
             answers.append(call())
         except BaseException as error:
-            # Whatever it is, it is raised to who waits.
+            # Re-raised in the calling thread.
             raised.append(error)
 
     thread = threading.Thread(target=run, daemon=True, name=what)
@@ -27,6 +30,6 @@ def within(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
     if thread.is_alive():
         raise TimeoutError(f"{what} timed out after {seconds:.1f} s")
     if raised:
-        # Left in the list it would be in a cycle with what the call holds.
+        # Pop it: left in the list, it would form a reference cycle with the call's objects.
         raise raised.pop()
     return answers[0]
