@@ -1,7 +1,7 @@
-"""RocksDB, as this project uses it. The only folder that imports rocksdict.
+"""The RocksDB layer. No other package imports rocksdict.
 
-database.py   one folder of stores: spaces, reads, atomic writes
-scan.py       an iteration over present entries, which others may write to meanwhile
-view.py       spaces as they were at one moment
-files.py      whether a folder's files fit together, before RocksDB opens it
+database.py   one open database: column families ("spaces"), reads and atomic writes
+scan.py       range scans, which may run concurrently with writes
+view.py       point-in-time views of column families
+files.py      a consistency check of a database's files before RocksDB opens them
 """

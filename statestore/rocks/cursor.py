@@ -10,33 +10,33 @@ from statestore.errors import InvalidStateStore
 from statestore.rocks.errors import translated
 from statestore.rocks.view import Pinned
 
-# What an entry takes in Python lists beside its bytes.
+# The memory overhead of an entry in Python lists.
 _ENTRY_BYTES = 100
 
 
 class Cursor(Pinned):
-    """It seeks only if it is not already at the wanted key, so ascending ranges cross each deleted key at most once.
+    """An iterator that seeks only when necessary, so ascending ranges step over each tombstone at most once.
 
-    Use only `first`, `read_into` and `release`: the other reads would move it.
+    Use only `first`, `read_into` and `release`. The inherited reads would move the iterator.
     """
 
     def __init__(self, family: rd.Rdict, folder: Path) -> None:
         super().__init__(family, folder)
-        # The iterator is at `_key`, the first key that is not below `_from`. `_key` is None at the end.
+        # The iterator is at `_key`, the first key >= `_from`. `_key` is None at the end.
         self._from: bytes | None = None
         self._key: bytes | None = None
 
     def first(self, lower: bytes) -> bytes | None:
-        """The first key that is not below `lower`."""
+        """The first key >= `lower`, or None."""
         self.read_into([], [], lower, None, 0, 0)
         return self._key
 
     def read_into(
         self, keys: list[bytes], values: list[bytes], lower: bytes, upper: bytes | None, most: int, room: int
     ) -> int:
-        """Append at most `most` entries from `lower` up to `upper`, which is excluded.
+        """Append at most `most` entries from `lower` (inclusive) to `upper` (exclusive) to `keys` and `values`.
 
-        Stops early when they have used up `room` bytes; gives the room that is left.
+        Stops early when they exceed the budget of `room` bytes. Returns the remaining budget.
         """
         with self._lock:
             at, key = self._iterator, self._key
@@ -58,12 +58,12 @@ class Cursor(Pinned):
                 if left < most:
                     self._from = keys[-1] + b"\0"
                 if key is None:
-                    # A damaged block ends the iteration too.
+                    # A corrupt block also ends the iteration, so check for an error.
                     at.status()
                 self._key = key
                 return room
             except Exception as error:
                 raise translated(error, self._folder) from error
             finally:
-                # An error keeps this frame, and must not keep the iterator.
+                # A traceback keeps this frame alive, and must not keep the iterator open.
                 del at

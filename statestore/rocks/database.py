@@ -1,12 +1,14 @@
-"""One open folder of RocksDB.
+"""One open RocksDB database.
 
-Every space is a column family, made and dropped while the database is open, and one `write` is atomic over all of them.
-The write-ahead log is on and not synced: after the death of the process every write is there; after power loss a
-consistent, older state is, unless a later write asked for `sync`. What RocksDB would open though it has holes
-(`files.py`) is told, and so is a space that is gone: their names are kept in the family `default`.
+Each "space" is a column family, which can be created and dropped while the database is open. One `write` is atomic
+across all of them. The write-ahead log is on but not synced: a process crash loses nothing, and a power loss leaves an
+older but consistent state, at least as recent as the last write with `sync`.
 
-A write to a dropped column family would leave the database refusing every later one, so writing, making and dropping
-exclude each other. Reading needs no lock: whoever holds a family or an iterator keeps its files alive.
+Opening detects gaps that RocksDB would accept (`files.py`), and missing column families, whose names are listed in the
+column family `default`.
+
+A write to a dropped column family would make RocksDB reject all later writes, so writes, creates and drops share a
+lock. Reads need none, because a column family handle or an iterator keeps its files alive.
 """
 
 from __future__ import annotations
@@ -41,13 +43,13 @@ from statestore.store import Entry
 from statestore.transactions.range_tombstones import Range
 
 _SPACES = b"spaces"
-# RocksDB leaves files alone whose names are none of its own.
+# The name of the temporary SST file for bulk loads. RocksDB ignores files with names that are not its own.
 _LOADING = "loading"
 Held = TypeVar("Held", Scan, Pinned)
 
 
 class Database(Base):
-    """One open RocksDB folder. `families` exist from the beginning on, beside those that the folder has."""
+    """An open RocksDB database. It has the column families found in `folder`, and `families` are created if missing."""
 
     def __init__(
         self,
@@ -61,12 +63,13 @@ class Database(Base):
         self.folder = folder
         self._config = config
         self._cache = rd.Cache(config.block_cache_bytes)
-        self._changing = RLock()
-        # Held by who flushes beside writers, and by who takes away what is flushed; the second of the two locks.
-        self._flushing = Lock()
-        # What has iterators, to be released before the database closes. Readers add to it without waiting for writers.
+        self._write_lock = RLock()
+        # Keeps drop and close from running during `flush_ahead`. Taken after the write lock.
+        self._flush_lock = Lock()
+        # Open iterators, which must be released before the database closes. They have their own lock, so that readers
+        # do not wait for writers.
         self._held: WeakSet[Scan | Pinned] = WeakSet()
-        self._holding = Lock()
+        self._iterators_lock = Lock()
         self._present = Present()
         self._write_options, self._sync_options = rd.WriteOptions(), rd.WriteOptions()
         self._write_options.disable_wal = not write_ahead_log  # type: ignore[method-assign,assignment]
@@ -92,45 +95,51 @@ class Database(Base):
             self._families = {name: self._db.get_column_family(name) for name in known}
             self._handles = {name: self._db.get_column_family_handle(name) for name in known}
             if self._lists_spaces:
-                self._settle_spaces(found)
+                self._reconcile_spaces(found)
         except RollforwardError:
-            self._give_up()
+            self._abort_open()
             raise
         except Exception as error:
-            self._give_up()
+            self._abort_open()
             raise translated(error, folder) from error
         self._open = True
 
-    def _give_up(self) -> None:
-        """Close what is open by now: it would stay so, and locked, as long as anybody keeps the error."""
+    def _abort_open(self) -> None:
+        """Close a partly opened database. Otherwise it would stay locked as long as the exception is referenced."""
         if hasattr(self, "_db"):
-            # Each of them keeps it open.
+            # Each handle keeps the database open.
             for kept in ("_families", "_handles"):
                 getattr(self, kept, {}).clear()
             with suppress(Exception):
                 self._db.close()
 
     def _require_whole(self) -> None:
-        """Raises `TaskCorrupted` for a folder with holes; `LockHeld` if it is being written, so that nothing fits."""
+        """Raise `TaskCorrupted` if the files have gaps, or `LockHeld` if they only seem to because the database is in
+        use.
+        """
         problem = files.problem(self.folder)
         if not problem:
             return
         try:
-            # RocksDB takes the lock first, and refuses this for what exists, before it changes anything.
+            # Probe the lock: RocksDB takes it first, then fails on `error_if_exists` before it changes anything.
             probe = self._options()
             probe.set_error_if_exists(True)
             rd.Rdict(str(self.folder), probe).close()
         except Exception as error:
-            told = translated(error, self.folder)
-            if isinstance(told, LockHeld):
-                raise told from error
+            cause = translated(error, self.folder)
+            if isinstance(cause, LockHeld):
+                raise cause from error
         if problem := files.problem(self.folder):
             raise TaskCorrupted("the RocksDB files are inconsistent", folder=self.folder, problem=problem)
 
-    # The list of spaces.
+    # The stored list of column families.
 
-    def _settle_spaces(self, found: set[str]) -> None:
-        """Compare what was found with the list: a space is on it before it has data, and off it before it goes."""
+    def _reconcile_spaces(self, found: set[str]) -> None:
+        """Check the column families found against the stored list. A missing one is an error; an unlisted one is
+        dropped.
+
+        A column family is listed before it gets data, and unlisted before it is dropped.
+        """
         raw = self._db.get(_SPACES)
         listed = found if raw is None else set(json.loads(raw))
         if missing := listed - found:
@@ -161,14 +170,14 @@ class Database(Base):
         if not self._open:
             raise InvalidStateStore("store is closed", folder=self.folder)
 
-    # Spaces.
+    # Column families.
 
     def spaces(self) -> list[str]:
         self._require_open()
         return sorted(self._families)
 
     def create(self, space: str) -> None:
-        with self._changing:
+        with self._write_lock:
             self._require_open()
             if space in self._families:
                 return
@@ -180,7 +189,7 @@ class Database(Base):
                 raise translated(error, self.folder) from error
 
     def drop(self, space: str) -> None:
-        with self._changing, self._flushing:
+        with self._write_lock, self._flush_lock:
             self._require_open()
             if space not in self._families:
                 return
@@ -188,10 +197,11 @@ class Database(Base):
             del self._handles[space]
             try:
                 if self._lists_spaces:
-                    # A family that is gone stays gone after power loss, so the list must, too.
+                    # The drop survives a power loss, so the updated list must be synced first.
                     self._list_spaces(sync=True)
                     reach("drop.unlisted")
-                    # Else its last change, which no file would have, could be the last one of a log that goes.
+                    # Flush first. Otherwise its last change might be only in a WAL file that is deleted, which would
+                    # look like a gap in the sequence numbers.
                     family.flush(True)
                     reach("drop.flushed")
                 with self._present:
@@ -218,7 +228,7 @@ class Database(Base):
         return value
 
     def get_many(self, space: str, keys: list[bytes]) -> list[bytes | None]:
-        """Values of the keys, in their order. Keys are looked up sorted, which RocksDB answers two to three times faster."""
+        """The values of the keys, in the same order. They are looked up sorted, which is two to three times faster."""
         found: list[bytes | None] = [None] * len(keys)
         family = self._family(space)
         if family is None:
@@ -254,9 +264,9 @@ class Database(Base):
         return Flat.of(cut(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
 
     def few(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
-        """By an iterator that is kept until the next write, and the files of its version with it.
+        """Read a short range with a cached iterator, because opening one costs as much as reading ten entries.
 
-        Opening one costs as much as reading ten entries.
+        The iterator, and the files that it pins, are kept until the next write.
         """
         present = self._present.pinned
         pinned = present.get(space) if present else None
@@ -273,7 +283,7 @@ class Database(Base):
         return self._hold(Scan(source, upper if reverse else lower, self.folder, reverse=reverse))
 
     def _hold(self, one: Held) -> Held:
-        with self._holding:
+        with self._iterators_lock:
             if self._open:
                 self._held.add(one)
                 return one
@@ -281,9 +291,9 @@ class Database(Base):
         raise InvalidStateStore("store is closed", folder=self.folder)
 
     def columns(self, space: str, bytes_max: int) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """All keys and values, ascending, in pieces of about so many bytes: a fraction of what `scan` costs.
+        """Yield all entries in key order as (keys, values) lists of about `bytes_max`. Much cheaper than `scan`.
 
-        For spaces that nobody writes meanwhile.
+        The column family must not be written meanwhile.
         """
         family = self._family(space)
         if family is None:
@@ -304,14 +314,14 @@ class Database(Base):
             yield keys, values
 
     def view(self, spaces: Iterable[str]) -> View:
-        """These spaces as they are now, whatever is written later. Close it: it holds on to old data."""
-        with self._changing:
+        """A point-in-time view of these column families. Close it, because it pins old data."""
+        with self._write_lock:
             self._require_open()
             known = [name for name in spaces if name in self._families]
             return View({name: self._hold(Pinned(self._families[name], self.folder)) for name in known})
 
     def cursor(self, space: str) -> Cursor:
-        """An iterator over an existing space as it is now. Release it: it holds on to old data."""
+        """A point-in-time iterator over an existing column family. Release it, because it pins old data."""
         self._require_open()
         cursor = Cursor(self._families[space], self.folder)
         self._hold(cursor)
@@ -321,14 +331,14 @@ class Database(Base):
         return self.property(space, "estimate-num-keys")
 
     def property(self, space: str, name: str) -> int:
-        """An integer property of RocksDB, `live-sst-files-size` for example; 0 where there is none."""
+        """An integer RocksDB property, such as `live-sst-files-size`; 0 if it or the column family does not exist."""
         family = self._family(space)
         return 0 if family is None else int(family.property_int_value(f"rocksdb.{name}") or 0)
 
     def memory(self) -> dict[str, int]:
-        """Bytes that RocksDB holds in memory, by part: memtables and those that are being flushed, blocks, indexes.
+        """RocksDB's memory use in bytes: memtables, including immutable ones, block cache, and table readers.
 
-        Kafka Streams tells the same as `size-all-mem-tables`, `block-cache-usage` and `estimate-table-readers-mem`.
+        Kafka Streams reports these as `size-all-mem-tables`, `block-cache-usage` and `estimate-table-readers-mem`.
         """
         families = list(self._families)
         return {
@@ -338,14 +348,14 @@ class Database(Base):
         }
 
     def has(self, space: str) -> bool:
-        """Whether the space exists."""
+        """Whether the column family exists."""
         return space in self._families
 
     # Writing.
 
     def put(self, space: str, key: bytes, value: bytes) -> None:
         """Set one key, faster than `write`."""
-        with self._changing:
+        with self._write_lock:
             self._require_open()
             if space not in self._families:
                 self.create(space)
@@ -363,7 +373,7 @@ class Database(Base):
         sync: bool = False,
     ) -> None:
         batch = rd.WriteBatch(raw_mode=True)
-        with self._changing:
+        with self._write_lock:
             self._require_open()
             for space, ranges in (deleted or {}).items():
                 self._delete_ranges(batch, space, ranges)
@@ -376,16 +386,16 @@ class Database(Base):
                 raise translated(error, self.folder) from error
 
     def load(self, space: str, entries: Entries) -> None:
-        """Apply changes in the order given as one sorted file, past memtable and log: a fraction of `write`'s CPU.
+        """Ingest changes as one SST file, bypassing the memtable and WAL. Uses a fraction of `write`'s CPU time.
 
-        Null deletes. The file is on the disk when this returns, but what `write` wrote before it may not be: it is
-        for folders that nobody uses before they are complete and flushed.
+        The last change of a key wins, and null deletes. The file is durable on return, but earlier `write`s may not be.
+        So use this only on a database that nothing reads before it is complete and flushed.
         """
         rows = last_in_order(entries.keys)
         if not len(rows):
             return
         path = self.folder / _LOADING
-        with self._changing:
+        with self._write_lock:
             self._require_open()
             self.create(space)
             try:
@@ -402,7 +412,7 @@ class Database(Base):
         writer.open(str(path))
         for keys, values in entries.slices():
             if None not in values:
-                # Nothing but the calls themselves: the loop's own steps would cost as much as they do.
+                # Loop in C: a Python loop would cost as much as the calls themselves.
                 deque(map(writer.__setitem__, keys, cast(list[bytes], values)), maxlen=0)
                 continue
             for key, value in zip(keys, values, strict=True):
@@ -418,7 +428,10 @@ class Database(Base):
         return self._handles[space]
 
     def _delete_ranges(self, batch: rd.WriteBatch, space: str, ranges: Iterable[Range]) -> None:
-        """RocksDB leaves the upper end out; the smallest key after a key is that key and a zero byte."""
+        """Add inclusive range deletes to the batch.
+
+        RocksDB's upper bound is exclusive, so a zero byte is appended to it.
+        """
         if space not in self._handles:
             return
         for lower, upper in ranges:
@@ -431,14 +444,14 @@ class Database(Base):
                 batch.delete_range(lower or b"", upper + b"\0", self._handles[space])
 
     def flush(self) -> None:
-        """Write the memtables to files, and the files to disk."""
-        with self._changing:
+        """Flush all memtables to synced SST files."""
+        with self._write_lock:
             self._require_open()
             self._flush()
 
     def flush_ahead(self) -> None:
-        """`flush` while writes go on: what they write is flushed or not. Does nothing if the database is closed."""
-        with self._flushing:
+        """Flush without blocking writers. Concurrent writes may or may not be included. Does nothing if closed."""
+        with self._flush_lock:
             if self._open:
                 self._flush()
 
@@ -450,31 +463,31 @@ class Database(Base):
             raise translated(error, self.folder) from error
 
     def copy_to(self, folder: Path) -> None:
-        """Flush, and make `folder`, which must not exist and lies on the same disk, a copy by hard links.
+        """Create a RocksDB checkpoint, a consistent hard-link copy of all column families, in `folder`.
 
-        Every space is in it as of one moment between two writes.
+        `folder` must not exist, and must be on the same file system.
         """
-        with self._changing:
+        with self._write_lock:
             self._require_open()
-            # A copy flushes, too, but the binding keeps the interpreter to itself until it is made.
+            # Creating the checkpoint would flush too, but the binding holds the GIL throughout.
             self._flush()
             try:
                 rd.Checkpoint(self._db).create_checkpoint(str(folder))
                 for options in folder.glob("OPTIONS-*"):
-                    # Whoever opens the copy gives his own, and RocksDB writes them down anew.
+                    # These are not needed: the copy is opened with explicit options, and RocksDB writes a new file.
                     options.unlink()
             except Exception as error:
                 raise translated(error, self.folder) from error
 
     def close(self) -> None:
-        """Close and give the folder free. Scans fail where they would read on; what they have read, they still give.
+        """Close the database and release its lock. Open scans return what they have buffered, and then fail.
 
-        Raises `Unavailable` where the disk does not take what was in memory; the folder is free all the same.
+        Raises `Unavailable` if the memtables cannot be flushed. The lock is released anyway.
         """
-        with self._changing, self._flushing:
+        with self._write_lock, self._flush_lock:
             if not self._open:
                 return
-            with self._holding:
+            with self._iterators_lock:
                 self._open = False
                 held = list(self._held)
             self._present.pinned = None
@@ -493,7 +506,7 @@ class Database(Base):
 def _add(batch: rd.WriteBatch, handle: rd.ColumnFamily, changes: Changes) -> None:
     batch.set_default_column_family(handle)
     if isinstance(changes, ChangeColumns) and None not in changes.values:
-        # Nothing but the calls themselves: a loop's own steps would cost a quarter of it.
+        # Loop in C: a Python loop would add a quarter to the cost.
         deque(map(batch.__setitem__, changes.keys, cast(list[bytes], changes.values)), maxlen=0)
         return
     for key, value in changes:

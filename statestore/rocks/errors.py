@@ -1,4 +1,4 @@
-"""RocksDB's errors become ours here: which of them a restore mends, and which somebody else."""
+"""Translates RocksDB's errors, and distinguishes corruption, which needs a restore, from other failures."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import rocksdict as rd
 
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
 
-# Of what reading and writing an open store may fail of, what the files themselves are to blame for.
+# Parts of error messages that mean that the store's files are corrupt or missing.
 _DAMAGE = ("corruption", "input/output error", "no such file")
 
 
@@ -29,5 +29,5 @@ def translated(error: Exception, folder: Path) -> RollforwardError:
 
 
 def is_damage(error: TaskCorrupted) -> bool:
-    """Whether the store's files are to blame, and not the moment, as with too many open files."""
+    """Whether the error means corrupt files, as opposed to a transient problem such as too many open files."""
     return any(sign in str(error).lower() for sign in _DAMAGE)

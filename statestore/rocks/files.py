@@ -1,20 +1,20 @@
-"""Whether a RocksDB folder's MANIFEST and write-ahead logs fit together: RocksDB itself does not notice some gaps.
+"""Checks that a RocksDB directory's MANIFEST and write-ahead logs are consistent. RocksDB misses some gaps.
 
-RocksDB numbers every change. A MANIFEST says which changes its files hold, and a log which it holds itself; the logs
-must go on where the files end. A MANIFEST that lost its end forgets files whose logs are deleted by then, and a log cut
-between two records ends early though a later one goes on: RocksDB opens both and gives a mixture of versions. After
-mere power loss neither happens, since RocksDB syncs a MANIFEST, and each log before files that are newer than it.
+Every change has a sequence number. The MANIFEST records which of them the SST files hold, and the WAL files must
+continue where those end. A truncated MANIFEST omits SST files whose WALs are already deleted. A WAL that is truncated
+at a record boundary ends early although a later one continues. RocksDB opens both, and returns a mixture of versions. A
+power loss alone causes neither, because RocksDB syncs the MANIFEST, and syncs each WAL before any newer SST file.
 
-Three rules, each of a MANIFEST with the number `n` that says that logs from `keep` on are needed:
+For a MANIFEST with file number `n`, which needs the WALs from number `keep` on, three rules must hold:
 
-1. While `keep` < `n` no memtable was flushed since the folder was opened. Opening has brought every family to `keep`,
-   so one that is behind has lost its files.
-2. The first needed log begins where the files of all families end, or before, and each further one likewise where the
-   one before it ends.
-3. The logs reach at least as far as the newest file of any family.
+1. If `keep` < `n`, no memtable was flushed since the database was opened. Opening advanced every column family to
+   `keep`, so one with a lower log number has lost its files.
+2. The first needed WAL starts at or before the sequence number up to which all column families are flushed. Each later
+   WAL starts at or before the end of the previous one.
+3. The WALs reach at least the highest sequence number in any SST file.
 
-Formats: RocksDB's `log_format.h` (records of at most a block; checksum, length, type) and `version_edit.h` (tags).
-Checksums are left to RocksDB, which looks at every one as it opens.
+The formats are in RocksDB's `log_format.h` (records with checksum, length and type) and `version_edit.h` (tags).
+Checksums are left to RocksDB, which verifies them when it opens the database.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ _SAFE_TO_IGNORE = 1 << 13
 
 
 def problem(folder: Path) -> str:
-    """What does not fit together in a closed database's folder; empty if everything does, or there is none.
+    """Describe an inconsistency in a closed database's files. Returns "" if there is none, or no database.
 
-    Damage that RocksDB tells by itself when it opens the folder may go unnoticed here.
+    Corruption that RocksDB detects by itself on open may go unreported here.
     """
     try:
         manifest = read_manifest(folder)
@@ -50,7 +50,7 @@ def problem(folder: Path) -> str:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """The MANIFEST that is in use, up to a record that is torn."""
+    """Read the current MANIFEST, up to the first torn record."""
     name = (folder / "CURRENT").read_text().strip()
     manifest = Manifest(int(name.rpartition("-")[2]))
     for record in records((folder / name).read_bytes(), whole=True):
@@ -80,11 +80,11 @@ def _gap(manifest: Manifest, logs: list[bytes]) -> str:
 
 @dataclass
 class Manifest:
-    """What the records of a MANIFEST add up to.
+    """The state after applying a MANIFEST's edits.
 
-    keep: the first log that is needed; 0 if all are.
-    families: per live family the first log that it needs.
-    newest: the newest change in any file.
+    keep: the number of the first WAL that is needed; 0 if all are.
+    families: for each live column family, the first WAL that it needs.
+    newest: the highest sequence number in any SST file.
     """
 
     number: int
@@ -95,11 +95,11 @@ class Manifest:
 
     @property
     def flushed(self) -> int:
-        """The change up to which every family is in files."""
+        """The sequence number up to which every column family is flushed."""
         return max((sequence for log, sequence in self._until.items() if log <= self.keep), default=0)
 
     def apply(self, record: bytes) -> None:
-        """One edit. Raises `ValueError` for one that this RocksDB does not write."""
+        """Apply one version edit. Raises `ValueError` for a tag that this RocksDB version does not write."""
         tags = _tags(record)
         family, log = tags.get(_FAMILY, 0), tags.get(_LOG_NUMBER)
         self.keep = max(self.keep, tags.get(_KEEP, 0))
@@ -113,7 +113,7 @@ class Manifest:
 
 
 def records(raw: bytes, *, whole: bool) -> Iterator[bytes]:
-    """The complete records of a MANIFEST or log, up to one that is torn; only the beginning of each unless `whole`."""
+    """Yield the records of a MANIFEST or WAL up to the first torn one. Unless `whole`, only each one's batch header."""
     at, begun = 0, b""
     while at + _HEADER <= len(raw):
         length, kind = _RECORD.unpack_from(raw, at + 4)
@@ -133,7 +133,7 @@ def records(raw: bytes, *, whole: bool) -> Iterator[bytes]:
 
 
 def _sequences(log: bytes) -> tuple[int, int] | None:
-    """The first and the last change of a log; None if it has none."""
+    """The first and last sequence number of a WAL, or None if it is empty."""
     first = last = None
     for record in records(log, whole=False):
         if len(record) < _BATCH.size:
@@ -145,7 +145,7 @@ def _sequences(log: bytes) -> tuple[int, int] | None:
 
 
 def _tags(record: bytes) -> dict[int, int]:
-    """The numbers of an edit by their tags, the last of each; other fields are passed over."""
+    """A version edit's integer fields by tag. The last of a repeated tag wins, and other fields count as 0."""
     at, found = 0, {}
     while at < len(record):
         tag, at = _varint(record, at)
@@ -184,7 +184,7 @@ def _in_turn(*fields: Callable[[bytes, int], tuple[int, int]]) -> Callable[[byte
 
 
 def _file(raw: bytes, at: int) -> tuple[int, int]:
-    """Level, number, size, smallest and largest key, smallest and largest sequence, then tagged fields."""
+    """Skip a new-file entry: level, number, size, smallest and largest key and sequence number, then tagged fields."""
     _, at = _in_turn(_varint, _varint, _varint, _text, _text, _varint, _varint)(raw, at)
     while True:
         tag, at = _varint(raw, at)

@@ -1,4 +1,4 @@
-"""How every database and family of ours is opened."""
+"""The RocksDB options."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from statestore.config import RocksConfig
 
 
 def rocks_options(config: RocksConfig, cache: rd.Cache) -> rd.Options:
-    """How every database and family of ours is opened."""
+    """The options for every database and column family."""
     options = rd.Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     options.set_write_buffer_size(config.write_buffer_bytes)
-    # A windowed store has many families: together they take as much as two large ones.
+    # A windowed store has many column families, so limit the total size of their memtables.
     options.set_db_write_buffer_size(4 * config.write_buffer_bytes)
-    # A log that ends torn, as power loss leaves it, is used up to there; whatever else is damaged is an error.
+    # A WAL with a torn end, as after a power loss, is recovered up to there. Other corruption is an error.
     options.set_wal_recovery_mode(rd.DBRecoveryMode.point_in_time())
     options.set_paranoid_checks(True)
     options.set_max_total_wal_size(config.log_bytes_max)
-    # Files come at the log's size, which is small: with more of them at a time a level is rewritten less often.
+    # The small WAL limit makes level 0 files small. Compacting more of them at once reduces write amplification.
     options.set_level_zero_file_num_compaction_trigger(8)
-    # All families go to files together, so files are of one moment even if the log is off.
+    # Flush all column families together, so that their files are consistent even without a WAL.
     options.set_atomic_flush(True)
-    # It is read whole at every opening.
+    # Keep the MANIFEST small, because every open reads all of it.
     options.set_max_manifest_file_size(512 * 1024)
     options.set_max_background_jobs(2)
     options.set_keep_log_file_num(2)

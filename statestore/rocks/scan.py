@@ -1,4 +1,4 @@
-"""Iterations over a family as it is, in pieces between two bounds."""
+"""Range scans of a column family, read in chunks."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from statestore.iterator import piece_sizes
 from statestore.rocks.errors import translated
 from statestore.store import Entry
 
-# So many entries are read or looked up at once.
+# The number of entries that are read or looked up per call.
 CHUNK = 1000
 
 
 def cut(
     pieces: Iterable[list[Entry]], lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
 ) -> Iterator[list[Entry]]:
-    """End an iteration that began at its first bound at the other one.
+    """Stop an iteration, which started at one bound, at the other bound.
 
-    Bounds are kept here: the binding's lower bound sets the upper one, and it does not keep either alive.
+    Bounds are applied here because rocksdict's are broken: its lower bound sets the upper one, and it keeps neither key
+    alive.
     """
     beyond = _beyond(lower, upper, upper_inclusive=upper_inclusive, reverse=reverse)
     for entries in pieces:
@@ -39,7 +40,7 @@ def cut(
 def _beyond(
     lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
 ) -> Callable[[Entry], bool] | None:
-    """Whether an entry lies past the bound at which an iteration ends."""
+    """A predicate for entries past the bound at which the iteration ends, or None if it is unbounded."""
     if reverse:
         return None if lower is None else lambda entry: entry[0] < lower
     if upper is None:
@@ -48,13 +49,13 @@ def _beyond(
 
 
 class Scan:
-    """An open RocksDB iterator. It keeps the folder locked, so the database lets go of it when it closes.
+    """An open RocksDB iterator. It keeps the database locked, so the database releases it on close.
 
-    The binding ends an iteration at a damaged block as it does at the last entry. Therefore an end is believed only
-    after another iterator has gone past the last key without an error.
+    rocksdict ends an iteration at a corrupt block just as at the last entry. So the end is confirmed by a second
+    iterator, which must step past the last key without an error.
 
-    A thread that reads has hold of the iterator, and whoever closes the database waits for it: RocksDB must not be
-    asked, nor an iterator of it be let go of, when its family is gone.
+    Reads hold a lock for which `release` waits, because an iterator must not be used or freed after its column family
+    is gone.
     """
 
     __slots__ = ("__weakref__", "_first", "_items", "_last", "_lock", "_reverse", "_source", "folder")
@@ -72,7 +73,7 @@ class Scan:
             raise translated(error, folder) from error
 
     def pieces(self) -> Iterator[list[Entry]]:
-        """What is left, in lists: small ones first, since most scans look for a few entries."""
+        """Yield the remaining entries in lists of growing size, because most scans need only a few."""
         for most in piece_sizes(CHUNK):
             entries = self.read(most)
             if not entries:
@@ -80,7 +81,7 @@ class Scan:
             yield entries
 
     def read(self, most: int) -> list[Entry]:
-        """The next entries, at most so many; none at the end."""
+        """The next `most` entries or fewer. Empty at the end."""
         with self._lock:
             if self._items is None or self._source is None:
                 raise InvalidStateStore("store was closed under an iterator", folder=self.folder)
@@ -105,10 +106,10 @@ class Scan:
                 beyond.prev() if self._reverse else beyond.next()
             beyond.status()
         finally:
-            # An error keeps this frame, and must not keep the iterator.
+            # A traceback keeps this frame alive, and must not keep the iterator open.
             del beyond
 
     def release(self) -> None:
-        """Let go of RocksDB; every further step fails."""
+        """Free the iterator. Further reads raise `InvalidStateStore`."""
         with self._lock:
             self._items = self._source = None

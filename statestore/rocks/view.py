@@ -1,4 +1,4 @@
-"""Spaces as they were at one moment, by iterators that keep it."""
+"""Point-in-time views of column families, implemented with open iterators."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from statestore.rocks.errors import translated
 from statestore.rocks.scan import CHUNK, cut
 from statestore.store import Entry
 
-# So many entries are read at once, by an iterator that others use, too.
+# The limit for `few`, which holds a shared iterator while it reads.
 _FEW = 64
 
 
 class Pinned:
-    """One RocksDB iterator, which sees its family as it was when it was made, shared by all reads of a view."""
+    """One RocksDB iterator that all reads of a view share. It sees its column family as of its creation."""
 
     def __init__(self, family: rd.Rdict, folder: Path) -> None:
         self._folder = folder
@@ -29,9 +29,9 @@ class Pinned:
             self._iterator: rd.RdictIter | None = family.iter()
         except Exception as error:
             raise translated(error, folder) from error
-        # The binding's iterator does not keep its family alive, which may be dropped meanwhile. It is let go of first.
+        # rocksdict's iterator does not keep its column family alive, which may be dropped. Free the iterator first.
         self._family: rd.Rdict | None = family
-        # Where `few` has left the iterator: at `_here`, the first key after `_passed`.
+        # Where `few` left the iterator: at `_here`, the first key after `_passed`.
         self._passed = self._here = b""
 
     def get(self, key: bytes) -> bytes | None:
@@ -39,7 +39,7 @@ class Pinned:
         return found[0][1] if found and found[0][0] == key else None
 
     def read(self, first: bytes | None, *, reverse: bool, most: int) -> list[Entry]:
-        """At most so many entries from `first` on, which is included; None begins at the end."""
+        """Read at most `most` entries, starting at `first` (inclusive). None starts at the first or last key."""
         with self._lock:
             if self._iterator is None:
                 raise InvalidStateStore("store was closed under an iterator", folder=self._folder)
@@ -61,12 +61,12 @@ class Pinned:
                 at.prev() if reverse else at.next()
             at.status()
         finally:
-            # An error keeps this frame, and must not keep the iterator.
+            # A traceback keeps this frame alive, and must not keep the iterator open.
             del at
         return entries
 
     def few(self, lower: bytes, upper: bytes) -> list[Entry] | None:
-        """All entries between two keys, both included; None if they are `_FEW` or more."""
+        """All entries between two keys, both inclusive, or None if there are `_FEW` or more."""
         with self._lock:
             if self._iterator is None:
                 raise InvalidStateStore("store is closed", folder=self._folder)
@@ -79,7 +79,7 @@ class Pinned:
         entries: list[Entry] = []
         key_here, value_here, go_on, add = at.key, at.value, at.next, entries.append
         try:
-            # Keys are often asked for in their order: then the iterator is where it has to be.
+            # Keys are often requested in order, and then the iterator needs no seek.
             if not self._passed < lower <= self._here:
                 at.seek(lower)
             self._passed = self._here = b""
@@ -97,7 +97,7 @@ class Pinned:
             del at, key_here, value_here, go_on
 
     def pieces(self, first: bytes | None, *, reverse: bool) -> Iterator[list[Entry]]:
-        """Everything from `first` on, in pieces, so that scans do not disturb each other."""
+        """Yield all entries from `first` on in chunks. Each chunk seeks again, so scans can share the iterator."""
         entries = self.read(first, reverse=reverse, most=CHUNK)
         while entries:
             last = entries[-1][0]
@@ -105,15 +105,16 @@ class Pinned:
             entries = self.read(last, reverse=reverse, most=CHUNK + 1)[1:]
 
     def release(self) -> None:
-        """Let go of RocksDB; every further read fails."""
+        """Free the iterator. Further reads raise `InvalidStateStore`."""
         with self._lock:
             self._iterator = self._family = None
 
 
 class Present:
-    """By space, an iterator of the present version, made when it is asked for; None while a write is under way.
+    """A cache of one iterator per column family, valid until the next write. `pinned` is None during a write.
 
-    It stands around every write, which replaces the dict: what a late reader puts into the old one others do not find.
+    Every write runs inside this context manager, which replaces the dict. A stale iterator that a slow reader adds to
+    the old dict is therefore never seen by others.
     """
 
     __slots__ = ("pinned",)
@@ -129,25 +130,25 @@ class Present:
 
 
 class View:
-    """Some spaces of a database as they were at one moment.
+    """A point-in-time view of some column families.
 
-    Made of iterators, since the binding's snapshots answer single keys only: their iterators see later writes.
+    It uses iterators because rocksdict's snapshots support only point reads: their iterators see later writes.
     """
 
     def __init__(self, pinned: dict[str, Pinned]) -> None:
         self._pinned = pinned
 
     def get(self, space: str, key: bytes) -> bytes | None:
-        """The value of one key then."""
+        """The value of one key in this view."""
         pinned = self._pinned.get(space)
         return None if pinned is None else pinned.get(key)
 
     def get_many(self, space: str, keys: list[bytes]) -> list[bytes | None]:
-        """Values of the keys then, in their order."""
+        """The values of the keys in this view, in the same order."""
         return [self.get(space, key) for key in keys]
 
     def spaces(self) -> list[str]:
-        """Names of the spaces that existed then, sorted."""
+        """The names of the view's column families, sorted."""
         return sorted(self._pinned)
 
     def scan(
@@ -159,7 +160,7 @@ class View:
         upper_inclusive: bool = True,
         reverse: bool = False,
     ) -> Iterator[Entry]:
-        """Entries between two keys then."""
+        """The view's entries between two keys."""
         pinned = self._pinned.get(space)
         if pinned is None:
             return iter(())
@@ -167,5 +168,5 @@ class View:
         return Flat.of(cut(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
 
     def close(self) -> None:
-        """Let go. Scans opened from it go on."""
+        """Release the view. Scans that are already open continue."""
         self._pinned = {}

@@ -1,8 +1,8 @@
-"""Where committed data lives: named spaces, each a sorted map from bytes to bytes.
+"""The storage backend interface: named "spaces" (column families), each a sorted map from bytes to bytes.
 
-A store kind is a layout over spaces: a key-value store has one, a windowed store has one per segment. A `Base` knows
-nothing of transactions; what it holds is committed. One `write` is atomic over all of its spaces, so a store's
-changes and the offset they stand at go in together. Dropping a space is a deletion of files, never a scan.
+A key-value store uses one space, and a windowed store one per segment. A backend (`Base`) has no transactions, and
+holds only committed data. One `write` is atomic across spaces, so a store's changes and its changelog offset are
+written together. Dropping a space deletes files, and needs no scan.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from statestore.store import Entry
 from statestore.transactions.range_tombstones import Range
 
-# What stores stand at, and of RocksDB's folders which spaces there are. No store is called so: its data would lie there.
+# Reserved column families: for the stores' checkpoint, and for the list of column families. No store may use these
+# names.
 CHECKPOINT, DEFAULT = "checkpoint", "default"
 OWN_SPACES = frozenset({CHECKPOINT, DEFAULT})
 
@@ -25,21 +26,21 @@ Changes = Iterable[Change]
 
 @dataclass(frozen=True)
 class ChangeColumns:
-    """Changes as two lists of one length: no pair is made of each, and none is there for the garbage collector."""
+    """Changes as two parallel lists, which avoids a tuple per change and its garbage collection cost."""
 
     keys: list[bytes]
     values: list[bytes | None]
 
     @classmethod
     def of(cls, changes: Changes) -> ChangeColumns:
-        """Any changes in this form; what has it already is not copied."""
+        """Convert changes to columns. A `ChangeColumns` is returned as it is."""
         if isinstance(changes, cls):
             return changes
         rows = list(changes)
         return cls([key for key, _ in rows], [value for _, value in rows])
 
     def taken(self, rows: Sequence[int]) -> ChangeColumns:
-        """These changes, in this order."""
+        """The changes at these indexes, in that order."""
         keys, values = map(self.keys.__getitem__, rows), map(self.values.__getitem__, rows)
         return ChangeColumns(list(keys), list(values))
 
@@ -56,7 +57,7 @@ class ChangeColumns:
 
 
 class Base(ABC):
-    """Committed data. Safe for one writer and any number of readers."""
+    """A storage backend, which holds committed data. Safe for one writer and any number of readers."""
 
     @property
     @abstractmethod
@@ -74,11 +75,11 @@ class Base(ABC):
 
     @abstractmethod
     def create(self, space: str) -> None:
-        """Make an empty space. Harmless if it exists."""
+        """Create an empty space, unless it exists."""
 
     @abstractmethod
     def drop(self, space: str) -> None:
-        """Delete a space and its content. Harmless if it does not exist. Scans under way keep their view."""
+        """Delete a space and its contents, if it exists. Running scans keep their view."""
 
     @abstractmethod
     def get(self, space: str, key: bytes) -> bytes | None:
@@ -98,12 +99,12 @@ class Base(ABC):
         upper_inclusive: bool = True,
         reverse: bool = False,
     ) -> Iterator[Entry]:
-        """Entries with `lower` <= key <= `upper` in key order, as they are at the call; None leaves an end open."""
+        """The entries with `lower` <= key <= `upper` in key order, as of this call. None is unbounded."""
 
     def few(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
-        """All entries between two keys, both included, ascending, as they are at the call: for a handful of them.
+        """A fast path for short scans: the entries between two inclusive keys, in key order, as of this call.
 
-        None if they are more than that, or where a scan costs no more: scan then.
+        Returns None if there are too many, or if the backend has no such fast path. The caller then uses `scan`.
         """
         return None
 
@@ -115,14 +116,17 @@ class Base(ABC):
         *,
         sync: bool = False,
     ) -> None:
-        """Apply all changes, of all spaces, in one atomic step. None deletes. Creates spaces that do not exist.
+        """Apply the changes of all spaces atomically, creating missing spaces. A value of None deletes.
 
-        `deleted` are ranges of keys, deleted before the changes are applied. `sync` returns when the disk has it,
-        and all that was written before.
+        deleted: key ranges that are deleted before the changes are applied.
+        sync: return only when this write and all earlier ones are durable.
         """
 
     def still(self) -> AbstractContextManager[object]:
-        """While it is held nobody writes, so that all reads are of one version; only what is in memory knows that."""
+        """A context that blocks writers, so that several reads see one version.
+
+        Only the in-memory backend implements it.
+        """
         return nullcontext()
 
     @abstractmethod
@@ -131,8 +135,8 @@ class Base(ABC):
 
     @abstractmethod
     def flush(self) -> None:
-        """Bring what was written to disk."""
+        """Write buffered data to disk."""
 
     @abstractmethod
     def close(self) -> None:
-        """Release everything. Scans under way fail with `InvalidStateStore` on their next step. Twice is harmless."""
+        """Release all resources. Idempotent. Running scans raise `InvalidStateStore` on their next step."""

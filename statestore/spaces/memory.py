@@ -1,4 +1,4 @@
-"""Committed data in memory: one sorted dict a space. Gone with the process; the changelog brings it back."""
+"""The in-memory backend, with one sorted dict per space. After a restart it is restored from the changelog."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from statestore.transactions.range_tombstones import Range
 
 
 class MemoryBase(Base):
-    """A scan copies what it will give, so it is a view of the moment it was asked for."""
+    """Holds committed data in memory. A scan copies its entries, so it is a point-in-time view."""
 
     def __init__(self) -> None:
         self._spaces: dict[str, SortedDict] = {}
@@ -103,7 +103,7 @@ class MemoryBase(Base):
             return len(self._spaces.get(space, ()))
 
     def flush(self) -> None:
-        """Nothing to bring anywhere."""
+        """Does nothing, because nothing is stored on disk."""
 
     def close(self) -> None:
         with self._lock:
