@@ -46,6 +46,8 @@ DRIVER_POINTS = (
 )
 # Met only by a query of several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
+# Before each batch of a trigger but its first is planned.
+TRIGGER_POINTS = ("trigger.continued",)
 # Of a script: around the registration of a query that deploy did not see, and before its end is recorded.
 SCRIPT_POINTS = ("script.before-register", "script.registered", "script.ended")
 # Before each of a pipeline's stages is owned.
@@ -200,6 +202,7 @@ ALL_POINTS = (
     *SERVER_POINTS,
     *DRIVER_POINTS,
     *CHAIN_POINTS,
+    *TRIGGER_POINTS,
     *START_POINTS,
     *WORKER_POINTS,
     *STORE_POINTS,

@@ -22,6 +22,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
+from pipelines.delivery.stage import DELIVERY
 from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.sink import SQL_SINK
@@ -30,7 +31,7 @@ from pipelines.registry import PipelineDefinition, Registry
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
-from statestore.log.batch_log import Planned, Range, slot_of
+from statestore.log.batch_log import PARTIAL, Planned, Range, slot_of
 
 Progress = Callable[[str, str], None]
 Done = TypeVar("Done")
@@ -129,6 +130,7 @@ def rewind(
         ends = {r.slot: r.end for r in ranges}
         again = sum(r.end - ends.get(r.slot, 0) for r in now.ranges)
         states = [StageState.of(version, settings) for version in versions]
+        _require_delivered(versions[-1], states[-1])
         if dry_run:
             for version in versions:
                 if not version.deployed.stage.stateless:
@@ -184,6 +186,19 @@ def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Ran
             batch=version.cut.batch,
             reason=why,
             hint="clone the pipeline at that batch instead",
+        )
+
+
+def _require_delivered(last: PastVersion, state: StageState) -> None:
+    """Raises `InvalidInput` if the batch may have produced rows that still wait for the sink. A rewind would discard them."""
+    waits = PARTIAL in state.progress and PARTIAL in last.cut.driver.finished.progress
+    if waits and last.deployed.stage.kind == DELIVERY:
+        raise InvalidInput(
+            "query cannot be rewound to this batch",
+            query=last.deployed.stage.query,
+            batch=last.cut.batch,
+            reason="the batch is in the middle of a trigger, and the sink has not yet received the query's newest trigger",
+            hint="choose a batch that ends a trigger, or let the query finish its trigger first",
         )
 
 

@@ -2,7 +2,7 @@
 
 It has one task and no state. The batch log gives it all that a sink needs to recognize a replay:
 
-    batch id   the stage's batch number. Its ranges are committed before the sink is called, and a reset or a rewind
+    batch id   the trigger's number. Its ranges are committed before the sink is called, and a reset or a rewind
                continues with a higher number.
     identity   derived from the id of the stage's batches topic, so a clone or a new deployment after a drop has its own.
 """
@@ -19,6 +19,7 @@ from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import At
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.operators.base import TRIGGER
 from pipelines.plan.stage import Stage, StageInput, StageOutput
 from statestore.errors import InvariantBroken, Unrecoverable
 from statestore.failpoints import reach
@@ -64,7 +65,7 @@ def stage_identity(attempts: ServedAttempts) -> str:
 
 
 class DeliveryRunner(SinkRunner):
-    """Hands each batch to a sink."""
+    """Hands the rows of each trigger to a sink, as one batch."""
 
     def __init__(self, stage: Stage, sink: Sink) -> None:
         if not isinstance(stage.definition, dict):
@@ -89,10 +90,12 @@ class DeliveryRunner(SinkRunner):
         self._sink.close()
 
     def _deliver(self, batch: Batch, attempts: ServedAttempts, *, by_spark: bool) -> StagedBatch:
+        if batch.time.is_partial:
+            return StagedBatch(0, 0, (), by_spark=False)
         # The store server rejects a driver that another has replaced.
         with attempts.open(0, 0, 0, 1) as opened:
             opened.close(None, {})
-        batch_id = self._first_batch + attempts.exchange.batch
+        batch_id = self._first_batch + batch.time.marks.get(TRIGGER, attempts.exchange.batch)
         self._identity = self._identity or stage_identity(attempts)
         delivery = Delivery(self._identity, batch_id, batch.parts, self._partitions)
         reach("delivery.before-write")

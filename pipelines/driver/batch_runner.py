@@ -232,7 +232,7 @@ class Stager:
 
     def _batch(self, planned: Planned, ranges: tuple[Range, ...]) -> Batch:
         topics = tuple(each.topic for each in self._stage.inputs)
-        time = BatchTime(planned.processing_ms, planned.marks)
+        time = BatchTime(planned.processing_ms, planned.all_marks)
         if planned.replay is not None and planned.is_replay:
             corrections = self._replays.corrections(planned.replay)
             reasons = {each.offset: each.reason for each in planned.refused}

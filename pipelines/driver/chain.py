@@ -6,7 +6,8 @@
     chain.stop(); chain.join(); chain.close()
 
 Each batch takes what has arrived, as much as the pace allows. The next one begins at once while there is more, and
-otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one.
+otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one. Scripts, and
+SQL sinks with an interval, group their batches into triggers (`driver/triggers.py`).
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ from pipelines.driver.backfills import Requests
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.driver.triggers import TriggerSchedule
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.plan.stage import SCRIPT
 from pipelines.sources.idle_inputs import IdleInputs
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
@@ -109,8 +112,8 @@ class Chain:
     def launch(self, *, until_end: bool = False, once: bool = False, triggered: bool = True) -> None:
         """Own, open, resume and start the query, all in its thread. `error` holds what any of it fails with.
 
-        once: run at most one new batch, over all records that exist now.
-        triggered: whether batches keep to the first stage's interval.
+        once: run one trigger: the one that was interrupted, or else a new one over all records that exist now.
+        triggered: whether triggers wait for the first stage's interval and for `minOffsetsPerTrigger`.
         """
 
         def work() -> None:
@@ -120,13 +123,9 @@ class Chain:
             for driver in self.stages:
                 driver.tasks.open("start")
             self.is_open = True
-            self._resume()
+            has_resumed = self._resume()
             if once:
-                self._first.take_in()
-                self._replay()
-                started, ends = time.monotonic(), self._stable_ends()
-                self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=False, whole=True), started)
-                self._lockstep.trim()
+                self._once(has_begun=has_resumed or self.is_in_trigger)
             else:
                 self._follow(self._goal(until_end), triggered=triggered)
 
@@ -155,9 +154,11 @@ class Chain:
         except BatchAborted:
             self._log.info("batch aborted", batch=self._first.batch)
 
-    def _resume(self) -> None:
-        started = time.monotonic()
-        self._report(self._lockstep.resume(self._backfills), started)
+    def _resume(self) -> bool:
+        """Returns whether there was a batch to finish."""
+        started, runs = time.monotonic(), self._lockstep.resume(self._backfills)
+        self._report(runs, started)
+        return bool(runs)
 
     def start(self, *, until_end: bool) -> None:
         """Run batches in the query's thread: for ever, or with `until_end` over the records that exist now."""
@@ -199,8 +200,18 @@ class Chain:
 
     # The stream.
 
+    def _once(self, *, has_begun: bool) -> None:
+        self._first.take_in()
+        if not has_begun:
+            self._replay()
+        while (not has_begun or self.is_in_trigger) and not self.stopping.is_set():
+            started, ends, has_begun = time.monotonic(), self._stable_ends(), True
+            self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
+        self._lockstep.trim()
+
     def _follow(self, goal: dict[int, int] | None, *, triggered: bool = True) -> None:
-        first, trigger_s = self._first, self._first.stage.interval_s if goal is None and triggered else None
+        first, waits = self._first, goal is None and triggered
+        schedule = TriggerSchedule(first.stage.interval_s if waits else None, aligned=first.stage.kind == SCRIPT)
         kept_up = time.monotonic()
         behind, live_until = False, 0.0
         # Timers that are set after the goal is reached do not keep the query running.
@@ -215,15 +226,20 @@ class Chain:
                 answered = time.monotonic()
                 live_until, started = answered + (answered - started), answered
             ends, due_ms = goal if goal is not None else self._stable_ends(), reached_ms or now_ms()
-            if self._replay():
+            fires = not self.is_in_trigger and not schedule.wait_s
+            if fires and (self._replay() or (goal is None and self._misses_partitions(ends, due_ms))):
                 continue
             allowed = ends
             if self._idle is not None and goal is None:
                 allowed = self._idle.held_back(first.intake.ends, ends, 2 * first.pace.offsets)
-            runs = self._lockstep.run_next(allowed, due_ms=due_ms, prefetch=not trigger_s)
+            runs = []
+            if fires or self.is_in_trigger:
+                runs = self._lockstep.run_next(allowed, due_ms=due_ms, prefetch=True, waits=waits)
             self._report(runs, started)
+            if fires:
+                schedule.fired(time.monotonic() - started, ran=bool(runs))
             has_input = first.intake.left(ends) > 0
-            behind = first.intake.left(allowed) > 0 or self._lockstep.has_pending
+            behind = bool(runs) and (first.intake.left(allowed) > 0 or self._lockstep.has_pending)
             if not has_input and not self._lockstep.is_due(due_ms):
                 with self._changed:
                     self._caught_up_at = started
@@ -233,10 +249,23 @@ class Chain:
             elif goal is not None and not has_input:
                 reached_ms = due_ms
                 continue
-            interval_s = trigger_s if trigger_s and runs else 0.0 if behind else self._settings.batch_interval_s
-            self.stopping.wait(max(0.0, started + interval_s - time.monotonic()))
+            if not self.is_in_trigger:
+                self._pause(started, schedule, ran=bool(runs), behind=behind)
         if not self._aborted.is_set():
             self._lockstep.trim()
+
+    def _pause(self, started: float, schedule: TriggerSchedule, *, ran: bool, behind: bool) -> None:
+        """Wait for the next round. The sources are polled between triggers too, so that `await_available` can return."""
+        poll_s = started + self._settings.batch_interval_s - time.monotonic()
+        if schedule.wait_s and (ran or schedule.interval_s >= self._settings.batch_interval_s):
+            self.stopping.wait(min(schedule.wait_s, self._settings.batch_interval_s))
+        elif not behind and not (ran and schedule.interval_s):
+            self.stopping.wait(max(0.0, poll_s))
+
+    def _misses_partitions(self, ends: dict[int, int], due_ms: int) -> bool:
+        """Whether a trigger that is about to run has found new partitions. Their records would be late in a later one."""
+        will_run = self._first.intake.left(ends) > 0 or self._lockstep.is_due(due_ms)
+        return self._first.stage.has_triggers and will_run and self._find_partitions()
 
     def _stable_ends(self) -> dict[int, int]:
         """Up to where the sources can be read. Checks that they have lost nothing that was read."""
@@ -245,13 +274,19 @@ class Chain:
             self._first.ahead.drop()
         return ends
 
-    def _upkeep(self) -> None:
+    def _find_partitions(self) -> bool:
+        """Begin to read any new partitions of the sources; False if there are none."""
         first = self._first
         first.sources.look()
         # Compared with what is being read, because a truncated source is looked at again as well.
-        if first.sources.partitions != len(first.intake.ends):
+        known = len(first.intake.ends)
+        if first.sources.partitions != known:
             first.ahead.drop()
             first.take_in()
+        return len(first.intake.ends) > known
+
+    def _upkeep(self) -> None:
+        self._find_partitions()
         for driver in self.stages:
             # A read may have met damage and stopped its task, which no batch notices while there is no input.
             driver.tasks.running("a task was not running")
@@ -319,6 +354,11 @@ class Chain:
     def following(self) -> bool:
         """Whether the query's thread is running; `error` says why it is not, if it should be."""
         return self._thread is not None and self._thread.is_alive()
+
+    @property
+    def is_in_trigger(self) -> bool:
+        """Whether the newest batch has left its trigger incomplete."""
+        return self._lockstep.is_in_trigger
 
     @property
     def is_current_thread(self) -> bool:

@@ -14,6 +14,7 @@ from itertools import pairwise
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.resume import run_again, unfinished
 from pipelines.driver.stage import StageDriver, StageRun
+from pipelines.driver.triggers import Triggers, following_marks
 from pipelines.driver.versions import following
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
@@ -21,7 +22,7 @@ from pipelines.operators.base import PENDING
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import count_offsets
+from statestore.log.batch_log import PARTIAL, Planned, Range, count_offsets
 
 
 class Lockstep:
@@ -30,9 +31,17 @@ class Lockstep:
     def __init__(self, stages: Sequence[StageDriver], admin: Admin) -> None:
         self._stages, self._first, self._admin = stages, stages[0], admin
         self._trimmed: dict[tuple[str, int], int] = {}
+        self._triggers = Triggers(stages) if self._first.stage.has_triggers else None
+
+    @property
+    def is_in_trigger(self) -> bool:
+        """Whether a trigger has begun and needs more batches."""
+        return self._triggers is not None and self._triggers.is_open
 
     def is_due(self, now_ms: int) -> bool:
         """Whether a stage needs a batch even without input."""
+        if self._triggers is not None and self._triggers.needs_first:
+            return True
         return any(each.stager.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
 
     @property
@@ -55,24 +64,26 @@ class Lockstep:
                     runs.append(self._follow(before, driver))
         return runs
 
-    def run_next(self, ends: Mapping[int, int], *, due_ms: int, prefetch: bool, whole: bool = False) -> list[StageRun]:
+    def run_next(
+        self, ends: Mapping[int, int], *, due_ms: int, prefetch: bool, unlimited: bool = False, waits: bool = False
+    ) -> list[StageRun]:
         """Run a batch of what lies before `ends`. Without input, run one only if a stage is due at `due_ms`.
 
-        whole: take all of it, whatever the pace allows.
+        unlimited: a new trigger ignores `maxOffsetsPerTrigger`. waits: it heeds `minOffsetsPerTrigger`.
         """
         first, started = self._first, time.monotonic()
+        if self._triggers is not None:
+            ends = self._triggers.ends(ends, unlimited=unlimited, waits=waits)
         planned = first.ahead.planned
         if planned is None:
             first.stager.expect(first.intake.left(ends))
             ranges = first.intake.next(ends, first.stager.most)
             if ranges is None and not self.is_due(due_ms):
                 return []
-            if whole:
-                ranges = first.intake.up_to(ends)
-            planned = first.next_plan(ranges or first.intake.nothing())
+            planned = self._plan(ranges or first.intake.nothing(), ends)
         prefetch = prefetch and not first.stager.is_sink
         # A clock with watermarks needs this batch's result for the next one's time.
-        is_timeless = type(first.stager.runner.clock).marks is Clock.marks
+        is_timeless = type(first.stager.runner.clock).marks is Clock.marks and self._triggers is None
 
         def before_commit(staged: StagedBatch) -> None:
             if prefetch and is_timeless:
@@ -96,14 +107,19 @@ class Lockstep:
         )
         return runs
 
+    def _plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], replay: Range | None = None) -> Planned:
+        if self._triggers is None:
+            return self._first.next_plan(ranges, replay=replay)
+        return self._triggers.plan(ranges, ends, replay=replay)
+
     def run_replay(self) -> list[StageRun]:
-        """Run a batch of corrected dead letters, if any wait."""
+        """Run a batch of corrected dead letters, if any wait. They never interrupt a trigger."""
         first = self._first
-        waiting = first.replays.waiting()
+        waiting = None if self.is_in_trigger else first.replays.waiting()
         if waiting is None:
             return []
         first.ahead.drop()
-        planned = first.next_plan(first.intake.nothing(), replay=waiting)
+        planned = self._plan(first.intake.nothing(), first.intake.ends, waiting)
         with first.traced(planned):
             first.plan(planned)
             runs = [first.run(planned)]
@@ -119,8 +135,16 @@ class Lockstep:
                 hint="if a reset, rewind or clone was interrupted, run it again",
             )
         reach("chain.between-stages")
-        ranges = driver.intake.up_to(dict(enumerate(before.done.ends)))
-        planned = driver.next_plan(ranges, processing_ms=before.newest.processing_ms, upstream=before.done.progress)
+        ends, trigger = dict(enumerate(before.done.ends)), following_marks(before)
+        if driver.stager.is_sink and PARTIAL in trigger:
+            # A sink gets all rows of a trigger at once. Until then they wait in the internal topic.
+            ends = {slot: driver.intake.ends.get(slot, 0) for slot in ends}
+        planned = driver.next_plan(
+            driver.intake.up_to(ends),
+            processing_ms=before.newest.processing_ms,
+            upstream=before.done.progress,
+            trigger=trigger,
+        )
         with driver.traced(planned):
             driver.plan(planned)
             reach("chain.planned")
@@ -137,7 +161,7 @@ class Lockstep:
             return
         if ranges is None or first.stopping.is_set():
             return
-        planned = first.next_plan(ranges)
+        planned = self._plan(ranges, ends)
         after = tuple(first.batch if task in committing else -1 for task in range(first.stage.tasks))
         first.ahead.begin(planned, lambda: first.stager.stage(planned, after))
         reach("driver.ahead")

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 
@@ -146,8 +146,9 @@ class StageDriver:
         replay: Range | None = None,
         processing_ms: int | None = None,
         upstream: Progress | None = None,
+        trigger: Mapping[str, int] | None = None,
     ) -> Planned:
-        """The batch after the newest one. Its processing time is now unless it is given, and never goes back."""
+        """The batch after the newest one, with its `trigger`'s marks. Its processing time is now unless it is given."""
         newest = self.newest or Planned(-1, "", ())
         batch, floor, cut = newest.batch + 1, newest.floor_behind, newest.cut
         if self.intake.is_cut:
@@ -162,7 +163,7 @@ class StageDriver:
             floor=floor,
             cut=cut,
             processing_ms=max(now_ms(), newest.processing_ms) if processing_ms is None else processing_ms,
-            marks=self.stager.runner.clock.marks(self.done.progress, upstream),
+            marks=self.stager.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
             replay=replay or newest.replay_behind,
         )
 
@@ -328,7 +329,7 @@ class StageDriver:
             # The servers also know the notes of tasks that committed in an earlier attempt.
             figures = self.tasks.running(f"batch {planned.batch} was not applied")
             notes = [task.get("notes", {}) for task in figures]
-            progress = self.stager.runner.clock.progress(self.done.progress, planned.marks, notes)
+            progress = self.stager.runner.clock.progress(self.done.progress, planned.all_marks, notes)
             done = Done(planned.batch, progress, self._internal_ends())
             self.journal.finish(planned, done)
         self.done = done

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pipelines.operators.base import DUE_MS, PENDING
+from pipelines.operators.base import DUE_MS, PENDING, PLANNED_MS
+from statestore.log.batch_log import PARTIAL
 
 # What a stage keeps from one batch to the next, in the batch's "done" record. Empty before the first batch.
 Progress = Mapping[str, int]
+
+
+def is_unfinished(progress: Progress) -> bool:
+    """Whether a stage has input or work left in the trigger of its last batch."""
+    return PARTIAL in progress or PENDING in progress
 
 
 class Clock:
@@ -17,12 +23,20 @@ class Clock:
         """The next batch's `BatchTime.marks`. `upstream` is the stage before this one, after that same batch."""
         return {}
 
+    def continued_marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
+        """`marks` for a batch that belongs to the same trigger as the one before it."""
+        return self.marks(before, upstream)
+
+    def marks_in(self, trigger: Mapping[str, int], before: Progress, upstream: Progress | None) -> dict[str, int]:
+        """The next batch's marks, together with those of its `trigger`; these are empty if the query has no triggers."""
+        return {**(self.continued_marks if PLANNED_MS in trigger else self.marks)(before, upstream), **trigger}
+
     def progress(
         self, before: Progress, marks: Mapping[str, int], notes: Sequence[Mapping[str, int]]
     ) -> dict[str, int]:
         """The progress after a batch, from its marks and the committed notes of all tasks."""
-        found = {}
-        if any(task.get(PENDING, 0) > 0 for task in notes):
+        found = {PARTIAL: 1} if PARTIAL in marks else {}
+        if any(value > 0 for task in notes for name, value in task.items() if name.startswith(PENDING)):
             found[PENDING] = 1
         due = [task[DUE_MS] for task in notes if task.get(DUE_MS, -1) >= 0]
         if due:
@@ -31,4 +45,4 @@ class Clock:
 
     def is_due(self, progress: Progress, now_ms: int) -> bool:
         """Whether the query needs a batch now, even if there is no input."""
-        return PENDING in progress or progress.get(DUE_MS, now_ms + 1) <= now_ms
+        return is_unfinished(progress) or progress.get(DUE_MS, now_ms + 1) <= now_ms

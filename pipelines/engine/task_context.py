@@ -71,7 +71,7 @@ class AttemptContext:
     def output(self, rows: pa.RecordBatch) -> None:
         """Stage result records; the columns are those of `program.py`."""
         rows = self._live(rows)
-        names, now_ms = rows.schema.names, self.time.processing_ms
+        names, now_ms = rows.schema.names, self.time.planned_ms
         times = rows.column(program.TIME).fill_null(now_ms) if program.TIME in names else _repeated(now_ms, len(rows))
         columns = {"key": rows.column(program.KEY), "value": rows.column(program.VALUE), "time_ms": times}
         if program.EMIT in names:

@@ -12,13 +12,17 @@ from typing import Protocol
 import pyarrow as pa
 
 from pipelines.operators.stores import RawState, Store
+from statestore.log.batch_log import PARTIAL
 
 # Rows, with the number of the program's branch that they come from.
 Inputs = Iterable[tuple[int, pa.RecordBatch]]
 # Notes that the driver understands. Above 0: the task has work left, so run another batch even without input.
+# A note whose name begins with this counts too.
 PENDING = "pending"
 # The processing time at which the task next needs a batch; -1 for never.
 DUE_MS = "due_ms"
+# Marks of a query with triggers: the trigger's number and, in each of its batches but the first, when that was planned.
+TRIGGER, PLANNED_MS = "trigger", "planned_ms"
 
 
 class UserCodeFailed(Exception):
@@ -33,11 +37,22 @@ class NeedsFallback(Exception):
 class BatchTime:
     """The time of one batch. It is part of the batch's plan record, so a retry sees the same.
 
-    `marks` are watermarks and other numbers, under the names that the stage's clock gives them.
+    `processing_ms` is the same in all batches of a trigger. `marks` are watermarks and other numbers, under the names that
+    the stage's clock gives them.
     """
 
     processing_ms: int = 0
     marks: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether more input of this trigger follows. Until it has all, an operator evicts nothing and fires no timer."""
+        return PARTIAL in self.marks
+
+    @property
+    def planned_ms(self) -> int:
+        """When this batch was planned, which may be long after its trigger began."""
+        return self.marks.get(PLANNED_MS, self.processing_ms)
 
 
 class TaskContext(Protocol):

@@ -3,7 +3,8 @@
     partial buffers ─► RestoreBuffers ─► Spark merges ─► SaveBuffers ─► Spark evaluates
 
 An entry's key is the group's `encode_keys`, after its event time if it is ever evicted. Its value is the buffer's
-`encode_rows`.
+`encode_rows`. Results are yielded only when a trigger's input is complete. Until then, update mode lists the keys that
+have changed in a second store.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.operators.base import Inputs, TaskContext, gathered
+from pipelines.operators.base import PENDING, Inputs, TaskContext, gathered
 from pipelines.operators.buffer_layouts import BufferLayouts
 from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
 from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys, untimed_keys
+from pipelines.operators.stores import Store
 from statestore.errors import InvalidConfig
 
-# The most groups that one task holds in complete mode, which outputs all of them in every batch.
+# The most groups that one task holds in complete mode, which outputs all of them in every trigger.
 COMPLETE_GROUPS_MAX = 1_000_000
+# A note that is 1 while the task has changed groups that it has not yielded.
+_UPDATES = f"{PENDING}.updates"
 
 
 @dataclass(frozen=True)
@@ -104,10 +108,14 @@ class RestoreBuffers:
 
 @dataclass(frozen=True)
 class SaveBuffers:
-    """Stores merged buffers, one row per group, and yields those that the output mode asks for."""
+    """Stores merged buffers, one row per group, and yields those that the output mode asks for.
+
+    `updates_max` must be at least `RestoreBuffers.evicted_max`. Both go by key order, so no group is then evicted unseen.
+    """
 
     buffers: Buffers
     complete_max: int = COMPLETE_GROUPS_MAX
+    updates_max: int = EVICTED_MAX
 
     @property
     def schema(self) -> pa.Schema:
@@ -122,10 +130,33 @@ class SaveBuffers:
             rows = rows.filter(expired) if buffers.mode == "append" else rows
         keys = buffers.stored_keys(live)
         store.put(keys, buffers.values(live))
-        yield from rows.to_batches()
-        if buffers.mode != "complete":
+        changed = context.store(f"{buffers.store}-changed")
+        if context.time.is_partial:
+            if buffers.mode == "update" and len(keys):
+                changed.put(keys, pa.repeat(pa.scalar(b"", pa.binary()), len(keys)))
+                context.notes[_UPDATES] = 1
             return
-        found = store.scan(pa.array([b""], pa.binary()), pa.nulls(1, pa.binary()), self.complete_max + 1)
+        yield from rows.to_batches()
+        if context.notes.get(_UPDATES):
+            earlier = self._earlier_updates(changed, buffers.stored_keys(rows), context)
+            # A replacement may have changed the mode in the middle of the trigger.
+            if buffers.mode == "update":
+                yield buffers.rows(earlier, store.get(earlier))
+        if buffers.mode == "complete":
+            yield self._other_groups(store, keys, rows, context)
+
+    def _earlier_updates(self, changed: Store, yielded: pa.BinaryArray, context: TaskContext) -> pa.BinaryArray:
+        """Remove and return the next keys that changed in this trigger, without those that this batch has `yielded`."""
+        listed = _first_entries(changed, self.updates_max + 1).column("key").combine_chunks()
+        keys, has_more = listed[: self.updates_max], len(listed) > self.updates_max
+        context.notes[_UPDATES] = int(has_more)
+        changed.delete(pa.concat_arrays([keys, yielded]) if has_more else keys)
+        return keys.filter(pc.invert(pc.is_in(keys, value_set=yielded)))
+
+    def _other_groups(self, store: Store, keys: pa.BinaryArray, rows: pa.Table, context: TaskContext) -> pa.RecordBatch:
+        """All stored groups but the merged `rows`, which have these `keys`."""
+        buffers = self.buffers
+        found = _first_entries(store, self.complete_max + 1)
         is_cut = len(found) > self.complete_max
         found = found.filter(pc.invert(pc.is_in(found.column("key"), value_set=keys)))
         stored = buffers.rows(found.column("key").combine_chunks(), found.column("value").combine_chunks())
@@ -137,8 +168,12 @@ class SaveBuffers:
                 limit_per_task=self.complete_max,
                 hint="use update mode, or group by fewer values",
             )
-        yield stored
+        return stored
 
     def not_replaced(self, stored: pa.RecordBatch, merged: pa.Table) -> pa.RecordBatch:
         """Of stored rows whose keys are not among the merged ones, those that still hold."""
         return stored
+
+
+def _first_entries(store: Store, most: int) -> pa.Table:
+    return store.scan(pa.array([b""], pa.binary()), pa.nulls(1, pa.binary()), most)

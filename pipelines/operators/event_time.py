@@ -25,13 +25,13 @@ _NEVER = 2**63 - 1
 
 @dataclass(frozen=True)
 class Watermarks:
-    """The two watermarks of the operator at `position`, and the names of its marks and notes."""
+    """The two watermarks of the operator at `position`, and the names of its marks."""
 
     position: int
 
     @property
     def late(self) -> str:
-        """The mark that decides which rows are late: the previous batch's `evict`."""
+        """The mark that decides which rows are late: the previous trigger's `evict`."""
         return f"late.{self.position}"
 
     @property
@@ -39,18 +39,17 @@ class Watermarks:
         """The mark up to which state is evicted."""
         return f"evict.{self.position}"
 
-    @property
-    def held(self) -> str:
-        """A note: the highest watermark that later operators may use while this one holds rows back; -1 for any."""
-        return f"held.{self.position}"
-
     def late_us(self, context: TaskContext) -> int:
         """The `late` mark of this batch."""
         return context.time.marks.get(self.late, 0) * 1000
 
     def evict_us(self, context: TaskContext) -> int:
-        """The `evict` mark of this batch."""
-        return context.time.marks.get(self.evict, 0) * 1000
+        """The `evict` mark, once the operator has all of the trigger's input. Until then it is the previous trigger's."""
+        return self.late_us(context) if context.time.is_partial else self.current_ms(context) * 1000
+
+    def current_ms(self, context: TaskContext) -> int:
+        """The trigger's watermark, as user code sees it."""
+        return context.time.marks.get(self.evict, 0)
 
     def on_time(self, rows: pa.Table, column: int, context: TaskContext) -> pa.Table:
         """The rows that are not late. The others are counted."""
@@ -87,12 +86,11 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
     keys, values = (found.column(name).combine_chunks() for name in ("key", "value"))
     if len(keys) > most:
         next_us = int(number_at(pc.binary_slice(keys[most:], 0, TIME_BYTES), TIME_BYTES)[0])
-        # A window's own event time is one microsecond before its end, and must stay above the watermark.
-        context.notes |= {cursor: next_us, PENDING: 1, watermarks.held: max(0, (next_us - 2) // 1000)}
+        context.notes |= {cursor: next_us, PENDING: 1}
     elif len(keys):
-        context.notes |= {cursor: upper, PENDING: 0, watermarks.held: -1}
+        context.notes |= {cursor: upper, PENDING: 0}
     elif context.notes.get(PENDING):
-        context.notes |= {PENDING: 0, watermarks.held: -1}
+        context.notes[PENDING] = 0
     store.delete(keys[:most])
     return keys[:most], values[:most]
 

@@ -86,8 +86,7 @@ class RestoreSessions:
         keys, values = keys.filter(values.is_valid()), values.drop_null()
         store.delete(keys)
         if has_more or context.notes.get(PENDING):
-            held = max(0, (context.notes[f"{self.index}.floor"] - 2) // 1000) if has_more else -1
-            context.notes |= {PENDING: int(has_more), buffers.watermarks.held: held}
+            context.notes[PENDING] = int(has_more)
         live = merged.filter(pc.invert(buffers.expired(merged, context)))
         every = buffers.stored_keys(live)
         listed = pc.unique(every)

@@ -16,6 +16,8 @@ from pipelines.plan.query import Query, Source, query_from_json, query_to_json, 
 STAGE_VERSION = 2
 # The kind of a stage whose definition is a `Query`.
 SQL_QUERY = "sql-query"
+# The kind of a stage that was compiled from a PySpark query.
+SCRIPT = "script"
 
 
 @dataclass(frozen=True)
@@ -65,8 +67,8 @@ class Stage:
     retention_ms: set if all stored keys end with a window and expire by the task's stream time.
     aligns_time: whether a batch must end at the same event time in all partitions of all inputs.
     state_schema: the fingerprint of what the stores hold. `plan/replacement.py` decides which changes they can follow.
-    max_records: the most offsets that one batch may take; 0 for no limit of the stage's own.
-    interval_s: the least time between batches; None for the setting.
+    max_records: the most offsets that one trigger may take, or one batch without triggers; 0 for no limit.
+    interval_s: the time between triggers; None to start one whenever there is input.
     """
 
     name: str
@@ -89,6 +91,11 @@ class Stage:
     def stateless(self) -> bool:
         """Whether the stage stores nothing."""
         return not self.state_schema and not self.stores
+
+    @property
+    def has_triggers(self) -> bool:
+        """Whether the query that begins with this stage runs its batches in triggers (`driver/triggers.py`)."""
+        return self.kind == SCRIPT or self.interval_s is not None
 
     @property
     def text(self) -> str:

@@ -6,7 +6,7 @@ import hashlib
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from py4j.protocol import Py4JJavaError
@@ -26,6 +26,7 @@ from pipelines.scripts.offsets import read_checkpoint, with_starts
 from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.variables import Secrets
 from pipelines.settings import Settings
+from pipelines.sources.trigger_limits import LIMITS, SourceLimit
 from pipelines.urls import share_a_broker
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import Admin
@@ -142,7 +143,7 @@ class Planner:
         except InvalidInput as error:
             raise InvalidInput(error.message, query=request.name, **error.fields, hint=error.hint) from None
         interval_s = _interval_s(session, request.writer)
-        stages = [replace(first, inputs=inputs, max_records=_max_records(options), interval_s=interval_s), *rest]
+        stages = [_limited(replace(first, inputs=inputs, interval_s=interval_s), options, session), *rest]
         if compiled.delivered is not None:
             stages.append(delivery_stage(stages[-1], first_batch=0 if checkpoint is None else checkpoint.next_batch))
         notices = []
@@ -280,13 +281,28 @@ def _interval_s(session: SparkSession, writer: Writer) -> float | None:
     return float(trigger.intervalMs() / 1000) or None
 
 
-def _max_records(options: Sequence[Mapping[str, str]]) -> int:
-    """The sum of the sources' limits; 0 if one has none. Each topic of a source repeats that source's options."""
-    sources = {tuple(sorted(each.items())): each.get("maxoffsetspertrigger") for each in options}
-    limits = [limit.strip() for limit in sources.values() if limit is not None]
-    if not all(limit.isdigit() and int(limit) > 0 for limit in limits):
-        raise IllegalArgumentException("maxOffsetsPerTrigger must be a positive integer.")
-    return sum(map(int, limits)) if len(limits) == len(sources) else 0
+def _limited(stage: Stage, options: Sequence[Mapping[str, str]], session: SparkSession) -> Stage:
+    """The first stage with its sources' limits per trigger. Each topic of a source repeats that source's options."""
+    java: Any = session._jvm
+    limits = []
+    for source in {tuple(sorted(each.items())): each for each in options}.values():
+        most, least = (_offsets_option(source, name) for name in ("maxOffsetsPerTrigger", "minOffsetsPerTrigger"))
+        delay = source.get("maxtriggerdelay", "15m")
+        delay_ms = java.org.apache.spark.network.util.JavaUtils.timeStringAsMs(delay) if least else 0
+        limits.append(SourceLimit([at for at, each in enumerate(options) if each == source], most, least, delay_ms))
+    total = sum(each.max_offsets for each in limits) if all(each.max_offsets for each in limits) else 0
+    if any(each.min_offsets for each in limits) or (len(limits) > 1 and any(each.max_offsets for each in limits)):
+        assert isinstance(stage.definition, dict)
+        stage = replace(stage, definition={**stage.definition, LIMITS: [asdict(each) for each in limits]})
+    return replace(stage, max_records=total)
+
+
+def _offsets_option(options: Mapping[str, str], name: str) -> int:
+    """0 if the option is not set."""
+    text = options.get(name.lower())
+    if text is not None and not (text.strip().isdigit() and int(text) > 0):
+        raise IllegalArgumentException(f"{name} must be a positive integer.")
+    return int(text or 0)
 
 
 def _require_sink(session: SparkSession, writer: Writer) -> None:

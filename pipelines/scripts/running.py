@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -14,6 +15,7 @@ from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
 from pipelines.driver.chain import BatchDone, Chain
+from pipelines.operators.base import TRIGGER
 from pipelines.scripts.definition import QueryRecord
 from pipelines.scripts.live import LiveQuery, Queries, timestamp
 from pipelines.scripts.variables import Secrets
@@ -43,6 +45,8 @@ class EngineQuery(LiveQuery):
         self.chain: Chain
         self._on_batch = on_batch
         self._last_batch_at = time.time()
+        # The sum of the open trigger's finished batches.
+        self._so_far: BatchDone | None = None
 
     def run(self, chain: Chain, close: Callable[[], None], secrets: Secrets, **mode: bool) -> None:
         """Launch the chain, whose `on_done` must be `batch_done`. `close` is called when it has ended."""
@@ -59,9 +63,16 @@ class EngineQuery(LiveQuery):
         threading.Thread(target=await_end, daemon=True, name=f"end-{chain.name}").start()
 
     def batch_done(self, done: BatchDone) -> None:
-        """Report a batch to the driver and, in Spark's form, to the script."""
+        """Report a batch to the driver. The script gets one report per trigger, in Spark's form."""
         self.records += done.records
         self._on_batch(done)
+        self._so_far = done if self._so_far is None else _summed(self._so_far, done)
+        if not self.chain.is_in_trigger:
+            whole, self._so_far = self._so_far, None
+            self._report_trigger(whole)
+
+    def _report_trigger(self, done: BatchDone) -> None:
+        planned = self.chain.stages[0].newest
         now, before = time.time(), self._last_batch_at
         self._last_batch_at = now
         rates = {
@@ -74,7 +85,7 @@ class EngineQuery(LiveQuery):
         self._progressed(
             {
                 "timestamp": timestamp(now - done.seconds),
-                "batchId": done.batch,
+                "batchId": done.batch if planned is None else planned.marks.get(TRIGGER, done.batch),
                 "batchDuration": took_ms,
                 "durationMs": {
                     "addBatch": took_ms - commit_ms,
@@ -83,17 +94,18 @@ class EngineQuery(LiveQuery):
                 },
                 "eventTime": {"watermark": timestamp(max(marks) / 1000)} if any(marks) else {},
                 "stateOperators": list(self._state_progress(done, commit_ms)),
-                "sources": [{**self._source_progress(), **rates}],
+                "sources": [{**self._source_progress(done), **rates}],
                 "sink": {"description": self.record.sink, "numOutputRows": done.changed_keys},
                 **rates,
             }
         )
 
-    def _source_progress(self) -> dict[str, Any]:
+    def _source_progress(self, done: BatchDone) -> dict[str, Any]:
         planned, lags = self.chain.stages[0].newest, self.chain.last_lags
         offsets: dict[str, dict[str, dict[str, int]]] = {"startOffset": {}, "endOffset": {}, "latestOffset": {}}
         for r in () if planned is None else planned.ranges:
-            for name, offset in zip(offsets, (r.start, r.end, r.end + lags.get(r.slot, 0)), strict=True):
+            start = done.offsets[slot_label(r.slot)][0]
+            for name, offset in zip(offsets, (start, r.end, r.end + lags.get(r.slot, 0)), strict=True):
                 offsets[name].setdefault(r.topic, {})[str(r.partition)] = offset
         return {"description": f"Kafka[{', '.join(self.record.topics)}]", **offsets}
 
@@ -129,7 +141,7 @@ class EngineQuery(LiveQuery):
     def status(self) -> dict[str, Any]:
         if not self.isActive:
             return super().status
-        is_busy = self.chain.stages[-1].done.batch < self.chain.stages[0].batch
+        is_busy = self.chain.stages[-1].done.batch < self.chain.stages[0].batch or self.chain.is_in_trigger
         working = "Processing new data" if is_busy else "Waiting for data to arrive"
         message = self.chain.waiting_for or (working if self.chain.is_open else "Initializing sources")
         return {"message": message, "isDataAvailable": is_busy, "isTriggerActive": is_busy}
@@ -241,6 +253,13 @@ class SparkQuery(LiveQuery):
 
     def exception(self) -> StreamingQueryException | None:
         return self.failure if isinstance(self.failure, StreamingQueryException) else super().exception()
+
+
+def _summed(earlier: BatchDone, later: BatchDone) -> BatchDone:
+    """Two consecutive batches as one."""
+    names = ("records", "dead_letters", "late_records", "changed_keys", "seconds", "commit_seconds")
+    offsets = {slot: [earlier.offsets.get(slot, both)[0], both[1]] for slot, both in later.offsets.items()}
+    return replace(later, offsets=offsets, **{name: getattr(earlier, name) + getattr(later, name) for name in names})
 
 
 def _is_bounded(progress: dict[str, Any]) -> bool:

@@ -1,8 +1,8 @@
 """The clock of a script's stage, which moves watermarks as Structured Streaming does.
 
-After each batch, every `withWatermark` gives its largest event time less its delay. The least of those is the query's
-watermark for the next batch. An operator evicts by the least watermark of its inputs, and drops rows by the one that
-it had in the batch before. Each stage passes on the maxima and output watermarks of all stages up to itself.
+After each trigger, every `withWatermark` gives its largest event time less its delay. The least of those is the query's
+watermark for the next trigger. An operator evicts by the least watermark of its inputs, and drops rows by the one that
+it had in the trigger before. Each stage passes on the maxima and output watermarks of all stages up to itself.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pipelines.engine.clock import Clock, Progress
 from pipelines.operators.event_time import Watermarks
 
-# The query's watermark for the next batch, in a stage's progress; and the one that the last batch had, also a mark.
+# The query's watermark for the next trigger, in a stage's progress; and the one that the last had, also a mark.
 WATERMARK, USED = "watermark", "watermark.used"
 # A mark that is 1 in the query's first batch.
 FIRST = "first"
@@ -54,11 +54,17 @@ class WatermarkClock(Clock):
     choose: Callable[[list[int]], int] = min
 
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
+        return self._marks(before, upstream, is_new_trigger=True)
+
+    def continued_marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
+        return self._marks(before, upstream, is_new_trigger=False)
+
+    def _marks(self, before: Progress, upstream: Progress | None, *, is_new_trigger: bool) -> dict[str, int]:
         marks = {name: value for name, value in (upstream or {}).items() if self._is_passed_on(name)}
-        marks[USED], marks[FIRST] = before.get(WATERMARK, 0), int(USED not in before)
+        marks[USED], marks[FIRST] = before.get(WATERMARK if is_new_trigger else USED, 0), int(USED not in before)
         for operator in self.operators:
             names = operator.watermarks
-            marks[names.late] = before.get(names.evict, 0)
+            marks[names.late] = before.get(names.evict if is_new_trigger else names.late, 0)
             marks[names.evict] = max(marks[names.late], min(marks.get(source, 0) for source in operator.sources))
         return marks
 
@@ -72,8 +78,7 @@ class WatermarkClock(Clock):
         found[WATERMARK] = max(before.get(WATERMARK, 0), self.choose(candidates or [0]))
         for operator in self.operators:
             names = operator.watermarks
-            held = [task[names.held] for task in notes if task.get(names.held, -1) >= 0]
-            found[output_name(names.position)] = max(0, operator.delayed(min([marks.get(names.evict, 0), *held])))
+            found[output_name(names.position)] = max(0, operator.delayed(marks.get(names.evict, 0)))
         return found
 
     def is_due(self, progress: Progress, now_ms: int) -> bool:

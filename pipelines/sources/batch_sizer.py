@@ -158,7 +158,8 @@ class Pace:
 
 def pace_of(stage: Stage, settings: Settings) -> Pace:
     """The pace of a stage's batches."""
-    records = min(settings.max_records_per_batch, stage.max_records or settings.max_records_per_batch)
+    own_limit = 0 if stage.has_triggers else stage.max_records
+    records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
     flow = flow_of(stage)
     buffers = flow is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in flow.stateful)
     most_bytes = max(1, settings.max_bytes_per_batch // (_BUFFERED_PARTS if buffers else 1))

@@ -15,15 +15,16 @@ from sortedcontainers import SortedDict
 
 from pipelines.engine.attempt import Attempt, Fetched
 from pipelines.engine.batch_input import Batch, uncounted
+from pipelines.engine.clock import is_unfinished
 from pipelines.engine.job import TaskResult
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.program import Program
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.formats.records import GivenRecords
-from pipelines.operators.base import BatchTime, NeedsFallback
+from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
 from pipelines.sources.parts import GivenPart, SourcePart
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import PARTIAL, Order
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
 
 if TYPE_CHECKING:
@@ -180,16 +181,35 @@ class MemoryQuery:
         self._log: dict[tuple[str, int], list[Message]] = {}
         self.stages = [MemoryStage(stage, program, self._log, session) for stage, program in stages]
 
-    def run(self, messages: Sequence[Message], now_ms: int = 1) -> BatchOutput:
-        """Run one batch over these input records through all stages; the messages are those of the last stage."""
-        total, upstream = BatchOutput(), None
+    def run(self, messages: Sequence[Message], now_ms: int = 1, *, partial: bool = False) -> BatchOutput:
+        """Run one batch over these input records through all stages; the messages are those of the last stage.
+
+        partial: the next batch has more input of the same trigger.
+        """
+        total, upstream, has_triggers = BatchOutput(), None, self.stages[0].stage.has_triggers
+        continues = self._is_in_trigger
         for each in self.stages:
             topics = tuple(source.topic for source in each.stage.inputs)
-            time = BatchTime(now_ms, each.clock.marks(each.progress, upstream))
+            trigger = {PLANNED_MS: now_ms} if continues else {}
+            if has_triggers and (partial if upstream is None else is_unfinished(upstream)):
+                trigger[PARTIAL] = 1
+            time = BatchTime(now_ms, each.clock.marks_in(trigger, each.progress, upstream))
             output = each.run(Batch(topics, self._parts(topics, messages), time))
             messages, upstream = output.messages, each.progress
             total = BatchOutput(output.messages, total.dead_letters + output.dead_letters, total.late + output.late)
         return total
+
+    @property
+    def _is_in_trigger(self) -> bool:
+        return self.stages[0].stage.has_triggers and any(is_unfinished(each.progress) for each in self.stages)
+
+    def trigger(self, batches: Sequence[Sequence[Message]], now_ms: int = 1) -> BatchOutput:
+        """Run one trigger whose input is split into these batches, and return all its output."""
+        outputs = [self.run(each, now_ms, partial=number < len(batches)) for number, each in enumerate(batches, 1)]
+        while self._is_in_trigger:
+            outputs.append(self.run([], now_ms))
+        letters = [letter for each in outputs for letter in each.dead_letters]
+        return BatchOutput([m for each in outputs for m in each.messages], letters, sum(each.late for each in outputs))
 
     def drain(self, now_ms: int = 1) -> list[BatchOutput]:
         """Run batches without input for as long as a stage's clock asks for one."""

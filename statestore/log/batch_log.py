@@ -15,7 +15,8 @@ shared with a task, a server killed in a commit would hide the newest driver unt
 The driver writes its keys in transactions of its own; each position is written by the task's server inside the
 transaction that commits the batch, so it is there exactly when the batch's records are.
 
-Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 1 records are read with defaults.
+Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 3 added triggers. Records of
+older versions are read with defaults.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from statestore.errors import FormatUnsupported
 from statestore.kafka.reader import Reader, Record
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
 
-VERSION = 2
-_READABLE = (1, VERSION)
+VERSION = 3
+_READABLE = (1, 2, VERSION)
 _SLOTS_PER_INPUT = 2**20
 DRIVER = b"driver"
 PLANNED = b"planned"
@@ -42,6 +43,8 @@ ORIGIN = b"origin"
 OFFSETS_A_COMMIT = 2
 # States of an origin: while the version is not there yet, and since it is.
 COPYING, COPIED = "copying", "copied"
+# A mark that is present if the stage gets more input before the batch's trigger is complete.
+PARTIAL = "partial"
 
 
 def slot_of(number: int, partition: int) -> int:
@@ -141,6 +144,9 @@ class Planned:
 
     `replay` is a range of the pipeline's replay topic, None until the stage has read that. If it is not empty, the batch takes
     those corrected dead letters and no other input, and `refused` names offsets of that range.
+
+    `trigger_ends` are the source offsets at which the batch's trigger ends, by slot as text. Only the first stage of a query
+    with triggers has them.
     """
 
     batch: int
@@ -156,6 +162,14 @@ class Planned:
     marks: dict[str, int] = field(default_factory=dict)
     text_routing: bool = False
     replay: Range | None = None
+    trigger_ends: dict[str, int] | None = None
+
+    @property
+    def all_marks(self) -> dict[str, int]:
+        """`marks`, with `PARTIAL` if the ranges end before the trigger does. That changes when a batch is shortened."""
+        ends = self.trigger_ends or {}
+        is_partial = any(r.end < ends.get(str(r.slot), 0) for r in self.ranges)
+        return {**self.marks, PARTIAL: 1} if is_partial else self.marks
 
     @property
     def is_replay(self) -> bool:

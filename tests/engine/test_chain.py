@@ -57,9 +57,6 @@ def test_a_live_chain_honours_start_offsets_and_its_batch_limit(world):
     assert max(done.records for done in world.done) == 2
     chain.stop()
     assert chain.join(60) and chain.error is None
-    world.send("g h i j")
-    world.run(once=True)
-    assert 4 == world.done[-1].records
 
 
 class Countdown:

@@ -138,11 +138,15 @@ def results(query, messages):
     return [row for message in messages for row in _rows(pa.ipc.open_stream(message.value).read_all())]
 
 
-def on_our_engine(spark, script, batches):
+def on_our_engine(spark, script, batches, parts=1):
+    """Each batch of input is one trigger, which is split into so many `parts`."""
     with _restored(spark):
         query = compiled(*started(script))
     memory = MemoryQuery(query.stages, lambda: spark)
-    outputs = ([memory.run(messages), *memory.drain()] for messages in batches)
+    splits = (
+        [some[len(some) * at // parts : len(some) * (at + 1) // parts] for at in range(parts)] for some in batches
+    )
+    outputs = ([memory.trigger(each), *memory.drain()] for each in splits)
     return [[rows for output in some if (rows := results(query, output.messages))] for some in outputs]
 
 

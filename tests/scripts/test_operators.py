@@ -15,7 +15,7 @@ from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWaterm
 from pipelines.operators.event_time import Measured, Watermarks
 from pipelines.operators.sessions import RestoreSessions
 from pipelines.plan.stage import Stage, StageInput, StageOutput
-from pipelines.scripts.watermark_clock import USED, TimedOperator, WatermarkClock, maximum_name, output_name
+from pipelines.scripts.watermark_clock import USED, TimedOperator, WatermarkClock, maximum_name
 from pipelines.testing.memory import MemoryQuery, Message
 from statestore.errors import InvalidConfig
 
@@ -79,13 +79,22 @@ def counting(mode, evicted_max=100, complete_max=100):
         yield from table.rename_columns(ROWS.names).to_batches()
 
     buffers = Buffers("a", ROWS, 2, mode, FIRST, None if mode == "complete" else 1)
-    steps = (RestoreBuffers(buffers, evicted_max), ArrowSegment(merge, ROWS), SaveBuffers(buffers, complete_max))
+    steps = (
+        RestoreBuffers(buffers, evicted_max),
+        ArrowSegment(merge, ROWS),
+        SaveBuffers(buffers, complete_max, evicted_max),
+    )
     return query_of(steps, [0, 1])
 
 
-def run(query, pairs):
-    output = query.run([Message("in", None, b"%d %d" % pair) for pair in pairs])
-    return rows_of([output])
+def split(pairs, parts):
+    messages = [Message("in", None, b"%d %d" % pair) for pair in pairs]
+    return [messages[len(messages) * at // parts : len(messages) * (at + 1) // parts] for at in range(parts)]
+
+
+def run(query, pairs, parts=1):
+    """The rows of one trigger."""
+    return rows_of([query.trigger(split(pairs, parts))])
 
 
 def rows_of(outputs):
@@ -105,39 +114,40 @@ def test_a_row_is_late_by_the_previous_watermark_and_evicted_by_the_current_one(
     assert 0 == stored(query)
 
 
-def test_while_eviction_is_behind_the_output_watermark_stays_below_what_is_held():
+def test_a_trigger_evicts_in_several_batches_under_the_same_watermarks():
     query = counting("append", evicted_max=2)
     waiting = {(key, 10 + key, 1) for key in range(20)}
     run(query, [row[:2] for row in waiting])
     batches = 0
     while query.stages[0].clock.is_due(query.stages[0].progress, 1):
-        found = run(query, [])
+        found = rows_of([query.run([])])
         assert len(found) <= 4
         assert set(found) <= waiting
         waiting, batches = waiting - set(found), batches + 1
-        assert all(query.stages[0].progress[output_name(1)] * 1000 < ms * 1000 - 1 for _, ms, _ in waiting)
-    assert (set(), 0, 29) == (waiting, stored(query), query.stages[0].progress[output_name(1)])
+        assert (0, 29) == (query.stages[0].progress[FIRST.late], query.stages[0].progress[FIRST.evict])
+    assert (set(), 0) == (waiting, stored(query))
     assert batches >= 5
 
 
-@pytest.mark.parametrize("kind", ["append", "update", "deduplicate", "within"])
-def test_the_limit_on_evictions_changes_no_result(kind):
+@pytest.mark.parametrize("kind", ["append", "update", "complete", "deduplicate", "within"])
+@pytest.mark.parametrize(("most", "parts"), [(1, 1), (10_000, 4), (2, 3)])
+def test_neither_the_limit_on_evictions_nor_a_split_changes_the_rows_of_a_trigger(kind, most, parts):
     def make(most):
         if kind == "deduplicate":
             return query_of([Deduplicate("d", ROWS, FIRST, 1, True, most)], [0, 1], delay_ms=5)
         if kind == "within":
             return query_of([DeduplicateWithinWatermark("d", "i", ROWS, FIRST, 1, 5, most)], [0], delay_ms=5)
-        return counting(kind, most)
+        return counting(kind, most, 1_000)
 
     chance = random.Random(3)
     batches = [[(chance.randrange(12), 30 + n * 8 - chance.randrange(25)) for _ in range(25)] for n in range(12)]
     found = []
-    for query in (make(1), make(10_000)):
-        rows = [row for pairs in [*batches, [(99, 1000)]] for row in run(query, pairs)]
-        found.append((sorted(rows + rows_of(query.drain())), stored(query)))
+    for query, count in ((make(most), parts), (make(10_000), 1)):
+        rows = [run(query, pairs, count) for pairs in [*batches, [(99, 1000)]]]
+        found.append((rows, rows_of(query.drain()), stored(query)))
     assert found[0] == found[1]
-    assert found[0][0]
-    assert found[0][1] <= 2
+    assert any(found[0][0])
+    assert found[0][2] <= 2 or kind == "complete"
 
 
 def test_complete_mode_outputs_every_group_until_there_are_too_many():
@@ -176,7 +186,7 @@ def test_no_record_is_blamed_for_a_fault_of_the_engine_or_the_installation(text)
     assert user_error(text) is None
 
 
-def test_sessions_are_the_same_whatever_the_limit_on_evictions():
+def test_sessions_are_the_same_whatever_the_limit_on_evictions_and_the_split():
     window = pa.struct([("c0", pa.int64()), ("c1", pa.int64())])
     schema = pa.schema([("c0", pa.int64()), ("c1", window), ("c2", pa.int64())])
 
@@ -197,12 +207,10 @@ def test_sessions_are_the_same_whatever_the_limit_on_evictions():
     chance, buffers = random.Random(5), Buffers("a", schema, 2, "append", FIRST, 1, sessions=True)
     batches = [[(chance.randrange(6), 30 + n * 8 - chance.randrange(20)) for _ in range(15)] for n in range(10)]
     found = []
-    for most in (1, 10_000):
+    for most, parts in ((1, 3), (10_000, 1)):
         steps = (WithSessions(buffers, "i", True, most), ArrowSegment(merge, schema), SaveBuffers(buffers))
         query = query_of(steps, [0], delay_ms=30)
-        outputs = [
-            query.run([Message("in", None, b"%d %d" % pair) for pair in some]) for some in [*batches, [(9, 999)]]
-        ]
+        outputs = [query.trigger(split(some, parts)) for some in [*batches, [(9, 999)]]]
         tables = [pa.ipc.open_stream(each.value).read_all() for out in outputs + query.drain() for each in out.messages]
         found.append(sorted((r["c0"], r["c1"]["c0"], r["c1"]["c1"], r["c2"]) for t in tables for r in t.to_pylist()))
     expected = []

@@ -69,13 +69,14 @@ def test_a_query_continues_from_stored_entries(name):
     assert unbroken.run(LATER) == resumed.run(LATER) != flow_run(name).run(LATER)
 
 
-def test_batch_log_2_is_read_and_written_as_it_was():
+def test_batch_log_2_is_read_and_version_3_keeps_its_fields():
     texts = GOLDEN["batch log 2"]
     records = [{"partition": int(key != "position"), "key": key, "value": texts[key], "offset": 0} for key in texts]
     log = batch_log.BatchesLog(RecordedTopic(records), "batches", tasks=1)
     found = log.driver_log()
     assert list(BATCH_LOG.values()) == [found.planned, found.finished, log.position(0)]
-    assert texts == {key.decode(): batch_log.encode(value).decode() for key, value in BATCH_LOG.items()}
+    written = {key.decode(): batch_log.encode(value).decode() for key, value in BATCH_LOG.items()}
+    assert {key: text.replace('"version":2', '"version":3') for key, text in texts.items()} == written
 
 
 def test_command_2_holds_the_script_and_keeps_its_bytes():

@@ -323,6 +323,8 @@ class SettlePairs:
         gone = pa.array([], pa.binary())
         if own.keep_ms is not None:
             now = context.stream_time_ms if own.mark is None else context.time.marks.get(own.mark, -_FAR_MS)
+            # The rest of the trigger's input may still match any row.
+            now = -_FAR_MS if context.time.is_partial else now
             _, gone, more = index.pop(now, max(_EXPIRED_MIN, 2 * len(ids)))
             stays = new.column("__time").to_numpy() + own.keep_ms >= now
         keys, entries = (ids, values) if stays.all() else (ids.filter(stays), values.filter(stays))

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.operators.base import PENDING, Inputs, TaskContext
+from pipelines.operators.base import Inputs, TaskContext
 from pipelines.operators.event_time import Watermarks, event_times
 from pipelines.operators.joins.rows import with_head
 from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin
@@ -69,15 +69,12 @@ class FindTimelyPairs:
 
 @dataclass(frozen=True)
 class SettleTimelyPairs:
-    """`SettlePairs`, yielding only the first payload columns, as `schema`. It holds later operators back while it drains."""
+    """`SettlePairs`, yielding only the first payload columns, as `schema`."""
 
     join: StreamJoin
     schema: pa.Schema
-    watermarks: Watermarks
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         names = [name for side in self.join.sides for name in side.payload.names][: len(self.schema)]
         for rows in SettlePairs(self.join).process(inputs, context):
             yield pa.record_batch(rows.select(names).columns, schema=self.schema)
-        if PENDING in context.notes:
-            context.notes[self.watermarks.held] = 0 if context.notes[PENDING] else -1

@@ -85,7 +85,7 @@ class _Run:
         self._spec, self._context, self._wave = spec, context, Wave()
         self._timers = None if spec.time_mode == NO_TIME else Timers(spec.name, context, self._wave)
         self._handle = Handle(spec.variables, context, self._wave, self._timers)
-        self._watermark_ms = spec.watermarks.evict_us(context) // 1000
+        self._watermark_ms = spec.watermarks.current_ms(context)
         has_time = spec.tells_time or self._timers is not None
         self._time = TimerValues(context.time.processing_ms, self._watermark_ms) if has_time else TimerValues()
         self._has_more = False
@@ -119,7 +119,7 @@ class _Run:
 
     def timers(self) -> Iterator[pa.RecordBatch]:
         spec, timers = self._spec, self._timers
-        if timers is None:
+        if timers is None or self._context.time.is_partial:
             return
         now_ms = self._watermark_ms if spec.time_mode == EVENT_TIME else self._context.time.processing_ms
         due, self._has_more = timers.due(now_ms, spec.fired_max)
@@ -150,11 +150,6 @@ class _Run:
             timers.flush()
             if spec.time_mode == PROCESSING_TIME:
                 notes[DUE_MS] = -1 if timers.earliest_ms == NEVER else max(0, timers.earliest_ms)
-            else:
-                # A waiting timer may emit rows of any time that was not late when it fell due.
-                held = self._context.notes.get(spec.watermarks.held, -1)
-                held = held if held >= 0 else spec.watermarks.late_us(self._context) // 1000
-                notes[spec.watermarks.held] = held if self._has_more else -1
         for name, value in notes.items():
             if self._context.notes.get(name, 0 if name == PENDING else -1) != value:
                 self._context.notes[name] = value
@@ -180,7 +175,7 @@ class _Run:
         spec, results = self._spec, []
         for rows in spec.form.results(found, spec.output):
             columns = [column.view(kind) for column, kind in zip(rows.columns, spec.schema.types, strict=True)]
-            if spec.output_time is not None and self._context.notes.get(spec.watermarks.held, -1) < 0:
+            if spec.output_time is not None:
                 late_us = spec.watermarks.late_us(self._context)
                 if pc.any(pc.less_equal(event_times(columns[spec.output_time]), late_us)).as_py():
                     raise ValueError(f"an output row's event time is not after the watermark, {late_us // 1000} ms")

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from pipelines.plan.stage import StageOutput
+from pipelines.plan.stage import SCRIPT, StageOutput
 from pipelines.scripts.catalyst import aggregate, deduplicate, join, jvm, kafka, prepare, processor, single_task  # noqa: F401
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.kafka import kafka_sources, reads_socket
-from pipelines.scripts.catalyst.stages import SCRIPT, Layout
+from pipelines.scripts.catalyst.stages import Layout
 from pipelines.scripts.catalyst.stored_aggregate import evaluate_buffers
 from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 

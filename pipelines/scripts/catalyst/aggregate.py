@@ -71,7 +71,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
             [*aggregate["columns"][: buffers.keys], *(kind for call in first for kind in call["columns"])],
         ],
         details={"aggregate": aggregate},
-        every_task=time is not None or mode == "complete",
+        every_task=True,
         watermarks=watermarks,
         evicts=time is not None,
     )

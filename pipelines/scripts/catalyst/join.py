@@ -74,7 +74,7 @@ def cut_join(plan: Plan, cutter: Cutter) -> Strand:
     steps: list[Step] = [FindTimelyPairs(join, (columns[0], columns[1]), watermarks)]
     if condition.isDefined():
         steps.append(_matching(cutter, join, condition.get(), [*attributes[0], *attributes[1]]))
-    steps.append(SettleTimelyPairs(join, wire.schema_of(shown), watermarks))
+    steps.append(SettleTimelyPairs(join, wire.schema_of(shown)))
     known = [offset for offset in offsets if offset is not None]
     node = Node(
         f"{kind.lower()} join",

@@ -19,7 +19,7 @@ from pipelines.names import internal_topic
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import Measured, note_maxima
-from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fingerprint_of
+from pipelines.plan.stage import SCRIPT, NamedStore, Stage, StageInput, StageOutput, fingerprint_of
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.keys import keys_fingerprint
@@ -30,7 +30,6 @@ from pipelines.scripts.kafka_columns import SourceColumns
 from pipelines.scripts.query import QueryRequest
 from pipelines.scripts.watermark_clock import TimedOperator, WatermarkClock
 
-SCRIPT = "script"
 # What Spark takes for deterministic although it may read a clock, a service or a table that changes.
 _OPAQUE = ("PYTHON_UDF", "SCALA_UDF", "JOIN", "PLAN_EXPRESSION")
 

@@ -1,0 +1,93 @@
+"""Triggers: what Spark would run as one micro-batch, run here as one or more batches.
+
+A trigger's end offsets are chosen once, and are in the plan of each of its batches. Those batches have the same processing
+time and watermarks, and run back to back until the offsets are read and no task has work left.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from pipelines.driver.stage import StageDriver
+from pipelines.engine.clock import is_unfinished
+from pipelines.operators.base import PLANNED_MS, TRIGGER
+from pipelines.plan.stage import SCRIPT
+from pipelines.sources.trigger_limits import TriggerLimits
+from statestore.failpoints import reach
+from statestore.log.batch_log import PARTIAL, Planned, Range
+from statestore.runtime.clock import now_ms
+
+
+class Triggers:
+    """Plans the batches of a query whose first stage `has_triggers`."""
+
+    def __init__(self, stages: Sequence[StageDriver]) -> None:
+        self._stages, self._first = stages, stages[0]
+        self._limits = TriggerLimits(self._first.stage)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the newest trigger needs more batches."""
+        return any(is_unfinished(each.done.progress) for each in self._stages)
+
+    @property
+    def needs_first(self) -> bool:
+        """Whether a script's query has had no trigger yet. Spark runs the first one even without input."""
+        return self._first.newest is None and self._first.stage.kind == SCRIPT
+
+    def ends(self, available: Mapping[int, int], *, unlimited: bool = False, waits: bool = False) -> dict[int, int]:
+        """The end offsets of the open trigger, or else of a new one over the `available` records."""
+        first = self._first
+        if self.is_open and first.newest is not None and first.newest.trigger_ends is not None:
+            # The source may have been truncated since.
+            return {int(slot): min(end, available.get(int(slot), 0)) for slot, end in first.newest.trigger_ends.items()}
+        if self.is_open and PARTIAL not in first.done.progress:
+            return first.intake.ends
+        return dict(available) if unlimited else self._limits.ends(first.intake.ends, available, waits=waits)
+
+    def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:
+        """The first stage's next batch, in the trigger that has these `ends`."""
+        first, continues = self._first, self.is_open
+        newest = first.newest or Planned(-1, "", ())
+        # After a reset or a rewind the number jumps to the batch's, so it never repeats.
+        number = newest.marks[TRIGGER] + (not continues) if TRIGGER in newest.marks else newest.batch + 1
+        marks = {TRIGGER: number, PLANNED_MS: now_ms()} if continues else {TRIGGER: number}
+        processing_ms = newest.processing_ms if continues and newest.processing_ms else None
+        planned = first.next_plan(ranges, replay=replay, processing_ms=processing_ms, trigger=marks)
+        if continues:
+            reach("trigger.continued")
+        return replace(planned, trigger_ends={str(slot): end for slot, end in ends.items()})
+
+
+def following_marks(before: StageDriver) -> dict[str, int]:
+    """The trigger's marks for the stage after `before`, which has just finished a batch."""
+    marks = {} if before.newest is None else before.newest.marks
+    found = {name: marks[name] for name in (TRIGGER, PLANNED_MS) if name in marks}
+    return found | {PARTIAL: 1} if found and is_unfinished(before.done.progress) else found
+
+
+class TriggerSchedule:
+    """When the next trigger may start. The first may start at once.
+
+    aligned: at multiples of the interval, as in Spark. Otherwise as soon as the interval has passed and there is input.
+    """
+
+    def __init__(self, interval_s: float | None, *, aligned: bool, clock: Callable[[], float] = time.time) -> None:
+        self.interval_s, self._aligned, self._clock = interval_s or 0.0, aligned, clock
+        self._next = 0.0
+
+    @property
+    def wait_s(self) -> float:
+        """0 if a trigger may start now, or if the clock was set back."""
+        left = self._next - self._clock()
+        return left if 0 < left <= self.interval_s else 0.0
+
+    def fired(self, seconds_ago: float, *, ran: bool) -> None:
+        """The query looked for input, and `ran` a batch or found nothing to do."""
+        at = self._clock() - seconds_ago
+        if self._aligned and self.interval_s:
+            self._next = (at // self.interval_s + 1) * self.interval_s
+        elif ran:
+            self._next = at + self.interval_s
