@@ -1,4 +1,4 @@
-"""One bound on what all tasks of a process keep in memory before they commit."""
+"""A shared limit on the uncommitted data that all tasks of a process keep in memory."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class UncommittedBudget:
         self._lock = Lock()
 
     def join(self, task: object) -> None:
-        """One more to share with. Twice is once."""
+        """Add a task that shares the budget. Idempotent."""
         with self._lock:
             self._tasks.add(task)
 
     def leave(self, task: object) -> None:
-        """One less."""
+        """Remove a task, which enlarges the share of the others."""
         with self._lock:
             self._tasks.discard(task)
 

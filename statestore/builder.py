@@ -1,4 +1,4 @@
-"""From a supplier to a typed store: caching, changelog, and the pipeline's defaults. Builders are values."""
+"""Immutable builders that add serdes, caching, a changelog and the default settings to a store supplier."""
 
 from __future__ import annotations
 
@@ -93,7 +93,10 @@ _WITH_TIMES: dict[type[Kind], type[Kind]] = {KeyValue: TimestampedKeyValue, Wind
 
 
 class TimestampedBuilder(StoreBuilder[T]):
-    """In memory, where there is no old format to keep, a plain supplier is as good as a timestamped one."""
+    """A builder of timestamped stores.
+
+    It upgrades a plain in-memory supplier, which has no stored format to preserve.
+    """
 
     def _supplier(self) -> StoreSupplier[Any]:
         kind = _WITH_TIMES.get(self.supplier.kind)

@@ -1,17 +1,17 @@
-"""The stores of a task that another process has open, as its last commit left them: read there, not written.
+"""Read-only access to the last commit of a task's stores, while another process has them open.
 
     stores = CommittedStores(folder)          the task's folder
-    counts.init(stores)                       a store built as its owner has built it
+    counts.init(stores)                       a store built the same way as by its owner
     counts.get(b"k")
     stores.close()
 
-Nothing is asked of the owner, and it waits for nobody. What is seen is one version, that of the moment when the first
-store was opened: RocksDB is opened read only, files that the owner deletes meanwhile stay readable, and what is
-uncommitted is not in them. A newer version takes opening anew, which costs some milliseconds and the log's length.
+The owner is not contacted and never blocks. The reader sees the commit that was current when its first store was
+opened: RocksDB is opened read-only, files that the owner deletes later stay readable, and uncommitted writes are not in
+them. To see a newer commit, open the stores again, which takes a few milliseconds plus the time to read the WAL.
 
-Some openings would not be of one version: while a secondary store is being copied, and while RocksDB makes or deletes files
-or a store begins a segment. Each shows in what lies in the folders, so an opening in which they have changed is made again.
-So does a restore: a task that opens its stores may give them a part of what is committed after the other.
+An open could see an inconsistent state while a secondary store is being copied, while RocksDB creates or deletes files,
+while a store adds a segment, or during a restore. All of these are visible in the directories, so the open is retried
+if they occurred.
 """
 
 from __future__ import annotations
@@ -50,29 +50,29 @@ class CommittedStores(TaskStores):
 
     @property
     def database(self) -> Database:
-        """The RocksDB of the persistent stores, opened when it is first asked for."""
+        """The RocksDB of the persistent stores, opened read-only on first use."""
         if self._database is None:
-            again = Retrying(
+            retrying = Retrying(
                 retry=retry_if_exception_type((Unavailable, TaskCorrupted)),
                 stop=stop_after_delay(_OPEN_S),
                 wait=wait_fixed(0.01),
                 reraise=True,
             )
-            self._database = again(self._opened)
+            self._database = retrying(self._opened)
         return self._database
 
     def _opened(self) -> Database:
-        before = self._standing()
+        before = self._fingerprint()
         database = Database(self.committed, [], self._rocks, read_only=True)
-        if self._standing() != before:
+        if self._fingerprint() != before:
             database.close()
             raise Unavailable("the stores changed while they were being opened", folder=self.folder, hint="try again")
         return database
 
-    def _standing(self) -> tuple[int, ...]:
-        """What changes with whatever an opening must not meet.
+    def _fingerprint(self) -> tuple[int, ...]:
+        """A fingerprint of the directories, which changes with any activity that could make an open inconsistent.
 
-        Raises `Unavailable` while a commit is being copied, and while stores are restored.
+        Raises `Unavailable` while a commit is being copied or the stores are being restored.
         """
         if restoring_file(self.folder).exists():
             raise Unavailable(
@@ -92,14 +92,14 @@ class CommittedStores(TaskStores):
                 file=copying,
                 hint="retry; if the task that owns the folder is not running, start it",
             )
-        # RocksDB notes new families in its manifest, of which there is one but for a moment.
+        # A new column family changes only the MANIFEST's size. There can briefly be more than one MANIFEST.
         manifests = [path.stat().st_size for path in self.committed.glob("MANIFEST-*")]
         return (*(path.stat().st_mtime_ns for path in (self.folder, self.committed)), *manifests)
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
         if not persistent:
             raise InvalidConfig("an in-memory store cannot be read from another process", store=store)
-        return _Reading(store, self.database)
+        return _ReadOnlyTransaction(store, self.database)
 
     def version(self, store: str, *, persistent: bool, seen_by: Transaction | None = None) -> StoreVersion | None:
         found = super().version(store, persistent=persistent, seen_by=seen_by)
@@ -118,8 +118,8 @@ class CommittedStores(TaskStores):
         _refuse(record.store)
 
 
-class _Reading(DirectTransaction):
-    """Reads only. What its owner has let expire, its owner drops."""
+class _ReadOnlyTransaction(DirectTransaction):
+    """A transaction that rejects all writes."""
 
     def put_all(self, space: str, changes: Changes) -> None:
         _refuse(self.store)
@@ -134,7 +134,7 @@ class _Reading(DirectTransaction):
         _refuse(self.store)
 
     def drop(self, space: str) -> None:
-        """Leave it: it is not read any more."""
+        """Does nothing: the owner drops expired segments, and reads skip them anyway."""
 
 
 def _refuse(store: str) -> NoReturn:

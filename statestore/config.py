@@ -80,7 +80,7 @@ class UncommittedConfig:
 
 @dataclass(frozen=True)
 class TaskSpec:
-    """Everything a server needs to own one task. `folder` is the task's alone."""
+    """Everything a store server needs to run one task. `folder` belongs to this task alone."""
 
     pipeline: str
     query: str
@@ -105,10 +105,11 @@ class TaskSpec:
 
 @dataclass(frozen=True)
 class ServerConfig:
-    """One store server process. `transactions` off is for comparison only.
+    """The settings of one store server process.
 
-    address: the path of a unix socket or `tls://host:port`.
-    states: folder of the stores on a machine of the server's own; None takes the folder that the driver names.
+    address: the path of a Unix socket, or `tls://host:port`.
+    transactions: whether to use Kafka transactions. Turn them off only for comparison.
+    states: a standalone server's root directory for stores. If None, the server uses the paths that the driver sends.
     """
 
     name: str
@@ -123,18 +124,20 @@ class ServerConfig:
 
 @dataclass(frozen=True)
 class ObjectsConfig:
-    """Where snapshots lie and how they travel.
+    """Where snapshots are stored, and how they are transferred.
 
-    url: `file:///folder` or `s3://bucket/prefix`. Credentials are found by boto3's own chain, never configured here.
-    endpoint_url: of an S3 server that is not Amazon's. region: boto3's own choice when empty.
+    url: `file:///folder` or `s3://bucket/prefix`. Credentials come from boto3's default chain, and are never set here.
+    endpoint_url: the address of an S3 server other than Amazon's.
+    region: if empty, boto3 chooses.
     addressing: `path` (server/bucket), `virtual` (bucket.server) or `auto`.
-    encryption: server side, `AES256` or `aws:kms` with `kms_key_id`; empty leaves it to the bucket.
-    credentials_file: an AWS credentials file beside the usual places, as the local stack writes one.
-    parallel: files under way at once; more fill a fast network and take more memory (16 MiB or so each).
-    part_bytes: files larger than this go in parts of this size.
-    bandwidth_bytes_per_s: bound of all transfers of one process together; 0 is none. With S3 files below 256 KiB have
-      a bound of their own of the same rate.
-    attempts: of one request, with growing pauses between; timeout_s: longest silence within one.
+    encryption: server-side encryption, `AES256` or `aws:kms` with `kms_key_id`. If empty, the bucket's default applies.
+    credentials_file: an AWS credentials file in a non-standard place, such as the one that the local stack writes.
+    parallel: the number of concurrent file transfers. Each takes about 16 MiB of memory.
+    part_bytes: larger files are transferred in parts of this size.
+    bandwidth_bytes_per_s: the limit for all transfers of one process; 0 means none. With S3, files under 256 KiB have a
+    separate limit of the same rate.
+    attempts: how often a request is tried, with backoff.
+    timeout_s: the connect and read timeout of each attempt.
     """
 
     url: str
@@ -153,15 +156,17 @@ class ObjectsConfig:
 
 @dataclass(frozen=True)
 class SnapshotConfig:
-    """When snapshots are taken, and for how long they are kept.
+    """When snapshots are taken, and how long they are kept.
 
-    interval_s: a task with new batches is snapshotted this often; shorter makes recovery's tail shorter and uploads
-        more; 0 turns the clock off.
-    changelog_records: and whenever its changelog has grown by so many offsets; 0 turns it off.
-    keep: the newest so many snapshots of a task are never collected. retention_s: nor any younger than this.
-    minimum_age_s: an unreferenced file younger than this is not deleted: it may belong to a snapshot being taken.
-    pin_life_s: bound of taking a snapshot, of restoring and of collecting. At most half of `minimum_age_s`: a file is
-        reused while it is younger than the other half, so it is too young to be deleted until the manifest is there.
+    interval_s: the time between snapshots of a task that has new batches; 0 disables it. A shorter interval means less
+    to replay after a restore, and more uploads.
+    changelog_records: a snapshot is also taken when the changelog has grown by this many offsets; 0 disables it.
+    keep: this many of a task's latest snapshots are never garbage-collected.
+    retention_s: nor is any snapshot younger than this.
+    minimum_age_s: an unreferenced file younger than this is not deleted, because a snapshot in progress may need it.
+    pin_life_s: the time limit of a snapshot, restore or garbage collection. It must be at most half of `minimum_age_s`.
+    A file is reused only while it is younger than the other half, so it cannot be deleted before the manifest is
+    written.
     """
 
     objects: ObjectsConfig
@@ -176,7 +181,7 @@ class SnapshotConfig:
         if self.pin_life_s > self.minimum_age_s / 2:
             raise ValueError("pin_life_s must not exceed half of minimum_age_s")
         if self.keep < 1:
-            # Without the newest one an empty disk would mean a replay of everything.
+            # Without the latest snapshot, losing a disk would require a full replay.
             raise ValueError("keep must be at least 1")
 
 

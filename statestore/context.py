@@ -1,4 +1,4 @@
-"""What a store is given when it is opened, and what it gives back: the records of its changelog."""
+"""The context that a store receives when it is opened, and the changelog records that it writes."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ RestoreCallback = Callable[[Sequence[ChangelogRecord]], None]
 
 @dataclass(frozen=True)
 class StoreVersion:
-    """What a commit says about its store, kept beside the data and written in the same step.
+    """A store's checkpoint: the metadata that each commit writes atomically with the data.
 
-    layout: which kind wrote the data, and in which form; empty for a store that was never opened.
-    offset: the changelog's next offset to read; None without changelog or when the version is unknown.
-    stream_time_ms: the highest record time that the store has seen; -1 before the first.
-    position: per input topic and partition, the offset of the newest record whose effect is in the store.
-    running: a store that is not transactional is, or was when its process died, being written under exactly-once, so
-        its content belongs to no commit.
-    written_at_ms: a moment before anything behind that commit was committed, by this machine's clock: what was deleted since
-        then is younger. 0 before the first.
+    layout: the store type and format that wrote the data; empty for a store that was never opened.
+    offset: the next changelog offset to read; None if there is no changelog or the offset is unknown.
+    stream_time_ms: the highest record timestamp that the store has seen; -1 before the first.
+    position: by input topic and partition, the offset of the latest record whose effect is in the store.
+    running: a non-transactional store is being written under exactly-once, or was when its process died. Its contents
+    then match no commit.
+    written_at_ms: a time by this machine's clock before any later commit, so all later tombstones are younger. 0 before
+    the first commit.
     """
 
     layout: str = ""
@@ -77,7 +77,7 @@ class StoreContext(ABC):
     version_at_ms: int | None = None
 
     def count(self, metric: str, store: str, amount: float = 1.0) -> None:
-        """An event of a store, named as Kafka Streams names its total (`dropped-records-total`)."""
+        """Add `amount` to a store's counter. Names follow Kafka Streams, such as `dropped-records-total`."""
         self.metrics.count(metric, store, amount)
 
     def now_ms(self) -> int:
@@ -97,18 +97,18 @@ class StoreContext(ABC):
 
     @abstractmethod
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
-        """The store's transaction; None as mechanism is a store whose writes go straight in."""
+        """Create the store's transaction. If `mechanism` is None, writes go directly to the backend."""
 
     @abstractmethod
     def version(self, store: str, *, persistent: bool, seen_by: Transaction | None = None) -> StoreVersion | None:
-        """What the last commit said; None if there was none. Raises `FormatUnsupported` for another format.
+        """The checkpoint of the store's last commit, or None. Raises `FormatUnsupported` for an unknown format.
 
-        seen_by: that of the version which committed reads of this transaction see, while a commit is on its way, too.
+        seen_by: read it as this transaction's READ_COMMITTED view does, which matters while a commit is in progress.
         """
 
     @abstractmethod
     def version_entries(self, store: str, version: StoreVersion) -> tuple[str, Changes]:
-        """Space and entries by which a commit writes `version`."""
+        """The column family and entries that store `version`."""
 
     @abstractmethod
     def log(self, record: ChangelogRecord) -> None:

@@ -1,7 +1,7 @@
-"""Errors, sorted by what has to happen next.
+"""The error classes, each of which tells the caller what to do next.
 
-A message is lowercase, ends with key=`value` pairs and, where one exists, a hint that names the next step. Code that
-catches one of these decides by its class alone; the fields are for people and logs.
+A message is lowercase, and ends with key=`value` pairs and an optional hint that names the next step. Code that catches
+an error decides by its class alone; the fields are for people and logs.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class InvalidStateStore(RollforwardError):
 
 
 def text_of(error: BaseException) -> str:
-    """What an error says. One of py4j's asks the JVM for it, which may have ended: then what it was made of."""
+    """`str(error)`, or its `repr` if that fails. A py4j error gets its text from the JVM, which may have exited."""
     try:
         return str(error)
     except Exception:

@@ -82,7 +82,7 @@ class Inputs:
             )
 
     def skipped(self, where: TopicPartition, offset: int) -> None:
-        """The program has taken a record after `offset` without taking that one."""
+        """Record that the program skipped `offset`, so that `require_no_loss` checks it."""
         self._gaps.setdefault(where, offset)
 
     def require_no_loss(self) -> None:

@@ -1,13 +1,12 @@
-"""What a range read gives: entries in order, with a look ahead, over a view that later writes do not change.
+"""The iterator that range reads return: ordered entries with look-ahead, over a point-in-time view.
 
     with store.range(b"a", b"f") as entries:
         for key, value in entries: ...
 
-The iterator ends like every iterator of Python. It must not outlive its store: after `close` of either, each further
-step fails with `InvalidStateStore`.
+It must not outlive its store. After either is closed, the next step raises `InvalidStateStore`.
 
-Entries come in pieces, lists that are the iterator's own. A loop goes through them without a step of Python for each
-entry; therefore closing empties the piece that is gone through, and the next step finds nothing left and looks why.
+Entries arrive in "pieces", which are lists that the iterator owns. A `for` loop runs through a piece in C, without a
+check per entry. So closing empties the current piece, and the check happens when the next one is fetched.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ K2 = TypeVar("K2")
 V2 = TypeVar("V2")
 T = TypeVar("T")
 
-# Of a read the first piece, and how much larger each next one is.
+# The size of a read's first piece, and the factor by which later ones grow.
 _FIRST = 16
 _GROWTH = 4
 # The largest piece of `in_pieces`.
@@ -38,7 +37,7 @@ _NOTHING: Iterator[Any] = iter(())
 
 
 def piece_sizes(largest: int) -> Iterator[int]:
-    """How many entries a read takes at a time: few at first, since most reads look for a few."""
+    """Yield growing piece sizes up to `largest`. They start small because most reads need only a few entries."""
     size = _FIRST
     while True:
         yield size
@@ -46,20 +45,20 @@ def piece_sizes(largest: int) -> Iterator[int]:
 
 
 class Flat(chain[T]):
-    """Entries one by one that are there in pieces: whoever wants pieces takes these instead of making new ones."""
+    """A flat iterator over lists of entries, which also exposes those lists so that they need not be rebuilt."""
 
     pieces: Iterator[list[T]]
 
     @classmethod
     def of(cls, pieces: Iterator[list[T]]) -> Self:
-        """The entries of the pieces. Of a `Flat` either the entries are taken or its pieces."""
+        """Flatten the pieces. Consume either the entries or `pieces`, never both."""
         flat = cast(Self, cls.from_iterable(pieces))
         flat.pieces = pieces
         return flat
 
 
 def in_pieces(entries: Iterable[T]) -> Iterator[list[T]]:
-    """The entries in lists of `piece_sizes`, or as they are read; nothing may have been taken of them."""
+    """The entries as lists: a `Flat`'s own, or new ones of `piece_sizes`. `entries` must not be partly consumed."""
     return entries.pieces if isinstance(entries, Flat) else _cut_up(entries)
 
 
@@ -83,8 +82,8 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._piece: list[tuple[K, V]] = []
         self._left: Iterator[tuple[K, V]] = _NOTHING
         self._ends_with_store = ends_with_store
-        # Why there is nothing more to give, if there is not; "" ends the iterator as if it had come to its end.
-        self._over: str | None = None
+        # The error message once the iterator is closed, or None. "" makes it end normally instead.
+        self._closed_reason: str | None = None
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return chain.from_iterable(iter(self._reach, None))
@@ -115,8 +114,8 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._end("iterator is closed")
 
     def store_closed(self) -> None:
-        """The store is closed: nothing more is given."""
-        if self._over is None:
+        """Called when the store closes. The iterator yields no more entries."""
+        if self._closed_reason is None:
             self._end("" if self._ends_with_store else "store was closed under an iterator")
 
     def __enter__(self) -> StoreIterator[K, V]:
@@ -128,35 +127,35 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self.close()
 
     def _end(self, why: str) -> None:
-        # In this order: whoever reads a piece meanwhile puts it in its place and then looks whether it is over.
-        self._over = why
+        # Set the flag first: a concurrent reader installs its new piece and then checks the flag.
+        self._closed_reason = why
         self._pieces = iter(())
         self._piece.clear()
 
     def _reach(self) -> Iterator[tuple[K, V]] | None:
-        """What is left of the piece that is gone through, else the next one; None at the end."""
+        """An iterator over the rest of the current piece, or else over the next piece. None at the end."""
         while not length_hint(self._left):
-            if self._over:
-                raise InvalidStateStore(self._over)
+            if self._closed_reason:
+                raise InvalidStateStore(self._closed_reason)
             piece = next(self._pieces, None)
             if piece is None:
                 return None
             self._piece, self._left = piece, iter(piece)
-            if self._over is not None:
+            if self._closed_reason is not None:
                 piece.clear()
         return self._left
 
     def _look(self) -> tuple[K, V] | None:
-        """The next entry, which stays the next one; None at the end."""
+        """Peek at the next entry. None at the end."""
         while (left := self._reach()) is not None:
-            # It is gone if the store is closed just now.
+            # A concurrent close may just have emptied the piece.
             with suppress(IndexError):
                 return self._piece[-length_hint(left)]
         return None
 
 
 class _Mapped(StoreIterator[K2, V2], Generic[K, V, K2, V2]):
-    """Looks through to the iterator beneath, so that a closed store shows at once."""
+    """Maps another iterator's entries without buffering, so that closing the store takes effect at once."""
 
     def __init__(self, beneath: StoreIterator[K, V], change: Callable[[K, V], tuple[K2, V2]]) -> None:
         super().__init__(iter(()))
@@ -178,28 +177,27 @@ class _Mapped(StoreIterator[K2, V2], Generic[K, V, K2, V2]):
 
 
 class OpenIterators:
-    """The iterators of one store that somebody holds still. Any thread may add one."""
+    """Weak references to one store's iterators, so that they can be closed with the store. Thread-safe."""
 
     def __init__(self) -> None:
         self._known: list[ref[StoreIterator[Any, Any]]] = []
-        self._many = _MOST
+        self._prune_at = _MOST
         self._lock = Lock()
 
     def add(self, iterator: StoreIterator[Any, Any]) -> None:
-        """End it with the store."""
         self._known.append(ref(iterator))
-        if len(self._known) > self._many:
-            self._forget()
+        if len(self._known) > self._prune_at:
+            self._prune()
 
-    def _forget(self) -> None:
-        """Those that nobody holds any more. What is added meanwhile comes behind the slice that is replaced."""
+    def _prune(self) -> None:
+        """Prune dead references. Only a slice is replaced, so concurrent appends are kept."""
         with self._lock:
             known = len(self._known)
             self._known[:known] = [one for one in self._known[:known] if one() is not None]
-            self._many = 2 * len(self._known) + _MOST
+            self._prune_at = 2 * len(self._known) + _MOST
 
     def store_closed(self) -> None:
-        """End them all."""
+        """Close all iterators."""
         with self._lock:
             known, self._known = self._known, []
         for one in known:

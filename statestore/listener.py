@@ -1,4 +1,4 @@
-"""Telling somebody how restoring goes: per store, as a task opens (Kafka Streams' StateRestoreListener)."""
+"""Listeners for the progress of a store's restore, like Kafka Streams' StateRestoreListener."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 log = structlog.get_logger()
-# A restore that is over sooner is told by its start and its end.
+# The interval between progress logs. A shorter restore logs only its start and end.
 LOG_EVERY_S = 5.0
 
 
@@ -54,7 +54,10 @@ class RestoreListener:
 
 @contextmanager
 def told(listener: RestoreListener, restoring: Restoring) -> Iterator[Callable[[int, int], None]]:
-    """Tells of a restore's start, and of its end or suspension; gives what to call with (offset, records) of a batch."""
+    """Notify the listener of a restore's start, and of its end or suspension.
+
+    Yields a function to call with (offset, records) after each batch.
+    """
     records = 0
 
     def batch(offset: int, taken: int) -> None:

@@ -1,4 +1,4 @@
-"""How the result of an operation is kept: which store, with which settings, transactional or not (KIP-844)."""
+"""`Materialized` and `StreamJoined`: store settings in the style of the Kafka Streams DSL, with KIP-844's additions."""
 
 from __future__ import annotations
 

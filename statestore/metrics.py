@@ -1,8 +1,8 @@
-"""Figures of stores, named as Kafka Streams names them (`put-rate`, `get-latency-avg`, `dropped-records-total`, …).
+"""Store metrics, with Kafka Streams' names (`put-rate`, `get-latency-avg`, `dropped-records-total`, …).
 
-Every measured operation gives `<operation>-rate`, `-latency-avg` and `-latency-max`, every event `<event>-rate` and
-`-total`; where both have one name, the rate is the event's. A gauge is read when somebody looks. Rates are per second
-over the last one to two windows of 30 s; latencies are in ns as in Kafka Streams, over the whole life.
+A timed operation gives `<operation>-rate`, `-latency-avg` and `-latency-max`. A counted event gives `<event>-rate` and
+`-total`. If both have the same name, the rate is the event's. Gauges are evaluated when they are read. Rates are per
+second over the last 30 to 60 s. Latencies are in nanoseconds, as in Kafka Streams, and cover the whole lifetime.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ WINDOW_S = 30.0
 
 @dataclass
 class _Sensor:
-    """One event or operation of one store. `count`s of the present window and the one before give the rate."""
+    """The counts of one event or operation of one store. The rate covers the current window and the previous one."""
 
     began_s: float
     total: float = 0.0
@@ -38,7 +38,7 @@ class _Sensor:
 
     def rate(self, now_s: float) -> float:
         self._roll(now_s)
-        # A window that has just begun would give absurd rates: less than one window counts as a whole one.
+        # Divide by at least one window, or the rate would spike just after the start.
         return (self.before_count + self.now_count) / max(self.before_s + now_s - self.began_s, WINDOW_S)
 
     def _roll(self, now_s: float) -> None:
@@ -51,22 +51,22 @@ class _Sensor:
 
 
 class Metrics:
-    """The figures of a task's stores. Counting is a few additions; nothing is computed before somebody looks."""
+    """The metrics of a task's stores. Recording only adds to counters; values are computed when they are read."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        # By store and name. Apart, since an event counts what an operation of the same name does many of at once.
+        # Keyed by (store, name). Kept separately, because one bulk operation can count as many events of the same name.
         self._events: dict[tuple[str, str], _Sensor] = {}
         self._operations: dict[tuple[str, str], _Sensor] = {}
         self._gauges: dict[tuple[str, str], Callable[[], float]] = {}
 
     def count(self, name: str, store: str, amount: float = 1.0) -> None:
-        """An event happened `amount` times. `name` is its total's, `dropped-records-total` for example."""
+        """Count `amount` events. `name` is the name of the total, such as `dropped-records-total`."""
         now_s = self._clock()
         _sensor(self._events, name.removesuffix("-total"), store, now_s).add(amount, now_s)
 
     def gauge(self, name: str, store: str, read: Callable[[], float] | None) -> None:
-        """What `read` gives is the figure `name`, until None takes its place."""
+        """Register `read` as the gauge `name`, or remove the gauge if it is None."""
         if read is None:
             self._gauges.pop((store, name), None)
         else:
@@ -74,7 +74,7 @@ class Metrics:
 
     @contextmanager
     def timed(self, operation: str, store: str) -> Iterator[None]:
-        """Count and time the operation, failed ones too."""
+        """Count and time an operation, even if it fails."""
         began = time.perf_counter_ns()
         try:
             yield
@@ -82,7 +82,7 @@ class Metrics:
             self.record(operation, store, time.perf_counter_ns() - began)
 
     def record(self, operation: str, store: str, nanos: int) -> None:
-        """An operation took `nanos`."""
+        """Record an operation that took `nanos` nanoseconds."""
         now_s = self._clock()
         sensor = _sensor(self._operations, operation, store, now_s)
         sensor.add(1.0, now_s)
@@ -90,23 +90,23 @@ class Metrics:
         sensor.nanos_max = max(sensor.nanos_max, nanos)
 
     def totals(self) -> dict[tuple[str, str], float]:
-        """Per event or operation and store how often it happened; 0 for one that never did."""
+        """The total of each event and operation, keyed by (metric name, store). A missing key gives 0."""
         sensors = {**self._operations, **self._events}
         return defaultdict(float, {(f"{name}-total", store): sensor.total for (store, name), sensor in sensors.items()})
 
     def figures(self, store: str) -> dict[str, float]:
-        """All figures of one store by their names."""
-        now_s, figures = self._clock(), dict[str, float]()
+        """All metrics of one store, by name."""
+        now_s, values = self._clock(), dict[str, float]()
         for name, sensor in _of(store, self._operations):
-            figures[f"{name}-rate"] = sensor.rate(now_s)
-            figures[f"{name}-latency-avg"] = sensor.nanos / sensor.total
-            figures[f"{name}-latency-max"] = float(sensor.nanos_max)
+            values[f"{name}-rate"] = sensor.rate(now_s)
+            values[f"{name}-latency-avg"] = sensor.nanos / sensor.total
+            values[f"{name}-latency-max"] = float(sensor.nanos_max)
         for name, sensor in _of(store, self._events):
-            figures[f"{name}-rate"] = sensor.rate(now_s)
-            figures[f"{name}-total"] = sensor.total
+            values[f"{name}-rate"] = sensor.rate(now_s)
+            values[f"{name}-total"] = sensor.total
         for name, read in _of(store, self._gauges):
-            figures[name] = float(read())
-        return figures
+            values[name] = float(read())
+        return values
 
 
 def _sensor(sensors: dict[tuple[str, str], _Sensor], name: str, store: str, now_s: float) -> _Sensor:
@@ -117,5 +117,5 @@ def _sensor(sensors: dict[tuple[str, str], _Sensor], name: str, store: str, now_
 
 
 def _of(store: str, known: Mapping[tuple[str, str], T]) -> list[tuple[str, T]]:
-    """Name and value of all that is the store's. Any thread may look while the writer adds more."""
+    """One store's (name, value) pairs. Iterates over a copy, because the writer may be adding more."""
     return sorted(((name, one) for (owner, name), one in list(known.items()) if owner == store), key=itemgetter(0))

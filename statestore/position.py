@@ -1,4 +1,4 @@
-"""How far a store has taken in its inputs: per topic and partition the offset of the newest record (KIP-796)."""
+"""A store's position in its inputs: the offset of the latest applied record, by topic and partition (KIP-796)."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Position:
         return result
 
     def of(self, partition: int) -> Position:
-        """What it says of this partition of each topic: that of a store takes in no other."""
+        """The position restricted to one partition number, which is all that a task's store reads."""
         found = {topic: offsets[partition] for topic, offsets in self.offsets.items() if partition in offsets}
         return Position({topic: {partition: offset} for topic, offset in found.items()})
 
     def reaches(self, bound: Position) -> bool:
-        """Whether this position is at least as far as `bound` everywhere that `bound` names."""
+        """Whether this position is at or past `bound` in every partition that `bound` has."""
         return all(
             self.offsets.get(topic, {}).get(partition, -1) >= offset
             for topic, partitions in bound.offsets.items()
@@ -53,7 +53,7 @@ class Position:
         )
 
     def to_json(self) -> str:
-        """Sorted, so that equal positions are equal texts."""
+        """Canonical JSON: equal positions give equal strings."""
         plain = {topic: {str(p): o for p, o in sorted(ps.items())} for topic, ps in sorted(self.offsets.items())}
         return json.dumps(plain, separators=(",", ":"))
 
@@ -63,9 +63,9 @@ class Position:
         return cls({topic: {int(p): int(o) for p, o in ps.items()} for topic, ps in json.loads(text).items()})
 
     def to_bytes(self) -> bytes:
-        """As Kafka Streams serialises it: version 0, then counts and lengths of 4 bytes, offsets of 8, big-endian.
+        """Serialize as Kafka Streams does: version 0, then 4-byte counts and lengths and 8-byte offsets, big-endian.
 
-        Its buffer is eight times too long, since it is measured in bits; the record carries all of it, zeros behind.
+        Kafka Streams sizes its buffer in bits instead of bytes and sends all of it, so the result is padded with zeros.
         """
         parts = [struct.pack(">bi", 0, len(self.offsets))]
         room = 8 + 32
@@ -78,7 +78,7 @@ class Position:
 
     @classmethod
     def from_bytes(cls, raw: bytes) -> Position:
-        """Reads what Kafka Streams wrote. Raises `FormatUnsupported` for another version than 0."""
+        """Parse Kafka Streams' format. Raises `FormatUnsupported` for a version other than 0."""
         version, topics = struct.unpack_from(">bi", raw)
         if version != 0:
             raise FormatUnsupported("the position header has an unsupported version", found=version, supported=0)
@@ -94,7 +94,7 @@ class Position:
 
 
 def changelog_headers(position: Position) -> tuple[tuple[str, bytes], ...]:
-    """The headers by which a changelog record says how far its store was after it: version 0 and the position."""
+    """The changelog headers that carry the store's position after a record: the version (0) and the position."""
     return (_VERSION_HEADER, b"\0"), (_POSITION_HEADER, position.to_bytes())
 
 

@@ -1,9 +1,9 @@
-"""The store interface of KIP-844, in Python spelling.
+"""The store interface of KIP-844, with Python names.
 
-Keys and values are bytes; an empty value is a value, `None` is a deletion. A transactional store keeps writes apart
-until `commit(offset)`, which makes all of them and the changelog offset durable in one atomic step; `recover(offset)`
-after a crash returns to the last committed version. A read that is not told otherwise sees the store's own
-uncommitted writes; with `Isolation.READ_COMMITTED` it sees the last committed version and waits for nobody.
+Keys and values are bytes. An empty value is a value, and `None` is a delete. A transactional store isolates writes
+until `commit(offset)`, which makes them and the changelog offset durable atomically. After a crash, `recover(offset)`
+returns to the last commit. By default a read sees the store's uncommitted writes; with `Isolation.READ_COMMITTED` it
+sees the last commit and never blocks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class TransactionalMechanism(Enum):
 
     INDEXED_BATCH = "indexed_batch"  # in memory, one atomic write at commit
     SECONDARY_STORE = "secondary_store"  # in a temporary RocksDB, copied at commit under a commit file
-    AUTO = "auto"  # the first, and the second once the writes no longer fit
+    AUTO = "auto"  # in memory at first, then in a secondary store if the writes no longer fit
 
 
 class StateStore(ABC):
@@ -103,7 +103,7 @@ class KeyValueStore(StateStore):
         """The value of `key`, or None."""
 
     def get_many(self, keys: Iterable[bytes], isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[bytes | None]:
-        """`get` of each key, in their order: faster than one after the other."""
+        """The values of the keys, in the same order. Stores implement this faster than separate calls of `get`."""
         return [self.get(key, isolation) for key in keys]
 
     @abstractmethod
@@ -138,7 +138,7 @@ class KeyValueStore(StateStore):
         reverse: bool = False,
         isolation: Isolation = Isolation.READ_UNCOMMITTED,
     ) -> StoreIterator[bytes, bytes]:
-        """Entries with `lower` <= key <= `upper` in key order, as they are when the scan begins; None leaves an end open."""
+        """The entries with `lower` <= key <= `upper` in key order, as of the start of the scan. None is unbounded."""
 
     def range(
         self, lower: bytes | None, upper: bytes | None, isolation: Isolation = Isolation.READ_UNCOMMITTED
@@ -168,7 +168,7 @@ class KeyValueStore(StateStore):
 
     @abstractmethod
     def approximate_num_entries(self) -> int:
-        """An estimate of the number of keys, uncommitted writes left out."""
+        """An estimate of the number of keys, without uncommitted writes."""
 
 
 def after_prefix(prefix: bytes) -> bytes | None:

@@ -1,10 +1,10 @@
-"""Factories of stores, with KIP-844's names in Python spelling, and builders that give them types.
+"""Store factories, with KIP-844's names in Python spelling, and builders that add serdes.
 
     supplier = persistent_key_value_store("totals", transactional=True)
     store = key_value_store_builder(supplier, STRING, LONG).with_caching_disabled().build()
 
-`transactional` of None leaves it to the pipeline's `StoreDefaults`. `mechanism` chooses how, and by itself asks for
-transactions. Lengths of time are `timedelta`s or ms.
+If `transactional` is None, `StoreDefaults` decides. Passing a `mechanism` implies that the store is transactional.
+Durations are `timedelta`s or milliseconds.
 """
 
 from __future__ import annotations

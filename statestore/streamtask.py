@@ -1,4 +1,4 @@
-"""One task of a program's own Kafka loop: stores, outputs and input offsets that commit together.
+"""One task of an application's own consumer loop, whose stores, outputs and input offsets commit together.
 
     with StreamTask(config, [store]) as task:
         consumer.assign([TopicPartition(topic, partition, task.next_offset(topic))])
@@ -8,11 +8,11 @@
             store.put(...)
             task.send(output, key=..., value=...)
 
-    CLOSED ──open──► RUNNING ──commit's outcome unknown──► opened again by itself ──► RUNNING
+    CLOSED ──open──► RUNNING ──commit's outcome unknown──► reopened automatically ──► RUNNING
        ▲                │
-       └────────────────┴── close, `Fenced`, or a failure that opening again runs into, too
+       └────────────────┴── close, `Fenced`, or a failure to reopen
 
-The protocol of opening and committing is in `tasksession`.
+`embedded/session.py` describes the open and commit protocols.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ from statestore.typed.base import TypedStore
 
 log = structlog.get_logger()
 
-# Kafka forgets what a group has committed `offsets.retention.minutes` ago, seven days unless the broker says otherwise.
+# An idle task recommits this often, because Kafka expires offsets after `offsets.retention.minutes` (7 days by
+# default).
 COMMIT_AGAIN_S = 3_600.0
 
 
@@ -91,7 +92,7 @@ class StreamTask:
             if isinstance(one, StoreBuilder):
                 topics[one.name] = {**one.topic_config, **topics.get(one.name, {})}
                 one = one.build(config.store_defaults, cache=cache)
-            built.append(_of_task(one))
+            built.append(_wrap_custom(one))
         self._stores: dict[str, StateStore] = {one.name: one.store if isinstance(one, Custom) else one for one in built}
         if config.history_changelogs:
             kinds = [one.store if isinstance(one, TypedStore) else one for one in built]
@@ -162,7 +163,7 @@ class StreamTask:
 
     @property
     def session(self) -> TaskSession:
-        """The present one. Raises `Unavailable` if the task is not open."""
+        """The current session. Raises `Unavailable` if the task is not open."""
         if self._session is None:
             raise Unavailable("task is not open", task=self.config.transactional_id, hint="call open()")
         return self._session
@@ -189,7 +190,7 @@ class StreamTask:
         """The losses of input that this object has accepted because `accept_loss` is set."""
         return list(self._lost)
 
-    # Working.
+    # Processing.
 
     def next_offset(self, topic: str) -> int:
         """The offset to read next from this input topic. Seek there after `open` and after every `Unavailable`.
@@ -271,7 +272,7 @@ class StreamTask:
             self.commit()
             self.context.metrics.count("early-commit-total", self.config.transactional_id)
         elif session.outbox.bytes > share_bytes // 2:
-            with self._settled():
+            with self._resolving_failures():
                 session.outbox.send()
 
     def commit(self) -> None:
@@ -296,16 +297,19 @@ class StreamTask:
         self._committed_at_s = self._clock()
 
     def _commit(self, session: TaskSession) -> None:
-        asked = self._asked or self._taken or len(session.outbox) > 0
-        with self._settled(), session.context.metrics.timed("commit", self.config.transactional_id):
+        has_next_offset = self._asked or self._taken or len(session.outbox) > 0
+        with self._resolving_failures(), session.context.metrics.timed("commit", self.config.transactional_id):
             session.transaction()
             self._apply(session)
-        # Whatever it took, all that was taken is committed: a loop that had begun may go on where it is.
-        self._asked = asked
+        # Even if the task was reopened, everything taken is committed, so a running loop need not seek again.
+        self._asked = has_next_offset
         self._sent_at_s = self._clock()
 
     def _commit_past_markers(self) -> None:
-        """Before a planned stop. All work is committed, so a failure here is only logged."""
+        """Before a clean stop, commit the offsets past trailing markers.
+
+        All work is committed, so errors are only logged.
+        """
         session = self.session
         try:
             moved = session.inputs.past_markers(session.next)
@@ -316,14 +320,14 @@ class StreamTask:
             self._log.warning("could not commit the input offsets past transaction markers", error=str(error))
 
     def _require_whole(self) -> None:
-        """A write that failed has left out a part of a record's effects, however the program went on."""
+        """If a store write has failed, reopen the task and raise, even if the program caught that error and went on."""
         if failed := self.session.failed:
             self.open()
             hint = "the task was reset to its last commit; seek to next_offset and continue"
             raise Unavailable("a store write failed, so nothing was committed", stores=", ".join(failed), hint=hint)
 
     def _apply(self, session: TaskSession) -> None:
-        """Failing here loses nothing: the commit exists, and opening again restores it."""
+        """Apply the commit to the local stores. A failure loses nothing: reopening restores the commit from Kafka."""
         try:
             session.apply()
         except RollforwardError as error:
@@ -331,8 +335,10 @@ class StreamTask:
             self.open()
 
     @contextmanager
-    def _settled(self) -> Iterator[None]:
-        """What is done inside may leave the outcome unknown: then find it out."""
+    def _resolving_failures(self) -> Iterator[None]:
+        """Wrap Kafka writes: close the task if it is fenced, and after other failures find out whether the commit
+        happened.
+        """
         session = self.session
         number = session.note.number + 1
         try:
@@ -346,14 +352,17 @@ class StreamTask:
             self.close()
             raise
         except (TransactionAborted, ProducerFatal, Unavailable) as error:
-            self._settle(session, number, error)
+            self._resolve_commit(session, number, error)
 
-    def _settle(self, failed: TaskSession, number: int, cause: RollforwardError) -> None:
-        """Open again, unless somebody else has claimed the task; raises `Unavailable` unless `number` was committed."""
+    def _resolve_commit(self, failed: TaskSession, number: int, cause: RollforwardError) -> None:
+        """Reopen the task after a failed commit, and raise `Unavailable` unless commit `number` succeeded after all.
+
+        Raises `Fenced` if another instance has claimed the task.
+        """
         self._log.warning("commit failed; checking its outcome in kafka", error=str(cause))
         task, owner = self.config.transactional_id, self._parts.owner
         try:
-            # Our own transaction may still be open, so its end is not waited for.
+            # Do not wait for stable offsets, because our own transaction may still be open.
             note = Committed.read(self.config, stable=False).note
         except BaseException:
             self.close()
@@ -362,7 +371,7 @@ class StreamTask:
             self.close()
             raise Fenced("another instance has claimed the task", task=task, owner=note.owner)
         self.open()
-        # The claim has taken one more number.
+        # Reopening claimed the task with a commit of its own, which used one more number.
         if self.session.note.number - 1 < number:
             size, topic = failed.outbox.largest
             if (refused := refusal(cause, largest_record_bytes=size, topic=topic)) is not None:
@@ -372,6 +381,6 @@ class StreamTask:
             raise Unavailable("nothing was committed", task=task, error=cause, hint=hint) from cause
 
 
-def _of_task(store: StateStore) -> Store:
-    """What the task works with: of a store of the program's own, what stands for it."""
+def _wrap_custom(store: StateStore) -> Store:
+    """Wrap a user's own `StateStore` in `Custom`. The library's stores are returned as they are."""
     return store if isinstance(store, TypedStore | Kind) else Custom(store.name, make=lambda: store)

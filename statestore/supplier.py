@@ -1,7 +1,7 @@
-"""What a store is to be, before there is one: kind, settings, and whether its writes are transactional (KIP-844).
+"""A store's definition: its type, settings and whether its writes are transactional (KIP-844).
 
-Transactional or not is decided by the first that says so: the place that uses the store (`Materialized`), the
-supplier, the pipeline's defaults. So is the mechanism.
+Whether it is transactional is decided by the first of these that sets it: `Materialized`, the supplier,
+`StoreDefaults`. The mechanism is chosen in the same order.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def to_ms(duration: Duration) -> int:
     """A duration in whole milliseconds. Raises `TypeError` for another type, `ValueError` if it exceeds 63 bits."""
     if isinstance(duration, bool):
         raise TypeError(f"expected a duration, got {duration}; pass it by keyword, as in transactional={duration}")
-    # Callers without type checks pass anything.
+    # Callers that are not type-checked may pass anything.
     given: object = duration
     if (isinstance(given, float) and not given.is_integer()) or not isinstance(given, timedelta | Real):
         raise TypeError(f"a duration must be a timedelta or a whole number of milliseconds, not {duration!r}")
@@ -56,7 +56,7 @@ def to_ms(duration: Duration) -> int:
 
 
 def require_flag(name: str, value: object) -> None:
-    """Raises `TypeError` for a value that is no flag: most likely a positional argument in the wrong place."""
+    """Raise `TypeError` unless the value is a bool or None. That usually catches a misplaced positional argument."""
     if value not in (None, True, False):
         raise TypeError(f"{name} must be True or False, not {value!r}; pass optional arguments by keyword")
 
@@ -73,7 +73,7 @@ class StoreSupplier(Generic[S]):
     mechanism: TransactionalMechanism | None = None
 
     def __post_init__(self) -> None:
-        # Settings that no store can have are refused here, where they are made.
+        # Validate early by building a store, so that an invalid setting raises where it was written.
         require_flag("transactional", self.transactionality)
         if not isinstance(self.mechanism, TransactionalMechanism | None):
             raise TypeError(f"mechanism must be a TransactionalMechanism, not {self.mechanism!r}")
@@ -90,12 +90,12 @@ class StoreSupplier(Generic[S]):
         return self if transactional is None else replace(self, transactionality=transactional)
 
     def as_kind(self, kind: type[S2]) -> StoreSupplier[S2]:
-        """The same settings for another kind."""
+        """A supplier with the same settings and another store type."""
         return replace(self, kind=kind)  # type: ignore[arg-type,return-value]
 
     @property
     def cacheable(self) -> bool:
-        """Whether a record cache can stand in front: not where every value of a key counts."""
+        """Whether the store can use the record cache. One that must see every value of a key cannot."""
         return self.kind in _CACHED and not self.options.get("retain_duplicates", False)
 
     def get(self, defaults: StoreDefaults | None = None, *, cache: RecordCache | None = None, logged: bool = True) -> S:

@@ -1,8 +1,8 @@
-"""Holding a table's changes back until they are final, or until enough time has passed (KIP-328).
+"""Holds back a table's changes until they are final, or until enough time has passed (KIP-328).
 
-Each change goes into a `SuppressionBuffer`; what has waited long enough leaves it, oldest first. A limit by records
-or bytes makes changes leave early, or stops the task. For the final result of a window the buffer time is the
-window's end, the wait its grace, and deletions need not be sent.
+Each change goes into a `SuppressionBuffer`, and leaves it, oldest first, when it has waited long enough. If a limit on
+records or bytes is exceeded, changes leave early or the task fails. For final window results, the buffer time is the
+window's end, the wait is its grace period, and deletes need not be forwarded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class WhenFull(Enum):
 
 
 def record_time(key: bytes, context: RecordContext) -> int:
-    """The buffer time of a suppression by time: that of the record."""
+    """The default buffer time: the record's timestamp."""
     return context.timestamp_ms
 
 
@@ -53,7 +53,7 @@ class Suppression:
         buffer_time: Callable[[bytes, RecordContext], int] = record_time,
         final_results: bool = False,
     ) -> None:
-        """`final_results`: only the last change of a key counts, so a deletion of what never left is not sent."""
+        """With `final_results` a delete is not forwarded, because no earlier value of its key was."""
         self._buffer = buffer
         self._forward = forward
         self._wait_ms = wait_ms

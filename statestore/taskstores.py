@@ -1,14 +1,14 @@
-"""The stores of one task, without an engine around them: where a program's own Kafka loop opens them.
+"""The stores of one task in a directory, for applications that run their own consumer loop.
 
-    <folder>/committed/            one RocksDB: the spaces of all persistent stores, and what they stand at
-    <folder>/<store>.uncommitted/  writes of the open transaction that went to disk
-    <folder>/<store>.commit        there while these are being copied
-    <folder>/<store>.files/        what a store of the program's own keeps
-    <folder>/restoring             there while a task changes its stores to bring them to its last commit
-    <folder>/committed.recovering  there while a changelog is loaded beside `committed` (`load`)
+    <folder>/committed/            one RocksDB with the column families and checkpoints of all persistent stores
+    <folder>/<store>.uncommitted/  uncommitted writes that are kept on disk
+    <folder>/<store>.commit        exists while those writes are being committed
+    <folder>/<store>.files/        the files of a custom store
+    <folder>/restoring             exists while the task restores its stores to its last commit
+    <folder>/committed.recovering  exists while a changelog is bulk-loaded (`recovery.bulk_load`)
 
-Stores in memory share one base of their own. What a store stands at is one entry of the space `checkpoint`, written in
-the same step as the store's data: format, layout, changelog offset, stream time, position.
+In-memory stores share a separate backend. A store's checkpoint is one entry in the column family `checkpoint`, written
+atomically with its data. It holds the format, layout, changelog offset, stream time and position.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _RESTORING = "restoring"
 
 
 def _drop_record(record: ChangelogRecord) -> None:
-    """For tasks whose stores have no changelog."""
+    """The default changelog sink, which discards the record."""
 
 
 class TaskStores(StoreContext):
@@ -87,11 +87,11 @@ class TaskStores(StoreContext):
 
     @property
     def database(self) -> Database:
-        """The RocksDB of the persistent stores, opened when it is first asked for."""
+        """The RocksDB of the persistent stores, opened on first use."""
         if self._database is None:
             settle(self.committed)
             self._database = Database(self.committed, [CHECKPOINT], self._rocks)
-            # Only now is the folder certainly nobody else's.
+            # Only now, with RocksDB's lock held, is it certain that no other process is using that directory.
             shutil.rmtree(unfinished(self.committed), ignore_errors=True)
         return self._database
 
@@ -100,7 +100,7 @@ class TaskStores(StoreContext):
         """The folder of the persistent stores."""
         return self.folder / "committed"
 
-    # For stores.
+    # Called by stores.
 
     def register(self, store: StateStore, restore: RestoreCallback | None = None) -> None:
         known = self._stores.get(store.name)
@@ -118,7 +118,7 @@ class TaskStores(StoreContext):
         return folder
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
-        """In memory every mechanism is the indexed batch: there is nothing to recover and no disk to spill to."""
+        """Create the store's transaction. An in-memory store uses the indexed batch for every mechanism."""
         if persistent:
             self._discard_outdated_commit(store)
             if mechanism in (None, TransactionalMechanism.INDEXED_BATCH):
@@ -149,7 +149,11 @@ class TaskStores(StoreContext):
                 secondary.close()
 
     def _discard_outdated_commit(self, store: str) -> None:
-        """Earlier releases ignored a commit file under another mechanism: applying it now would undo later commits."""
+        """Delete a commit file that is older than the store's checkpoint.
+
+        Earlier releases ignored the file if the store had changed its mechanism. Applying it now would undo later
+        commits.
+        """
         file = CommitFile(self.folder / f"{store}.commit")
         if not file.path.exists() or (current := self.version(store, persistent=True)) is None:
             return
@@ -186,7 +190,7 @@ class TaskStores(StoreContext):
     def log(self, record: ChangelogRecord) -> None:
         self._sink(record)
 
-    # For the program around.
+    # Called by the application.
 
     @property
     def counters(self) -> dict[tuple[str, str], float]:
@@ -194,10 +198,10 @@ class TaskStores(StoreContext):
         return self.metrics.totals()
 
     def restore_begins(self) -> None:
-        """Nobody reads the stores from here on, other processes included, until `restored`; a crash lets that stand.
+        """Block reads, also from other processes, until `restored` is called. The block survives a crash.
 
-        For when what is on disk is about to change, and not before: what cannot be restored may be the last copy.
-        Raises `Unavailable` where the disk does not take the file that says so.
+        Call this only just before the data on disk changes: if the restore is impossible, that data may be the last
+        copy. Raises `Unavailable` if the marker file cannot be written.
         """
         self.restoring = True
         try:
@@ -207,9 +211,9 @@ class TaskStores(StoreContext):
             raise Unavailable("cannot write to the task's state folder", folder=self.folder, error=error) from error
 
     def restored(self) -> None:
-        """All stores are at the task's last commit."""
+        """Allow reads again, once all stores are at the task's last commit."""
         for path in list(self.folder.glob("*.commit")):
-            # Of a store that the task no longer has on disk. The file would block `CommittedStores`.
+            # Left by a store that the task no longer keeps on disk. The file would block `CommittedStores`.
             try:
                 self._discard_outdated_commit(path.stem)
                 self._finish_commit(path.stem)
@@ -227,7 +231,7 @@ class TaskStores(StoreContext):
             shutil.rmtree(self.folder / f"{store}.files")
 
     def _forget(self, base: Base, store: str) -> None:
-        # First what vouches for the data: what has neither is taken for new, what has data alone is emptied.
+        # Delete the checkpoint first. After a crash, a store that has data but no checkpoint is emptied.
         base.write({CHECKPOINT: [(store.encode(), None)]}, sync=True)
         for space in base.spaces():
             if owns(store, space):
@@ -262,11 +266,11 @@ class TaskStores(StoreContext):
 
 
 def restoring_file(folder: Path) -> Path:
-    """There while what is in the task's folder may lack what is committed."""
+    """The marker file that exists while the task's stores may be behind its last commit."""
     return folder / _RESTORING
 
 
-# Between two commits every committed read asks for the same.
+# Cached, because every READ_COMMITTED read between two commits parses the same bytes.
 @lru_cache(maxsize=256)
 def _parse(raw: bytes, store: str) -> StoreVersion:
     try:
@@ -284,6 +288,6 @@ def _parse(raw: bytes, store: str) -> StoreVersion:
 
 
 def wipe_task(folder: Path) -> None:
-    """Delete a closed task's local state. It is a cache: the changelogs have it all."""
+    """Delete a closed task's local state. It is only a cache of the changelogs."""
     if folder.exists():
         shutil.rmtree(folder)

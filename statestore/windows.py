@@ -1,7 +1,7 @@
-"""Windows of time: which windows a record falls into, when one is closed, and how long a store has to keep it.
+"""Time windows: which windows a record falls into, when one closes, and how long a store must keep it.
 
-Pure arithmetic, as Kafka Streams does it. Times are ms since the epoch and not negative. A window begins with its
-start and ends before its end; a session contains its end.
+The arithmetic is that of Kafka Streams. Times are non-negative milliseconds since the epoch. A window includes its
+start and excludes its end; a session includes both.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Windowed(NamedTuple, Generic[K]):
 
 
 def window_end(start_ms: int, size_ms: int) -> int:
-    """The end of a window, never past the largest time."""
+    """The end of a window, capped at `MAX_TIME_MS`."""
     return min(start_ms + size_ms, MAX_TIME_MS)
 
 
