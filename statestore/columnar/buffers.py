@@ -1,4 +1,4 @@
-"""A column of bytes as compiled loops take it: where it lies, and nothing copied."""
+"""Zero-copy views of Arrow binary columns, in the form that the compiled loops take."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from statestore.errors import InvariantBroken
 
 Bools = npt.NDArray[np.bool_]
 Ends = npt.NDArray[np.int32]
-# One field of some records: where its bytes are, where each ends behind where the first begins, and which are null.
+# A binary column: the address of its data, its Arrow offsets ("ends") and its null flags.
 Field = tuple[int, Ends, Bools]
 
 _BINARY = pa.binary()
@@ -19,18 +19,21 @@ _NOTHING = pa.py_buffer(b"\0")
 
 
 def held(column: pa.BinaryArray) -> Field:
-    """The column where it lies; to be kept for as long as the field is used. Raises `InvariantBroken` for another type."""
+    """View a binary column as a `Field`. The caller must keep the column alive while the field is in use.
+
+    Raises `InvariantBroken` for another type.
+    """
     if column.type != _BINARY:
         raise InvariantBroken("column is not binary", type=column.type)
     _, ends, data = column.buffers()
-    # What is empty is somewhere: at address 0 would be null.
+    # Empty data still needs an address, because address 0 would be taken for a null value.
     address = data.address if data is not None and data.address else _NOTHING.address
     rows = np.frombuffer(ends, np.int32)[column.offset : column.offset + len(column) + 1]
     return address, fixed(rows), fixed(nulls_of(column))
 
 
 def column_of(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:
-    """The column of what a loop has written: its bytes, each end behind the 0 at which the first begins, and nulls."""
+    """Build an Arrow binary column from its data, its offsets (starting with 0) and its null flags."""
     valid = pa.array(~nulls).buffers()[1] if nulls.any() else None
     return pa.Array.from_buffers(_BINARY, len(nulls), [valid, pa.py_buffer(ends), data])
 

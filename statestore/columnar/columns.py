@@ -1,7 +1,7 @@
-"""Records and entries column by column: what loading a changelog works on, since single Python objects cost more.
+"""Records and store entries as Arrow columns, for bulk-loading a changelog without a Python object per record.
 
-A column of bytes is an Arrow array; null is None, a deletion among values. Made while the client's objects are still in
-the processor's cache, and worked on as a whole from there: sorting, taking and stamping a million rows follow no pointers.
+A null value is a tombstone. Columns are built while the client's data is still in the CPU cache, and are then processed
+as a whole, so sorting or filtering a million rows follows no pointers.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ _SLICE = 1_000
 
 @dataclass(frozen=True)
 class Entries:
-    """Keys and values of one space, in the order in which they were written."""
+    """The keys and values for one column family, in write order."""
 
     keys: pa.LargeBinaryArray
     values: pa.LargeBinaryArray
 
     def taken(self, rows: npt.NDArray[np.int64]) -> Entries:
-        """These rows, in this order."""
+        """The rows at these indexes, in that order."""
         indices = pa.array(rows)
         return Entries(self.keys.take(indices), self.values.take(indices))
 
     def slices(self) -> Iterator[tuple[list[bytes], list[bytes | None]]]:
-        """Lists of some rows at a time, few enough to stay in the processor's cache."""
+        """Yield (keys, values) as Python lists that are small enough for the CPU cache."""
         for start in range(0, len(self.keys), _SLICE):
             yield self.keys.slice(start, _SLICE).to_pylist(), self.values.slice(start, _SLICE).to_pylist()
 
 
 @dataclass(frozen=True)
 class Columns:
-    """Committed records.
+    """Committed Kafka records as columns.
 
-    times_ms: since the epoch.
-    headers: of those records that have any, in their order.
+    times_ms: the timestamps, in ms since the epoch.
+    headers: the headers of the records that have any, in record order.
     end: the offset after the last record.
     """
 
@@ -63,7 +63,7 @@ class Columns:
 
     @property
     def size(self) -> int:
-        """Bytes of keys and values, bookkeeping included."""
+        """The size of the keys and values, including Arrow's offsets and validity bitmaps."""
         size: int = self.keys.nbytes + self.values.nbytes
         return size
 
@@ -76,12 +76,12 @@ class Columns:
         end: int,
         headers: tuple[Headers, ...] = (),
     ) -> Columns:
-        """Of lists of the same length."""
+        """Build the columns from lists of equal length."""
         return cls(column(keys), column(values), np.array(times_ms, np.int64), end, headers)
 
     @classmethod
     def joined(cls, chunks: Sequence[Columns]) -> Columns:
-        """One after the other; at least one."""
+        """Concatenate one or more chunks."""
         return cls(
             pa.concat_arrays([chunk.keys for chunk in chunks]),
             pa.concat_arrays([chunk.values for chunk in chunks]),
@@ -91,7 +91,7 @@ class Columns:
         )
 
     def with_keys(self) -> Columns:
-        """Without the records that have no key."""
+        """The records that have a key."""
         if not self.keys.null_count:
             return self
         return self.only(self.keys.is_valid())
@@ -107,7 +107,7 @@ class Columns:
         )
 
     def stamped(self) -> pa.LargeBinaryArray:
-        """The values, each after its time, as `layouts.timestamped` stores them."""
+        """The values, each prefixed with its timestamp, as `layouts.timestamped` stores them."""
         count = len(self.keys)
         ends = np.arange(0, timestamped.SIZE * (count + 1), timestamped.SIZE)
         buffers = [None, pa.py_buffer(ends), pa.py_buffer(self.times_ms.astype(">i8"))]
@@ -116,17 +116,17 @@ class Columns:
 
 
 def column(items: Sequence[bytes | None]) -> pa.LargeBinaryArray:
-    """A list as a column."""
+    """Convert a list to an Arrow column."""
     if None in items:
         return pa.array(items, pa.large_binary())
-    # Joined by hand: Arrow's builder looks at each object's type.
+    # Faster than Arrow's builder, which checks each object's type.
     ends = np.fromiter(accumulate(map(len, items), initial=0), np.int64, len(items) + 1)  # type: ignore[arg-type]
     buffers = [None, pa.py_buffer(ends), pa.py_buffer(b"".join(items))]  # type: ignore[arg-type]
     return pa.Array.from_buffers(pa.large_binary(), len(items), buffers)
 
 
 def integers(keys: pa.LargeBinaryArray, start: int, stop: int | None) -> npt.NDArray[Any]:
-    """The 8 bytes of every key between two places, counted from its end, as big-endian integers."""
+    """The 8 bytes `key[start:stop]` of every key, as big-endian integers."""
     sliced = pc.binary_slice(keys, start, stop)
     if not len(sliced):
         return np.zeros(0, ">i8")
@@ -134,6 +134,6 @@ def integers(keys: pa.LargeBinaryArray, start: int, stop: int | None) -> npt.NDA
 
 
 def records_of(timed: Iterable[Timed]) -> pa.RecordBatch:
-    """Records one by one as columns of `RECORDS`."""
+    """Convert (key, value, timestamp) tuples to a batch of `RECORDS`."""
     rows = [dict(zip(RECORDS.names, record, strict=True)) for record in timed]
     return pa.RecordBatch.from_pylist(rows, schema=RECORDS)

@@ -1,7 +1,7 @@
-"""Loops over records, compiled: Numba makes machine code of a Python function when it is first called.
+"""Numba decorators, which compile a Python function to machine code on its first call.
 
-The code is kept in files beside the module, or in the user's cache where that folder is read-only, so it is made once
-and not by every process. Where no file can be written, or one is damaged, the process makes its own.
+The code is cached next to the module, or in the user's cache directory if that is read-only, so not every process
+compiles it. If the cache cannot be written or is corrupt, the process compiles its own.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 
 
 def compiled(function: Callable[P, T]) -> Callable[P, T]:
-    """The function as machine code, for each combination of its arguments' types. Other threads run meanwhile.
+    """Compile the function with Numba, once per combination of argument types. It runs without the GIL.
 
-    No index is checked, and integers are 64 bits wide.
+    There are no bounds checks, and integers are 64 bits wide.
     """
     return _machine_code(function)
 
 
 def compiled_in_place(function: Callable[P, T]) -> Callable[P, T]:
-    """`compiled`, of a function that makes no array and returns none: its caller keeps all of them alive.
+    """`compiled` without reference counting, for a function that neither allocates nor returns arrays.
 
-    Then no references are counted. Numba does that, atomically, for every slice and every array that a loop chooses: a third
-    of the time of reading JSON.
+    The caller must keep the arrays alive. Numba otherwise updates an atomic count for every slice and every array that
+    a loop selects, which took a third of the time of JSON parsing.
     """
     return _machine_code(function, _nrt=False)
 
@@ -46,17 +46,17 @@ def compiled_in_place(function: Callable[P, T]) -> Callable[P, T]:
 def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
     made: Any = numba.njit(nogil=True, **options)(function)
     try:
-        # What `cache=True` does, but for damaged files.
-        made._cache = _Kept(function)
+        # Like `cache=True`, but tolerates corrupt cache files.
+        made._cache = _TolerantCache(function)
     except RuntimeError as error:
         log.debug("Numba cache is not available", function=function.__qualname__, error=str(error))
     return cast(Callable[P, T], made)
 
 
-class _Kept(FunctionCache):
-    """Machine code in files. Numba syncs none of them, so after a power loss one may be anything.
+class _TolerantCache(FunctionCache):
+    """A Numba cache that ignores corrupt files. Numba does not sync them, so a power loss can leave garbage.
 
-    They are pickles: reading a damaged one can raise any exception, and so can writing, which reads the index first.
+    They are pickles, so reading a corrupt one can raise any exception. So can writing, which reads the index first.
     """
 
     def load_overload(self, signature: Any, context: Any) -> Any:
@@ -76,24 +76,27 @@ class _Kept(FunctionCache):
 
 
 def inlined(function: Callable[P, T]) -> Callable[P, T]:
-    """The function as a part of the compiled ones that call it: a call of its own would count references to arrays."""
+    """Inline the function into compiled callers. A real call would update the reference counts of its arrays."""
     return cast(Callable[P, T], numba.njit(inline="always")(function))
 
 
 def external(file: str, symbol: str, result: Any, *arguments: Any) -> Any:
-    """A C function of a shared library, or of what that is linked with, for compiled code. Types are Numba's."""
+    """Declare a C function of a shared library, or of one it links with, for compiled code. Types are Numba's."""
     address = ctypes.cast(ctypes.PyDLL(file)[symbol], ctypes.c_void_p).value
     llvmlite.binding.add_symbol(symbol, address)
     return types.ExternalFunction(symbol, result(*arguments))
 
 
-# Of the C library, which is known without being asked for.
+# libc functions, which LLVM resolves without registration.
 memcpy: Any = types.ExternalFunction("memcpy", types.intp(types.intp, types.intp, types.intp))
 memcmp: Any = types.ExternalFunction("memcmp", types.int32(types.intp, types.intp, types.intp))
 
 
 def fixed(array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
-    """The array, not to be written to: Arrow's columns are partly so and partly not, and each is compiled for anew."""
+    """A read-only view of the array.
+
+    Numba compiles separately for writable and read-only arrays, and Arrow returns both kinds.
+    """
     array = array.view()
     array.flags.writeable = False
     return array

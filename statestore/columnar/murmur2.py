@@ -1,7 +1,7 @@
-"""The hash by which Java's producer, and librdkafka's `murmur2_random`, send a key to its partition.
+"""The murmur2 hash with which Java's producer and librdkafka's `murmur2_random` choose a key's partition.
 
-The client hashes the whole key. The results of a windowed key go by the key without its window, as Kafka Streams sends
-them, so that all windows of a key are in one partition: for them the partition is computed here.
+The client hashes the whole key. Windowed results are partitioned by the key without its window, as in Kafka Streams, so
+that all windows of a key share a partition. Their partition is therefore computed here.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The hash that sends a key to its task: Spark's own, so that Spark's shuffle partition is the task.
+"""The hash that assigns a key to its task. It is Spark's own, so that Spark's shuffle partition is the task.
 
-`task = pmod(murmur3(key, seed 42), tasks)` with `Murmur3_x86_32.hashUnsafeBytes`. It differs from the standard
-Murmur3 in the tail: each of the last one to three bytes is mixed in as a full, sign-extended word.
+`task = pmod(murmur3(key, seed 42), tasks)` with `Murmur3_x86_32.hashUnsafeBytes`. It differs from the standard Murmur3
+in the tail: each of the last one to three bytes is mixed in as a full, sign-extended word.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _WORD = 0xFFFFFFFF
 def murmur3(keys: pa.BinaryArray) -> npt.NDArray[np.int32]:
     """Hashes of the keys, shape (n,). Keys must not be null."""
     _, ends, data = keys.buffers()
-    places = np.frombuffer(ends, np.int32)[keys.offset : keys.offset + len(keys) + 1]
-    return _murmur3(fixed(np.frombuffer(data or b"", np.uint8)), fixed(places))
+    offsets = np.frombuffer(ends, np.int32)[keys.offset : keys.offset + len(keys) + 1]
+    return _murmur3(fixed(np.frombuffer(data or b"", np.uint8)), fixed(offsets))
 
 
 @inlined
 def _mixed(hashed: int, word: int) -> int:
-    """Numbers of 32 bits, in 64: a product's upper half is cut off."""
+    """One Murmur3 round. It uses 64-bit integers, so each product is masked to 32 bits."""
     word = (word * _C1) & _WORD
     word = ((word << 15 | word >> 17) * _C2) & _WORD
     hashed ^= word
@@ -65,5 +65,5 @@ def task_of(key: bytes, tasks: int) -> int:
 
 
 def ready() -> None:
-    """Have the machine code."""
+    """Compile the Numba function, or load it from the cache, ahead of its first use."""
     murmur3(pa.array([b""], pa.binary()))

@@ -1,4 +1,4 @@
-"""Sorted columns of bytes: keys found in them, two of them merged, rows of several put together. Compiled loops."""
+"""Compiled loops that search, merge and gather sorted binary columns."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from statestore.columnar.buffers import Bools, Ends, Field, column_of, held
 from statestore.columnar.jit import compiled, compiled_in_place, fixed, inlined, memcmp, memcpy
 from statestore.errors import InvariantBroken
 
-# A row of a column for each row asked for, -1 where this column does not have it.
+# For each requested row, its index in a column, or -1 if that column does not have it.
 Rows = npt.NDArray[np.int64]
 _Sizes = npt.NDArray[np.int64]
 _MOST = np.iinfo(np.int32).max
 
 
 def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
-    """One column: each row from the piece that has it, null where none has. Nothing of the pieces is kept."""
+    """Gather one column from several: each row is copied from the piece that has it, and is null if none does."""
     count = len(pieces[0][1])
     sizes, nulls = np.zeros(count + 1, np.int64), np.ones(count, np.bool_)
     fields = [(held(column), fixed(rows)) for column, rows in pieces]
@@ -28,10 +28,10 @@ def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
     ends = np.cumsum(sizes)
     if ends[-1] > _MOST:
         raise InvariantBroken("more bytes than a column can hold", bytes=int(ends[-1]))
-    places, data = ends.astype(np.int32), pa.allocate_buffer(int(ends[-1]))
+    offsets, data = ends.astype(np.int32), pa.allocate_buffer(int(ends[-1]))
     for column, rows in fields:
-        _copy(column, rows, places, data.address)
-    return column_of(data, places, nulls)
+        _copy(column, rows, offsets, data.address)
+    return column_of(data, offsets, nulls)
 
 
 def ascending(keys: pa.BinaryArray) -> bool:
@@ -40,9 +40,9 @@ def ascending(keys: pa.BinaryArray) -> bool:
 
 
 def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
-    """The row of each wanted key in `known`, which is in ascending order, -1 where it is not there or not wanted.
+    """The index of each key in the sorted column `known`, or -1 if it is missing or not `wanted`.
 
-    Each is looked for from where the one before was, in steps of growing length: keys in order cost least.
+    This is a galloping search from the previous key's position, so sorted keys are fastest.
     """
     return _find(held(keys), held(known), fixed(wanted))
 
@@ -50,10 +50,7 @@ def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
 def merged(
     newer: tuple[pa.BinaryArray, pa.BinaryArray], older: tuple[pa.BinaryArray, pa.BinaryArray]
 ) -> tuple[pa.BinaryArray, pa.BinaryArray]:
-    """Keys, ascending, and their values, of two such pairs as one; of a key that both have the newer one's value.
-
-    Nothing of them is kept.
-    """
+    """Merge two sorted (keys, values) pairs into new buffers. For a key in both, the newer value wins."""
     fields = (held(newer[0]), held(newer[1]), held(older[0]), held(older[1]))
     most = len(newer[0]) + len(older[0])
     new_keys, new_values, old_keys, old_values = (int(ends[-1] - ends[0]) for _, ends, _ in fields)
@@ -68,14 +65,14 @@ def merged(
 
 
 def _used(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:
-    """The column of the part of the room that is used."""
+    """Shrink the buffer to its used size, and wrap it in a column."""
     data.resize(int(ends[-1]), shrink_to_fit=True)
     return column_of(data, ends.copy(), nulls)
 
 
 @compiled
 def _measure(column: Field, rows: Rows, sizes: _Sizes, nulls: Bools) -> None:
-    """Sizes are written one place further on."""
+    """Write each found row's size to `sizes[row + 1]`, so that a cumulative sum gives the Arrow offsets."""
     (_, ends, column_nulls) = column
     for row in range(len(rows)):
         at = rows[row]
@@ -113,7 +110,7 @@ def _ascending(keys: Field) -> bool:
 def _find(keys: Field, known: Field, wanted: Bools) -> Rows:
     (key_data, key_ends, key_nulls), (known_data, known_ends, known_nulls) = keys, known
     found, count = np.full(len(key_nulls), -1, np.int64), len(known_nulls)
-    # Everything in front of it is before the key of the row before.
+    # All known keys before `low` are less than the previous key.
     low = 0
     for row in range(len(key_nulls)):
         if not wanted[row]:
@@ -190,7 +187,7 @@ def _merged(
 
 
 def ready() -> None:
-    """Have the machine code of all loops."""
+    """Compile the Numba functions, or load them from the cache, ahead of their first use."""
     one = pa.array([b""], pa.binary())
     ascending(one)
     gathered([(one, find(one, one, np.ones(1, np.bool_)))])

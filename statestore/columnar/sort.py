@@ -1,6 +1,6 @@
-"""The order in which changes go into a sorted file: by key, of each key the last.
+"""Sorts changes for an SST file: by key, keeping only the last change of each key.
 
-Sorting lists of bytes object by object follows a pointer a comparison; columns of numbers, or Arrow's buffer, do not.
+Sorting Python bytes objects follows a pointer per comparison. Sorting integer columns or an Arrow buffer does not.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 _WORD = 8
-# Longer keys are seldom told apart by their last words: comparing them whole is faster than sorting by each word.
+# For longer keys, comparing whole keys is faster than sorting by each word: their last words seldom matter.
 _WIDTH_MAX = 8 * _WORD
 
 
@@ -31,17 +31,20 @@ def last_in_order(keys: pa.LargeBinaryArray) -> npt.NDArray[np.int64]:
 
 
 def _by_words(keys: npt.NDArray[np.uint8]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
-    """Keys of one width, filled up with zeros to big-endian numbers of 8 bytes; the last number sorts last."""
+    """Sort fixed-width keys as zero-padded big-endian 64-bit words.
+
+    Returns the order and a mask of each key's last row.
+    """
     count, width = keys.shape
     filled = np.zeros((count, -(-width // _WORD) * _WORD), np.uint8)
     filled[:, :width] = keys
     words = filled.view(">u8").astype(np.uint64)
-    # Words that all keys share decide nothing.
+    # Words that are equal in all keys do not affect the order.
     words = words[:, (words != words[0]).any(axis=0)]
     if not words.shape[1]:
         return np.array([count - 1]), np.array([True])
     if words.shape[1] == 1:
-        # Not stable and three times as fast: for keys of which none comes twice.
+        # An unstable sort is three times as fast, and is enough if there are no duplicates.
         order = np.argsort(words[:, 0])
         ordered = words[order]
         if (ordered[1:] != ordered[:-1]).all():
@@ -52,7 +55,7 @@ def _by_words(keys: npt.NDArray[np.uint8]) -> tuple[npt.NDArray[np.int64], npt.N
 
 
 def _by_bytes(keys: pa.LargeBinaryArray) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
-    """Keys of any width. Arrow's sort is stable, too."""
+    """Like `_by_words`, for keys of any width. Arrow's sort is stable too."""
     order = pc.sort_indices(keys)
     ordered = keys.take(order)
     differs = pc.not_equal(ordered.slice(1), ordered.slice(0, len(keys) - 1))

@@ -1,23 +1,25 @@
-"""Bounds of key ranges where every key is followed by a suffix of fixed length.
+"""Scan bounds for stored keys that consist of a user key and a fixed-length suffix.
 
-Keys have any length, so one key may be a prefix of another, and the suffix of the short one may sort after the long
-one: {0} with a suffix of 01 01 comes after {0, 0} with any. The bounds here hold everything they must; what they hold
-too much, a reader sorts out by the key itself.
+One user key may be a prefix of another, and its suffix may then sort after the longer key: {0} with the suffix 01 01
+comes after {0, 0} with any suffix. So these bounds can include too much, and the reader must filter by user key.
 """
 
 from __future__ import annotations
 
 
 def lower_bound(key: bytes | None) -> bytes | None:
-    """A key at or before every stored key whose own part is `key` or greater; None stays an open end."""
+    """A lower bound for all stored keys whose user key is `key` or greater. None is unbounded."""
     return key
 
 
 def upper_bound(key: bytes | None, suffix: bytes) -> bytes | None:
-    """The last stored key whose own part is `key` or smaller, when no suffix is greater than `suffix`."""
+    """An upper bound for all stored keys whose user key is `key` or smaller.
+
+    `suffix` is the largest possible suffix.
+    """
     if key is None:
         return None
-    # Of the smaller keys only the prefixes of `key` can be stored after it.
+    # Of the smaller user keys, only prefixes of `key` can sort after it.
     return max(key[:length] + suffix for length in range(len(key) + 1))
 
 

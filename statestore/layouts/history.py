@@ -1,13 +1,13 @@
-"""The superseded versions of one key in one segment of a versioned store, and their bytes.
+"""The superseded versions of one key in one segment of a versioned store, and their encoding.
 
     next time (8) · oldest time (8) · { valid from (8), value size (4) }, newest first · values, oldest first
 
-All integers are big-endian and signed. A version is valid from its own time up to the time of the one above it; the
-newest is valid up to `next time`, which lies in the segment. Size -1 is a tombstone (an empty value has size 0). The
-count is not stored: the list ends at the version whose time is the oldest.
+All integers are big-endian and signed. A version is valid from its own timestamp until that of the next newer one. The
+newest is valid until `next time`, which lies in the segment. Size -1 is a tombstone, and size 0 an empty value. The
+count is not stored: the list ends at the version with the oldest time.
 
-A tombstone that supersedes nothing and is superseded by nothing has no interval yet. It is kept as a row whose next
-and oldest times are both its own: a marker, replaced by the first real neighbour that joins it.
+A tombstone with no older and no newer version has no validity interval yet. It is stored as a "marker": a row whose
+next and oldest times both equal its timestamp. The first real version that is added to the row replaces it.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ Version = tuple[int, bytes | None]
 
 @dataclass(frozen=True)
 class History:
-    """`versions` are (valid from, value), newest first, without gaps between them; at least one."""
+    """One key's row in a segment. `versions` holds at least one (valid from, value), newest first and without gaps."""
 
     next_ms: int
     versions: tuple[Version, ...]
 
     @classmethod
     def of(cls, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> History:
-        """A row of one version."""
+        """A row with one version."""
         return cls(valid_to_ms, ((valid_from_ms, value),))
 
     @classmethod
     def marker(cls, time_ms: int) -> History:
-        """A tombstone without interval."""
+        """A row for a tombstone that has no validity interval."""
         return cls.of(None, time_ms, time_ms)
 
     @property
     def oldest_ms(self) -> int:
-        """From when the oldest version is valid."""
+        """The timestamp of the oldest version."""
         return self.versions[-1][0]
 
     @property
     def is_marker(self) -> bool:
-        """Whether the row is a tombstone without interval."""
+        """Whether the row is only a tombstone that has no validity interval."""
         return self.next_ms == self.oldest_ms
 
     def at(self, time_ms: int) -> int:
@@ -56,27 +56,27 @@ class History:
         return next(index for index, (valid_from, _) in enumerate(self.versions) if valid_from <= time_ms)
 
     def valid_to(self, index: int) -> int:
-        """Until when the version at `index` is valid, exclusive."""
+        """The time until which the version at `index` is valid, exclusive."""
         return self.next_ms if index == 0 else self.versions[index - 1][0]
 
     def replaced(self, index: int, time_ms: int, value: bytes | None) -> History:
-        """The version at `index` exchanged for another."""
+        """A copy in which the version at `index` is replaced."""
         return replace(self, versions=(*self.versions[:index], (time_ms, value), *self.versions[index + 1 :]))
 
     def inserted(self, index: int, time_ms: int, value: bytes | None) -> History:
-        """A version put above the one at `index`."""
+        """A copy with a new version just after the one at `index` in time."""
         return replace(self, versions=(*self.versions[:index], (time_ms, value), *self.versions[index:]))
 
     def with_oldest(self, time_ms: int, value: bytes | None) -> History:
-        """A version put below all others, valid up to the oldest of them."""
+        """A copy with a new oldest version, which is valid until the previous oldest."""
         kept = () if self.is_marker else self.versions
         return replace(self, versions=(*kept, (time_ms, value)))
 
     def with_newest(self, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> History:
-        """A version put above all others; a gap below it was a deletion and becomes a tombstone.
+        """A copy with a new newest version. A gap before it means that the key was deleted, and becomes a tombstone.
 
-        Versions that reach past `valid_from_ms` are left over from a put of which a store without transactions kept
-        only the first half; they are cut off.
+        Versions that extend past `valid_from_ms` are truncated. A crash in the middle of a put can leave them in a
+        non-transactional store.
         """
         row = self if valid_from_ms >= self.next_ms else self._cut(valid_from_ms)
         below = () if row.is_marker else row.versions

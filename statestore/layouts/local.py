@@ -1,8 +1,10 @@
-"""Keys of entries that are a task's own: they belong to the task that wrote them, whatever their bytes hash to.
+"""Task-local keys: their entries belong to the task that wrote them, whatever the key hashes to.
 
-9 bytes   0xFF: no UTF-8 text, no integer or double of 8 bytes begins so, also before the start of a window, which is not
-          negative; bytes are no keys in the KAFKA format, and base64 in the others
-n bytes   whatever the task calls the entry
+    9 bytes   0xFF
+    n bytes   a name that the task chooses
+
+No record key has this prefix. UTF-8 text never contains 0xFF, and an 8-byte integer or double is followed at most by a
+window start, which is not negative. Binary keys are not allowed in the KAFKA format, and are base64 in the others.
 """
 
 from __future__ import annotations
@@ -14,15 +16,15 @@ PREFIX = b"\xff" * 9
 
 
 def local_keys(names: pa.BinaryArray) -> pa.BinaryArray:
-    """The keys of entries that are called so."""
+    """The task-local keys with these names."""
     return pc.binary_join_element_wise(pa.scalar(PREFIX, pa.binary()), names, pa.scalar(b"", pa.binary()))
 
 
 def is_local(key: bytes) -> bool:
-    """Whether the key is of such an entry."""
+    """Whether the key is task-local."""
     return key.startswith(PREFIX)
 
 
 def are_local(keys: pa.BinaryArray) -> pa.BooleanArray:
-    """Which of the keys are of such entries."""
+    """For each key, whether it is task-local."""
     return pc.starts_with(keys, PREFIX)

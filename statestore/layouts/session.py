@@ -28,10 +28,10 @@ def unpack(stored: bytes) -> tuple[bytes, int, int]:
 
 
 def key_bounds(key: bytes, earliest_end_ms: int) -> tuple[bytes, bytes]:
-    """First and last stored key that one key can have for sessions that end at `earliest_end_ms` or later."""
+    """Inclusive scan bounds for one key's sessions that end at `earliest_end_ms` or later."""
     return pack(key, 0, earliest_end_ms), key + _GREATEST
 
 
 def range_bounds(lower: bytes | None, upper: bytes | None) -> tuple[bytes | None, bytes | None]:
-    """First and last stored key of all keys between two, both included."""
+    """Inclusive scan bounds for all sessions of the keys from `lower` to `upper`."""
     return lower_bound(lower), upper_bound(upper, _GREATEST)

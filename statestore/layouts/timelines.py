@@ -1,9 +1,9 @@
-"""Where the versions of a key are, and how a new one finds its place.
+"""Reads and inserts the versions of a key in a versioned store.
 
-The newest version of a key is in the space that has the store's name: time (8 bytes, big-endian), then the value. What
-it supersedes moves to a segment, chosen by the time at which the version ceased to be valid (`history` has a row's
-bytes). The newest never expires; a segment that ends before stream time less the history holds nothing that may still
-be asked for, and is dropped as a whole. A tombstone is never among the newest, where it would stay for ever.
+A key's latest version is in the column family with the store's name, as an 8-byte big-endian timestamp followed by the
+value. A superseded version moves to the segment of the time at which it stopped being valid; see `history` for the
+encoding. The latest version never expires. A segment that ends before stream time minus the history retention is
+dropped as a whole. A tombstone is never stored as a latest version, where it would stay forever.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ class VersionedRecord(Generic[V]):
 
 
 class Readable(Protocol):
-    """What a read needs."""
+    """A source of point reads by column family and key."""
 
     def get(self, space: str, key: bytes) -> bytes | None: ...
 
 
 class Cells(Readable, Protocol):
-    """What a put reads and writes: the open transaction, or the batch of a restore."""
+    """The storage that a put reads and writes: the open transaction, or a restore's write batch."""
 
     def put(self, space: str, key: bytes, value: bytes | None) -> None: ...
 
@@ -43,7 +43,7 @@ class Cells(Readable, Protocol):
 
 
 class Timelines:
-    """The versions of one store. `known` are the segments that exist for its writer, ascending."""
+    """The version logic of one store. `known` holds the numbers of the segments that its writer sees, ascending."""
 
     def __init__(self, segments: Segments) -> None:
         self._segments = segments
@@ -59,7 +59,7 @@ class Timelines:
     def superseded_at(
         self, cells: Readable, numbers: tuple[int, ...], key: bytes, as_of_ms: int
     ) -> VersionedRecord[bytes] | None:
-        """The version that was valid at a time, among those that are not the newest. `numbers` are segments."""
+        """The superseded version that was valid at `as_of_ms`, or None. `numbers` are the segments to search."""
         for segment in reversed(numbers):
             if segment < self._segments.number(as_of_ms):
                 return None
@@ -70,7 +70,7 @@ class Timelines:
         return None
 
     def superseded(self, cells: Readable, numbers: tuple[int, ...], key: bytes) -> Iterator[VersionedRecord[bytes]]:
-        """The versions of a key that are not the newest, youngest first."""
+        """A key's superseded versions, newest first."""
         for segment in reversed(numbers):
             row = self._row(cells, segment, key)
             if row is None:
@@ -102,7 +102,7 @@ class Timelines:
     # Writing.
 
     def drop_expired(self, cells: Cells, stream_time_ms: int) -> None:
-        """Drop the segments that the history has left behind."""
+        """Drop the segments that are past the history retention."""
         oldest = self._segments.oldest_live(stream_time_ms)
         if not self.known or self.known[0] >= oldest:
             return
@@ -112,7 +112,10 @@ class Timelines:
         self.known = tuple(segment for segment in self.known if segment >= oldest)
 
     def insert(self, cells: Cells, key: bytes, value: bytes | None, time_ms: int) -> int | None:
-        """Add a version, or replace the one of the same time. Gives until when it is valid, None for the newest."""
+        """Add a version, or replace the one with the same timestamp.
+
+        Returns its valid-to time, or None for the latest.
+        """
         latest = self.latest(cells, key)
         if latest is not None and latest.valid_from_ms <= time_ms:
             if latest.valid_from_ms < time_ms:
@@ -152,7 +155,7 @@ class Timelines:
         elif self._segments.number(time_ms) == segment:
             changed = row.inserted(index, time_ms, value)
         else:
-            # The version ceases to be valid earlier than thought: in an older segment.
+            # The superseded version now ends earlier, so it moves to an older segment.
             self._archive(cells, key, superseded, valid_from, time_ms)
             changed = row.replaced(index, time_ms, value)
         self._put_row(cells, segment, key, changed)

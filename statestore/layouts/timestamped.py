@@ -1,8 +1,9 @@
-"""A value with its time: 8 bytes big-endian, ms since the epoch, then the value; as Kafka Streams stores it.
+"""A timestamped value as Kafka Streams stores it: 8 bytes of big-endian epoch milliseconds, then the value.
 
-The changelog has the value alone, and its time as the record's. Values from before a store had times get `UNKNOWN`.
+A changelog record holds only the value, and carries the timestamp as its own. Values written before a store had
+timestamps get `UNKNOWN`.
 
-A Kafka record cannot carry a negative timestamp, and librdkafka cannot send 0. Such a timestamp travels in the header
+A Kafka record cannot carry a negative timestamp, and librdkafka cannot send 0. Such a timestamp is sent in the header
 `rollforward.timestamp` (8 bytes, big-endian), which Kafka Streams ignores.
 """
 
@@ -26,7 +27,7 @@ def pack(value: bytes, timestamp_ms: int) -> bytes:
 
 
 def unpack(stored: bytes) -> tuple[bytes, int]:
-    """Value and time."""
+    """Split a stored value into the value and its timestamp."""
     return stored[SIZE:], _TIME.unpack_from(stored)[0]
 
 

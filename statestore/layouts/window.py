@@ -27,7 +27,7 @@ def pack(key: bytes, start_ms: int, sequence: int = 0) -> bytes:
 
 
 def pack_all(keys: Iterable[bytes], starts_ms: list[int]) -> list[bytes]:
-    """`pack` of each, as many have the same start."""
+    """`pack` for many keys, with sequence 0. Each distinct start is encoded only once."""
     suffixes = {start_ms: _SUFFIX.pack(start_ms, 0) for start_ms in set(starts_ms)}
     return list(map(add, keys, map(suffixes.__getitem__, starts_ms)))
 
@@ -39,8 +39,8 @@ def unpack(stored: bytes) -> tuple[bytes, int, int]:
 
 
 def starts_of_key(key: bytes, entries: list[Entry]) -> list[tuple[int, bytes]]:
-    """Start and value of those entries that are of the key; all of them lie within its `key_bounds`."""
-    # Whatever lies there begins with the key, so it is another's only if it is longer.
+    """The (window start, value) of the entries that belong to `key`. All entries must lie within its `key_bounds`."""
+    # Every stored key in these bounds starts with `key`, so it belongs to another key only if it is longer.
     size, at, start = len(key) + _SUFFIX.size, len(key), _START.unpack_from
     return [(start(stored, at)[0], value) for stored, value in entries if len(stored) == size]
 
@@ -51,10 +51,10 @@ def next_sequence(sequence: int) -> int:
 
 
 def key_bounds(key: bytes, from_ms: int, to_ms: int) -> tuple[bytes, bytes]:
-    """First and last stored key that one key can have between two starts, both included."""
+    """Inclusive scan bounds for one key's windows that start from `from_ms` to `to_ms`."""
     return key + _SUFFIX.pack(from_ms, 0), key + _SUFFIX.pack(to_ms, MAX_SEQUENCE)
 
 
 def range_bounds(lower: bytes | None, upper: bytes | None, to_ms: int) -> tuple[bytes | None, bytes | None]:
-    """First and last stored key of all keys between two, both included, for starts up to `to_ms`."""
+    """Inclusive scan bounds for the keys from `lower` to `upper`, with windows that start at `to_ms` or earlier."""
     return lower_bound(lower), upper_bound(upper, _SUFFIX.pack(to_ms, MAX_SEQUENCE))

@@ -1,1 +1,1 @@
-"""Past versions of a store: which can be reached, and how one is built."""
+"""Point-in-time versions of a store: which ones are available, and how to build one."""

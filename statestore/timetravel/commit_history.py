@@ -1,7 +1,7 @@
-"""What is known of the batches that one task has committed: where its store stood after each, and which came next.
+"""One task's commit history: its changelog offset after each batch that it committed, and their order.
 
-Two sources, both of chains in which no batch is left out: the steps in manifests, and the positions that compaction has
-left in the batches topic, where it is certain that nothing was committed between two of them (`BatchesLog.positions`).
+The history is assembled from "chains", which are sequences of commits without gaps. They come from the steps in
+snapshot manifests, and from the commit records that compaction has left in the batches topic (`BatchesLog.positions`).
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from itertools import pairwise
 from statestore.log.batch_log import Order, Recorded
 from statestore.snapshots.manifest import Step
 
-# The version before the first batch: an empty store, which stands at the changelog's beginning.
+# The version before the first batch: an empty store at changelog offset 0.
 BEGIN = -1
 
 
 class Known:
-    """The committed batches of one task, as far as they are known. `newest` is the last committed one, -1 for none."""
+    """The known part of one task's commit history. `newest` is its last committed batch, or -1."""
 
     def __init__(self, newest: int) -> None:
         self.newest = newest
@@ -26,9 +26,10 @@ class Known:
         self._next: dict[int, int] = {}
 
     def add(self, chain: Sequence[Step]) -> None:
-        """Steps one after another, none left out. Of two times of one batch the earlier is nearer to its commit.
+        """Add a sequence of consecutive commits.
 
-        An order that one of two steps has was recorded, whatever the other one is from.
+        If a batch is already known, the earlier timestamp is kept, because it is closer to the commit. The stream time
+        is taken from whichever source recorded it.
         """
         for step in chain:
             known = self.steps.get(step.batch, step)
@@ -38,7 +39,7 @@ class Known:
             self._next[before.batch] = after.batch
 
     def at(self, batch: int) -> Step | None:
-        """The step whose version the task had at a batch, which need not be one of its own; None if not certain."""
+        """The task's last commit at or before `batch`, or None if a gap in the history makes that uncertain."""
         before = max((b for b in self.steps if b <= batch), default=None)
         if before is None:
             return None
@@ -46,13 +47,13 @@ class Known:
         return self.steps[before] if is_last_before else None
 
     def last_certain(self, batch: int) -> int:
-        """Up to which batch the task's version is that of its step `batch`, as far as is known."""
+        """The last batch for which the task's state is known to be still that of its commit `batch`."""
         if batch == self.newest:
             return 1 << 62
         return self._next[batch] - 1 if batch in self._next else batch
 
     def chain(self, first: int, last: int) -> list[Step] | None:
-        """All steps from one batch to another, both included; None if one may be missing."""
+        """All commits from `first` to `last`, both inclusive, or None if one may be missing."""
         if first not in self.steps:
             return None
         found = [self.steps[first]]
@@ -64,7 +65,7 @@ class Known:
         return found if found[-1].batch == last else None
 
     def after(self, batch: int) -> list[Step]:
-        """The steps that follow one another after a batch, as far as they are known."""
+        """The consecutive commits after `batch`, up to the first gap."""
         found = []
         while (following := self._next.get(batch)) is not None:
             found.append(self.steps[following])
@@ -73,7 +74,7 @@ class Known:
 
 
 def known_of(recorded: Sequence[Recorded], store: str, chains: Iterable[Sequence[Step]]) -> Known:
-    """From the batches topic and from manifests. `store` names the one whose beginning is known without a record."""
+    """Build a task's history from its commit records and the `chains` of its manifests. `store` is its store's name."""
     known = Known(recorded[-1].position.batch if recorded else BEGIN)
     if not recorded:
         known.add([_beginning(store)])

@@ -1,7 +1,7 @@
-"""One query's past: the batches in which all of its tasks can be had, and the one that a time names.
+"""One query's history: the batches at which all its tasks can be rebuilt, and the batch that a time selects.
 
-A batch names the version of every task after it, also of tasks without rows in it. A time names the newest batch that
-no task committed later than that.
+A batch selects every task's state after that batch, including tasks that had no rows in it. A time selects the latest
+batch such that no task committed it, or an earlier one, after that time.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from statestore.timetravel.commit_history import BEGIN, known_of
 from statestore.timetravel.task_version import OutOfReach, PastTask
 
 log = structlog.get_logger()
-# Of each task: snapshots that a version is built from, the nearest ones; and the next one, which knows the steps to it.
+# How many of a task's snapshots are read before the wanted batch, to build from, and after it, for their history.
 _BEFORE = 3
 _AFTER = 2
 
 
 class Cut:
-    """The past of one query's tasks. `batch` is the wanted one, found from `at_ms` where a time was given."""
+    """A query's tasks at one past batch. If `batch` is None it is found from `at_ms`, or else is the latest one."""
 
     def __init__(self, tasks: Sequence[PastTask], driver: DriverLog, *, batch: int | None, at_ms: int | None) -> None:
         self.tasks = tasks
@@ -42,7 +42,7 @@ class Cut:
             raise InvalidInput("batch is not finished", batch=self.batch, newest=driver.done)
 
     def _batch_at(self, at_ms: int | None) -> int:
-        """The newest batch at a time; without one, of all."""
+        """The latest batch as of `at_ms`, or the latest finished batch if that is None."""
         if at_ms is None:
             return self.driver.done
         steps = [step for task in self.tasks for step in task.known.steps.values() if step.batch != BEGIN]
@@ -57,11 +57,14 @@ class Cut:
         return min(later) - 1
 
     def ends(self) -> dict[str, int]:
-        """Where the input stood after the batch, by source partition. Raises `OutOfReach` where nobody recorded it."""
+        """The source offsets after the batch, by partition. Raises `OutOfReach` if they are no longer known."""
         return self._newest().ends
 
     def recorded(self) -> int:
-        """The batch that recorded `ends`: an older one, where no task had rows of those since. Raises as that."""
+        """The batch whose commit recorded `ends`.
+
+        It is an earlier one if no task has had rows since. Raises like `ends`.
+        """
         return self._newest().batch
 
     def _newest(self) -> Step:
@@ -72,7 +75,7 @@ class Cut:
         return newest
 
     def require_known(self) -> None:
-        """Raises `OutOfReach` unless it is certain which of each task's batches was its newest one then."""
+        """Raise `OutOfReach` unless every task's last commit at or before the batch is known for certain."""
         unknown = [task.spec.number for task in self.tasks if task.known.at(self.batch) is None]
         if unknown:
             raise self.out_of_reach(
@@ -84,12 +87,12 @@ class Cut:
             )
 
     def order(self, task: int) -> Order | None:
-        """The task's stream time and late records after the batch; None where nobody recorded them."""
+        """The task's stream time and late count after the batch, or None if they are not known."""
         step = self.tasks[task].known.at(self.batch)
         return None if step is None else step.order
 
     def orders(self) -> dict[int, Order]:
-        """`order` of every task, by number. Raises `OutOfReach` where nobody recorded one."""
+        """The `order` of every task, by task number. Raises `OutOfReach` if one is not known."""
         found = {past.spec.number: self.order(past.spec.number) for past in self.tasks}
         orders = {number: order for number, order in found.items() if order is not None}
         if unknown := found.keys() - orders.keys():
@@ -102,7 +105,7 @@ class Cut:
         return {number: step.notes for number, step in steps.items() if step is not None and step.notes}
 
     def out_of_reach(self, error: OutOfReach) -> OutOfReach:
-        """The error with the nearest batches of all tasks, before and after."""
+        """A copy of the error that names the nearest earlier and later batches that are available for all tasks."""
         ranges = [task.reachable(self.batch) for task in self.tasks]
         bounds = {min(bound, self.driver.done) for found in ranges for one in found for bound in one}
         common = [b for b in bounds if b >= 0 and all(any(low <= b <= high for low, high in f) for f in ranges)]
@@ -124,18 +127,18 @@ def look_back(
     at_ms: int | None = None,
     any_timeline: bool = False,
 ) -> Cut:
-    """Gather what is known of the past of a query near a batch or a time, else of its newest batch. Changes nothing.
+    """Read a query's history around `batch` or `at_ms`, or else around its latest batch. Changes nothing.
 
-    `any_timeline` takes snapshots of batches, too, that Kafka has lost: for whoever wants to know whether one differs.
+    any_timeline: also accept snapshots that diverge from the committed history, so that they can be compared.
     """
     batches = BatchesLog(reader, specs[0].batches_topic, tasks=specs[0].tasks)
     driver = batches.driver_log()
     wanted = driver.done if batch is None and at_ms is None else batch
-    tasks = [_look_at(spec, reader, admin, batches, snapshots, wanted, at_ms, any_timeline) for spec in specs]
+    tasks = [_task_history(spec, reader, admin, batches, snapshots, wanted, at_ms, any_timeline) for spec in specs]
     return Cut(tasks, driver, batch=batch, at_ms=at_ms)
 
 
-def _look_at(
+def _task_history(
     spec: TaskSpec,
     reader: Reader,
     admin: Admin,
@@ -159,12 +162,12 @@ def _look_at(
     offered = tuple(SnapshotFound("", scheme, manifest) for manifest in manifests)
     positions = () if any_timeline else tuple(one.position for one in recorded)
     found = replace(found, snapshots=offered, positions=positions)
-    chains = [manifest.steps for manifest in manifests if not _is_lost(spec, manifest, found)]
+    chains = [manifest.steps for manifest in manifests if not _has_diverged(spec, manifest, found)]
     return PastTask(spec, reader, repository, found, known_of(recorded, spec.store.name, chains))
 
 
-def _is_lost(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
-    """Whether the snapshot is of a timeline that Kafka has lost, and so what it says of batches."""
+def _has_diverged(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
+    """Whether the snapshot diverges from the committed history. Its steps cannot be trusted then."""
     reason = why_of_another_timeline(spec, manifest, found)
     if reason:
         log.error("snapshot does not match the committed history", task=spec.name, batch=manifest.batch, error=reason)

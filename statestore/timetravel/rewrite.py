@@ -1,15 +1,15 @@
-"""Making another version the committed one: all tasks of a query, in one Kafka transaction.
+"""Replaces the committed state of all of a query's tasks in one Kafka transaction, for reset, rewind and clone.
 
-    0 take     the driver's transactional id, which ends what an earlier attempt that was killed has left open: until
-               then readers of committed records wait for it
-    1 own      "driver started", then every task's transactional id: older drivers and servers can commit nothing more
-    2 open     every task recovers its store, so that what is committed now is known
-    3 write    one transaction of the driver's id: per task the difference, key by key, in its changelog, and its
-               position at the new batch; the batch as planned and done; the input's offsets of the consumer group
-    4 commit   from here on the new version is the committed one
+    0 take     initialize the driver's transactional id. This aborts any transaction that a killed attempt left open,
+               which would block `read_committed` readers
+    1 own      commit "driver started" and take over every task's transactional id, fencing older drivers and servers
+    2 open     recover every task's store, to get the state that is committed now
+    3 write    in one transaction of the driver's id: each task's changed keys to its changelog and its commit record
+               for the new batch; "planned" and "done" for that batch; the consumer group's source offsets
+    4 commit   from here on the new state is the committed one
 
-Killed before 4, nothing has changed but the epoch; after it, everything has. Stores are brought up by the next driver,
-which finds them one batch behind and replays the difference.
+A crash before step 4 changes only the epoch. The next driver finds the local stores one batch behind, and replays the
+changes.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from statestore.server.task import Task
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry, Isolation
 
-# The longest that a broker allows unless it is told otherwise.
+# The default of the broker's `transaction.max.timeout.ms`.
 _TRANSACTION_MS = 15 * 60 * 1000
 _TIME = struct.Struct(">q")
 Change = tuple[bytes, bytes | None]
@@ -64,9 +64,9 @@ Change = tuple[bytes, bytes | None]
 
 @dataclass(frozen=True)
 class Rewritten:
-    """Keys that one task's changelog was given: `puts` new or changed ones, `deletes` those that went.
+    """How many keys were written to one task's changelog: `puts` are new or changed keys, `deletes` removed ones.
 
-    The task's own entries (`layouts.local`) are written as well and not counted.
+    Task-local entries (`layouts.local`) are written too, but not counted.
     """
 
     task: str
@@ -75,7 +75,7 @@ class Rewritten:
 
 
 class Rewrite:
-    """One query, owned. `plan` is the hash of the plan that the new version is of."""
+    """Takes over one query and replaces its state. `plan` is the hash of the plan that the new state belongs to."""
 
     def __init__(
         self,
@@ -102,11 +102,11 @@ class Rewrite:
         self._partitions: int | None = None
 
     def take(self) -> None:
-        """0. Do it before anything is looked up in the query's log."""
+        """Step 0. Call this before reading the query's batches topic."""
         self._producer.init()
 
     def own(self, records: Mapping[bytes, bytes]) -> DriverLog:
-        """1 and 2. `records` go into the driver's partition beside "driver started"; gives what it says then.
+        """Steps 1 and 2. Writes `records` to the driver's partition with "driver started", and returns its contents.
 
         Raises `Fenced` if a newer driver has started.
         """
@@ -135,14 +135,17 @@ class Rewrite:
         orders: Mapping[int, Order] | None = None,
         notes: Mapping[int, dict[str, int]] | None = None,
     ) -> list[Rewritten]:
-        """3 and 4. `versions` has each task's new content in the order of its keys; `planned` is the batch that it is.
+        """Steps 3 and 4: commit the new state as the batch `planned`.
 
-        `records` go into the driver's partition. `orders` say how far each task's records have come in that version;
-        None for a query that does not take them one after the other. `notes` are each task's in that version. Raises
-        `Unavailable` when nothing was changed, `Fenced`.
+        versions: each task's new entries, in key order.
+        records: further records for the driver's partition.
+        orders: each task's new stream time and late count; None for a query that does not track stream time.
+        notes: each task's new operator notes.
+
+        Raises `Unavailable` if nothing was changed, or `Fenced`.
         """
         orders = {} if orders is None else orders
-        # As a task's own commit: what is written where Kafka has lost something hides that.
+        # As in a task's own commit: writing to a partition that has lost records would hide the loss.
         self._reader.require_reach({log: end for task in self._tasks for log, end in task.committed_ends().items()})
         try:
             self._producer.begin()
@@ -177,12 +180,14 @@ class Rewrite:
         key_header: bytes = b"",
         clear_topic: bool = False,
     ) -> list[Rewritten]:
-        """3 and 4 for versions without any key. With `results` each key gets a tombstone in the result topic as well.
+        """Steps 3 and 4 with empty stores as the new state.
 
-        In that topic, keys start with `key_header`, such as a schema id, which stored keys lack.
-        With `clear_topic`, the tombstones are for all keys that the result topic has, whatever the stores hold.
-        Of a query that takes its records one after the other no time has come yet.
-        Raises `Unavailable` when nothing was changed, `Fenced`.
+        results: also write a tombstone to the result topic for each stored key.
+        in_record_order: the query tracks stream time, which is reset too.
+        key_header: the prefix of the result topic's keys, such as a schema id, which stored keys lack.
+        clear_topic: write tombstones for all keys in the result topic instead, whatever the stores hold.
+
+        Raises `Unavailable` if nothing was changed, or `Fenced`.
         """
         self._tombstones, self._key_header, self._clears_topic = results and not clear_topic, key_header, clear_topic
         numbers = [spec.number for spec in self.specs]
@@ -202,15 +207,15 @@ class Rewrite:
     def _write(
         self, task: Task, version: Iterator[Entry], planned: Planned, order: Order | None, notes: dict[str, int] | None
     ) -> Rewritten:
-        """One task's difference and position."""
+        """Send one task's changed keys and its commit record."""
         spec, store = task.spec, task.spec.store
-        following = [task.changelog_offset()]
+        next_offset = [task.changelog_offset()]
         puts = deletes = 0
 
         def delivered(offset: int) -> None:
-            following[0] = max(following[0], offset + 1)
+            next_offset[0] = max(next_offset[0], offset + 1)
 
-        # Of a windowed store also those that have expired and are still there.
+        # For a windowed store this includes windows that have expired but are not yet deleted.
         committed = AtIsolation(task.store, Isolation.READ_COMMITTED)
         digest = Digesting(as_sent(version))
         for key, value in differences(Placement(store).scan(committed), digest):
@@ -225,14 +230,14 @@ class Rewrite:
                 on_offset=delivered,
             )
             reach("rewrite.in-produce")
-            # A task's own entries are in the changelog alone: nobody was ever shown a result of their keys.
+            # Task-local entries exist only in the changelog, so they have no result to delete.
             if is_local(key):
                 continue
             if value is None and self._tombstones:
                 self._produce_tombstone(task, key, timestamp_ms)
             puts, deletes = puts + (value is not None), deletes + (value is None)
         self._producer.flush()
-        at = {store.name: ChangelogPosition(store.changelog_topic_id, following[0])}
+        at = {store.name: ChangelogPosition(store.changelog_topic_id, next_offset[0])}
         ends = {str(r.slot): r.end for r in planned.ranges}
         position = Position(planned.batch, self._epoch, self._plan, at, ends, order, digest.digest, notes)
         self._producer.produce(spec.batches_topic, key=POSITION, value=encode(position), partition=spec.number)
@@ -269,7 +274,10 @@ class Rewrite:
         return self._partitions
 
     def _require_done(self, batch: int, cause: Exception) -> None:
-        """The outcome is unknown: a new producer of the id ends the transaction, then the log tells."""
+        """Resolve a commit whose outcome is unknown.
+
+        A new producer ends the transaction, and the batches topic tells.
+        """
         self._producer.close()
         require_newest_at_once(self._log, self._epoch, self._driver_id)
         self._producer = TransactionalProducer(self._config, self._driver_id)
@@ -280,21 +288,24 @@ class Rewrite:
             raise Unavailable("nothing was changed", batch=batch, error=cause, hint="try again") from cause
 
     def close(self) -> None:
-        """End what is open, so that no reader waits for it, and release the tasks' folders and ids."""
+        """Abort any open transaction so that readers do not wait for it, and close the tasks."""
         self._producer.close(abort_within_s=ABORT_S)
         for task in self._tasks:
             task.close()
 
 
 def as_sent(version: Iterator[Entry]) -> Iterator[Entry]:
-    """The entries as their changelog gives them back: states of time 0, as versions before wrote them, have another."""
+    """The entries as a replay of the changelog would restore them.
+
+    Earlier releases stored states with timestamp 0, which is sent to Kafka as 1 (`sent_time_ms`).
+    """
     zero, sent = _TIME.pack(0), _TIME.pack(sent_time_ms(0))
     for key, value in version:
         yield key, sent + value[len(zero) :] if value.startswith(zero) else value
 
 
 def differences(current: Iterator[Entry], wanted: Iterator[Entry]) -> Iterator[Change]:
-    """What turns one content into another, both in the order of their keys; None deletes."""
+    """The changes that turn `current` into `wanted`. Both are in key order, and a value of None is a delete."""
     ours, theirs = next(current, None), next(wanted, None)
     while ours is not None or theirs is not None:
         if theirs is None or (ours is not None and ours[0] < theirs[0]):

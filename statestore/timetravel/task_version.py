@@ -1,11 +1,12 @@
-"""One task's version at a batch of the past: whether it can be reached, and building it in a folder of its own.
+"""Checks whether one task's state at a past batch is still available, and builds it in a separate directory.
 
-A version is a snapshot of that batch, or an older snapshot and the changelog from there up to the batch. The changelog
-is compacted: a record before the batch may be gone because a newer one of its key came after it, and then the version
-cannot be had. So every offset of the tail must be accounted for: a record that was read; the marker of a commit, which
-stands where a step ends; a record of an aborted transaction, or the marker right behind one. One writer at a time
-appends to a changelog, so nothing else can be there. Anything else that is missing refuses the version. With the whole
-tail there, how old the snapshot is does not matter: no deletion is missing either.
+The state is built from a snapshot of that batch, or from an older one and the changelog "tail" up to the batch. If
+compaction has removed a record of that tail, because its key was written again later, the state cannot be rebuilt.
+
+So every offset of the tail must be accounted for. It must be a committed record, a commit marker at the end of a known
+batch, an aborted record, or the marker right after one. A changelog has one writer at a time, so nothing else can
+occur. Any other missing offset makes the version unavailable. A complete tail has all its tombstones, so the snapshot's
+age does not matter.
 """
 
 from __future__ import annotations
@@ -37,11 +38,14 @@ _FOREVER_MS = 1 << 62
 
 
 class OutOfReach(InvalidInput):
-    """A version of the past cannot be had any more; the fields say why, and which batches can."""
+    """A past version is no longer available. The fields say why, and which batches are."""
 
 
 class TailIncomplete(Exception):
-    """The changelog has lost records before the batch. `reached` is the newest batch that can be had."""
+    """Compaction has removed changelog records that the batch needs.
+
+    `reached` is the latest batch that can be built.
+    """
 
     def __init__(self, reached: int) -> None:
         super().__init__(reached)
@@ -50,14 +54,20 @@ class TailIncomplete(Exception):
 
 @dataclass(frozen=True)
 class Base:
-    """Where building begins: a snapshot, or the empty store for None. `chain` is its step and all up to the wanted one."""
+    """A starting point for building a past version: a snapshot, or the empty store if `manifest` is None.
+
+    `chain` holds the task's commits from that point up to the wanted batch, both inclusive.
+    """
 
     manifest: Manifest | None
     chain: tuple[Step, ...]
 
 
 class PastTask:
-    """One task's past. `repository` is None without snapshots. Nothing is owned, locked or written in Kafka."""
+    """Builds past versions of one task's store, without owning the task or writing to Kafka.
+
+    `repository` is None if snapshots are turned off.
+    """
 
     def __init__(
         self, spec: TaskSpec, reader: Reader, repository: Repository | None, found: Found, known: Known
@@ -69,13 +79,15 @@ class PastTask:
         self._found = found
 
     def bases(self, batch: int) -> tuple[list[Base], str]:
-        """Where the version at `batch` can be built from, the nearest first, and why not from the others."""
+        """The starting points from which `batch` can be built, nearest first, and the reasons that others were
+        rejected.
+        """
         step = self.known.at(batch)
         if step is None:
             return [], "the task's commit history for that point is no longer available"
         if unreadable := self._why_unreadable(step):
             return [], unreadable
-        found, refusals = [], []
+        found, reasons = [], []
         for offered in self._found.snapshots:
             manifest = offered.manifest
             if manifest is None or manifest.batch > step.batch or self._found.position is None:
@@ -87,7 +99,7 @@ class PastTask:
             elif manifest.batch < step.batch:
                 refused = refused or self._why_no_tail()
             if refused or chain is None:
-                refusals.append(f"snapshot of batch {manifest.batch}: {refused}")
+                reasons.append(f"snapshot of batch {manifest.batch}: {refused}")
             else:
                 found.append(Base(manifest, tuple(chain)))
         begin = self.known.chain(BEGIN, step.batch)
@@ -95,13 +107,16 @@ class PastTask:
         if begin is None or self._found.changelog_first > 0:
             refused = refused or "the first changelog records or commit records are no longer available"
         if refused or begin is None:
-            refusals.append(f"replay from the start of the changelog: {refused}")
+            reasons.append(f"replay from the start of the changelog: {refused}")
         else:
             found.append(Base(None, tuple(begin)))
-        return found, "; ".join(refusals)
+        return found, "; ".join(reasons)
 
     def _why_not(self, manifest: Manifest, step: Step) -> str:
-        """The planner's hazards, for the version of then. The tail itself tells what compaction has taken."""
+        """Run recovery's checks on the snapshot as if `step` were the last commit.
+
+        Tombstone retention is not checked, because reading the tail detects compaction directly.
+        """
         assert self._found.position is not None
         stores = {
             name: replace(at, offset=step.offsets.get(name, at.offset))
@@ -112,13 +127,13 @@ class PastTask:
         return why_not_snapshot(self.spec, manifest, found, stores[self.spec.store.name])
 
     def _why_unreadable(self, step: Step) -> str:
-        """Why nobody could tell which of the stored windows could be read then."""
+        """Why a windowed store cannot be read at this step, or "" if it can."""
         if self.spec.store.retention_ms is None or step.order is not None:
             return ""
         return "stream time was not recorded, so the windows in retention cannot be determined"
 
     def _why_no_tail(self) -> str:
-        """Why no record of the changelog may be taken for one of then."""
+        """Why the changelog cannot be replayed at all, or "" if it can."""
         position = self._found.position
         if position is None or position.stores[self.spec.store.name].topic_id == self._found.changelog_topic_id:
             return ""
@@ -135,14 +150,14 @@ class PastTask:
         pin_life_s: float,
         on_progress: Progress = lambda _done, _total: None,
     ) -> tuple[Base, TaskDatabase]:
-        """Make `folder` the version at `batch` and open it. Raises `OutOfReach` if that version cannot be had.
+        """Build the state at `batch` in `folder` and open it. Raises `OutOfReach` if it is no longer available.
 
-        The base is what the version was built from: not the nearest one where that could not be used.
+        Also returns the starting point that was used, which is not the nearest one if that failed.
         """
         return self._first_of(batch, lambda base: (base, self._build_on(base, folder, rocks, pin_life_s, on_progress)))
 
     def check(self, batch: int) -> Base:
-        """Where the version at `batch` would be built from, its tail read. Raises `OutOfReach`."""
+        """Read the tail to check that `batch` can be built, and return the starting point. Raises `OutOfReach`."""
 
         def whole(base: Base) -> Base:
             reached = self._read_tail(base.chain, lambda _chunk, _done: None)
@@ -158,7 +173,7 @@ class PastTask:
             try:
                 return use(base)
             except TailIncomplete as gap:
-                # An older base needs this tail as well.
+                # An older starting point would need the same records.
                 refused = (
                     f"the changelog has been compacted past this batch; the nearest available batch is {gap.reached}"
                 )
@@ -171,7 +186,7 @@ class PastTask:
         self, base: Base, folder: Path, rocks: RocksConfig, pin_life_s: float, on_progress: Progress
     ) -> TaskDatabase:
         if base.manifest is None:
-            # What an attempt before has left is no empty store.
+            # Remove what an earlier attempt has left, to start from an empty store.
             if folder.exists():
                 shutil.rmtree(folder)
         else:
@@ -187,9 +202,9 @@ class PastTask:
         return database
 
     def _require_version(self, base: Base, database: TaskDatabase) -> None:
-        stands = database.checkpoint()
+        checkpoint = database.checkpoint()
         expected = None if base.manifest is None else (base.manifest.batch, base.manifest.stores)
-        if expected != (None if stands is None else (stands.batch, stands.stores)):
+        if expected != (None if checkpoint is None else (checkpoint.batch, checkpoint.stores)):
             raise DataCorrupted("restored store does not match its manifest", task=self.spec.name)
 
     def _write_tail(self, base: Base, database: TaskDatabase, on_progress: Progress) -> None:
@@ -211,10 +226,10 @@ class PastTask:
         reach("past.built")
 
     def _read_tail(self, chain: Sequence[Step], take: Callable[[list[Record], int], None]) -> int:
-        """Read the records between a chain's first and last step; gives the last batch that is whole."""
+        """Pass the records between a chain's first and last commit to `take`. Returns the last batch without gaps."""
         store = self.spec.store.name
         ends = sorted({step.offsets[store] for step in chain})
-        # No commit ends before the first record.
+        # Offset 0 is the end of the empty store, not of a commit.
         markers, at = set(ends) - {0}, ends[0]
 
         def lost_before(offset: int) -> int | None:
@@ -225,28 +240,28 @@ class PastTask:
         for chunk in chunks:
             for record in chunk:
                 if record.offset != at and (lost := lost_before(record.offset)) is not None:
-                    return _whole(chain, store, lost)
+                    return _last_complete_batch(chain, store, lost)
                 at = record.offset + 1
             take(chunk, at)
         lost = lost_before(ends[-1])
-        return chain[-1].batch if lost is None else _whole(chain, store, lost)
+        return chain[-1].batch if lost is None else _last_complete_batch(chain, store, lost)
 
     def _aborted(self, start: int, end: int) -> set[int]:
-        """Offsets of aborted records, and of the markers behind them, where no committed record is."""
+        """The offsets of the aborted records in a range without committed ones, and of the markers after them."""
         chunks = self._reader.read(
             self.spec.store.changelog_topic, self.spec.number, start=start, end=end, uncommitted=True
         )
         offsets = {record.offset for chunk in chunks for record in chunk}
         return offsets | {offset + 1 for offset in offsets}
 
-    # Looking.
+    # Availability.
 
     def is_whole(self, manifest: Manifest) -> bool:
         """Whether storage has every file of a snapshot, by name and size."""
         return self._repository is not None and self._repository.is_whole(manifest)
 
     def reachable(self, near: int) -> list[tuple[int, int]]:
-        """Ranges of batches, both ends included, whose versions can be had: from the bases before and behind `near`."""
+        """The inclusive ranges of batches that can be built, from the snapshots before and after `near`."""
         found = []
         for manifest in self._manifests():
             step = self.known.steps.get(manifest.batch) or Step(
@@ -266,7 +281,7 @@ class PastTask:
         return found
 
     def _readable(self, chain: Iterable[Step]) -> Iterator[tuple[int, int]]:
-        """The ranges of batches, both ends included, in which every step of a chain can be read."""
+        """The inclusive ranges of batches that the readable steps of a chain cover."""
         for unreadable, steps in groupby(chain, key=self._why_unreadable):
             if not unreadable:
                 first, *others = steps
@@ -276,7 +291,7 @@ class PastTask:
         return [offered.manifest for offered in self._found.snapshots if offered.manifest is not None]
 
     def _nearest_before(self, near: int) -> Step | None:
-        """The step to begin with where none leads to `near`: of the newest snapshot before it, or the beginning."""
+        """The fallback start if no chain reaches `near`: the latest snapshot before it, or else the empty store."""
         batches = [m.batch for m in self._manifests() if m.batch <= near and m.batch in self.known.steps]
         if batches:
             return self.known.steps[max(batches)]
@@ -284,10 +299,10 @@ class PastTask:
 
 
 def _first_lost(start: int, end: int, markers: set[int]) -> int | None:
-    """The first offset from `start` up to `end`, excluded, that no commit's marker stands at."""
+    """The first offset from `start` to `end` (exclusive) that is not in `markers`, or None."""
     return next((offset for offset in range(start, end) if offset not in markers), None)
 
 
-def _whole(chain: Sequence[Step], store: str, lost: int) -> int:
+def _last_complete_batch(chain: Sequence[Step], store: str, lost: int) -> int:
     """The last batch that ends before the lost record."""
     return max(step.batch for step in chain if step.offsets[store] <= lost)
