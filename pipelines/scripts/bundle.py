@@ -10,14 +10,15 @@ import ast
 import hashlib
 import io
 import json
+import re
 import sys
-import sysconfig
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from pipelines.scripts.libraries import is_in_environment, is_library
 from statestore.errors import DataCorrupted, InvalidInput
 
 OWN = "__rollforward__"
@@ -25,6 +26,11 @@ MAIN, FILES, PY_FILES = f"{OWN}/main.py", f"{OWN}/files/", f"{OWN}/py-files/"
 _MANIFEST = f"{OWN}/manifest.json"
 # In base64 it must fit in one command of the metastore, with room for the plans.
 BYTES_MAX = 4 * 1024 * 1024
+# The data files of a package that has more than this stay on the disk.
+_PACKAGE_DATA_MAX = BYTES_MAX // 4
+_READS_RESOURCES = re.compile(
+    rb"importlib[._]resources|from\s+importlib\s+import[\w\s,(]*\bresources|pkgutil|pkg_resources"
+)
 _OUR_PACKAGES = ("pipelines", "statestore", "ops", "infra")
 _OUR_ROOT = Path(__file__).resolve().parents[2]
 
@@ -35,6 +41,7 @@ class Bundle:
 
     script, directory: the script's path and the working directory on the machine that deployed it.
     origins: the folder that each top-level module came from.
+    libraries: the folders of the `pip install --target` libraries that the code imports. They are not stored.
     """
 
     contents: Mapping[str, bytes] = field(repr=False)
@@ -42,6 +49,7 @@ class Bundle:
     script: str
     directory: str
     origins: Mapping[str, str]
+    libraries: tuple[str, ...] = ()
 
     @property
     def fingerprint(self) -> str:
@@ -58,6 +66,8 @@ class Bundle:
     def packed(self) -> bytes:
         """The archive. Raises `InvalidInput` if it is too large."""
         manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
+        if self.libraries:
+            manifest["libraries"] = self.libraries
         # Without an entry for a folder, Python finds no namespace package in an archive.
         folders = {f"{parent}/": b"" for name in self.contents for parent in Path(name).parents[:-1]}
         entries = {**folders, **self.contents, _MANIFEST: json.dumps(manifest).encode()}
@@ -75,7 +85,8 @@ class Bundle:
         with zipfile.ZipFile(io.BytesIO(packed)) as archive:
             contents = {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
         manifest = json.loads(contents.pop(_MANIFEST))
-        bundle = cls(contents, tuple(manifest.pop("arguments")), **manifest)
+        libraries = tuple(manifest.pop("libraries", ()))
+        bundle = cls(contents, tuple(manifest.pop("arguments")), libraries=libraries, **manifest)
         if bundle.fingerprint != fingerprint:
             raise DataCorrupted("the stored code does not match its fingerprint", hint="restore the metastore")
         return bundle
@@ -89,11 +100,14 @@ def collect(
     py_files: Sequence[Path] = (),
     files: Sequence[Path] = (),
     imported: Iterable[str] = (),
+    legacy: bool = False,
 ) -> Bundle:
     """The script with every module that it can import from `search_path`, except installed ones.
 
     Imports are read from the source, so those inside functions count too. `imported` adds modules that were imported
-    dynamically. A package is stored whole. Raises `InvalidInput`.
+    dynamically. A package is stored whole, with its data files if the code reads package resources. Raises `InvalidInput`.
+
+    legacy: choose the files as earlier releases did, with `--target` libraries and without data files.
     """
     contents, origins = {MAIN: _read(script)}, {}
     for path in py_files:
@@ -109,16 +123,26 @@ def collect(
                 contents[FILES + each.relative_to(base).as_posix()] = _read(each)
     folders = [str(Path(folder).resolve()) for folder in search_path]
     waiting = [*imported, *(name for file, data in contents.items() if file.endswith(".py") for name in _imports(data))]
-    seen = set(origins)
+    seen, libraries, packages = set(origins), list[str](), list[Path]()
     while waiting:
         name = waiting.pop().partition(".")[0]
         if name in seen:
             continue
         seen.add(name)
-        for root, path in _local_files(name, folders):
-            data = contents[path.relative_to(root).as_posix()] = _read(path)
-            origins[name] = str(root)
-            waiting += _imports(data)
+        for place in _places(name, folders):
+            if not legacy and is_library(place):
+                libraries.append(str(place.parent))
+                continue
+            for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
+                if path.suffix == ".py" and path.is_file():
+                    data = contents[path.relative_to(place.parent).as_posix()] = _read(path)
+                    origins[name] = str(place.parent)
+                    waiting += _imports(data)
+            if name in origins and place.is_dir():
+                packages.append(place)
+    if not legacy and any(_READS_RESOURCES.search(data) for file, data in contents.items() if file.endswith(".py")):
+        for package in packages:
+            contents |= _data_files(package)
     for name in set(origins) & set(_OUR_PACKAGES):
         raise InvalidInput(
             "the script imports a module that has the name of one of Rollforward's packages",
@@ -126,31 +150,32 @@ def collect(
             folder=origins[name],
             hint=f"rename it; {', '.join(_OUR_PACKAGES)} are taken",
         )
-    return Bundle(contents, tuple(arguments), str(script), str(Path.cwd()), origins)
+    return Bundle(contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)))
 
 
-def _local_files(name: str, folders: list[str]) -> Iterator[tuple[Path, Path]]:
-    """The import root and each source file of a top-level module, unless it is installed."""
+def _places(name: str, folders: list[str]) -> list[Path]:
+    """The file or the folders of a top-level module, unless it belongs to this Python environment or to Rollforward."""
     spec = None if name in (*sys.builtin_module_names, "__main__") else PathFinder.find_spec(name, folders)
     if spec is None:
-        return
+        return []
     places = [Path(place) for place in spec.submodule_search_locations or [spec.origin or ""]]
-    # Python prefers our package to a plain folder of that name, which the script means all the same.
     if name in _OUR_PACKAGES:
-        places += [Path(folders[0], name)]
-    for place in places:
-        if is_installed(place) or (name in _OUR_PACKAGES and place.parent == _OUR_ROOT):
-            continue
-        for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
-            if path.suffix == ".py" and path.is_file():
-                yield place.parent, path
+        # Python prefers our package to a plain folder of that name, which the script means all the same.
+        places = [place for place in (*places, Path(folders[0], name)) if place.parent != _OUR_ROOT]
+    return [place for place in places if not is_in_environment(place)]
 
 
-def is_installed(path: Path) -> bool:
-    """Whether the path is part of Python or of an installed distribution."""
-    parts = set(path.parts)
-    standard = Path(sysconfig.get_path("stdlib")).resolve()
-    return bool(parts & {"site-packages", "dist-packages"}) or path.is_relative_to(standard)
+def _data_files(package: Path) -> dict[str, bytes]:
+    """A package's files other than code. Hidden ones, such as `.env`, are left out."""
+    paths = {path.relative_to(package.parent): path for path in sorted(package.rglob("*")) if path.is_file()}
+    data = {
+        name.as_posix(): path
+        for name, path in paths.items()
+        if name.suffix not in (".py", ".pyc", ".so") and not any(part.startswith(".") for part in name.parts)
+    }
+    if sum(path.stat().st_size for path in data.values()) > _PACKAGE_DATA_MAX:
+        return {}
+    return {name: path.read_bytes() for name, path in data.items()}
 
 
 def _imports(source: bytes) -> Iterator[str]:

@@ -10,8 +10,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +25,15 @@ from pipelines.metastore.jobs import require_same_code
 from pipelines.names import spark_folder
 from pipelines.plan.stage import Stage
 from pipelines.scripts import program, variables
-from pipelines.scripts.bundle import Bundle, collect, is_installed
+from pipelines.scripts.bundle import Bundle, collect
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.definition import Inspection, Packages, Request, Script
 from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
+from pipelines.scripts.libraries import is_installed
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner
+from pipelines.scripts.spark_options import without_included
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError
 
@@ -100,8 +103,11 @@ class Inspector:
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))
         stages = tuple(stage for each in self._planned for stage in each.stages)
-        values = self._variables(bundle)
-        return Inspection(script, stages, bundle.packed(), values, (*self._notices, *self._unstored(bundle)))
+        values, notices = self._variables(bundle), [*self._notices, *self._unstored(bundle)]
+        notices += [
+            f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
+        ]
+        return Inspection(script, stages, bundle.packed(), values, tuple(notices))
 
     def _main(self) -> None:
         request = self._request
@@ -147,7 +153,8 @@ class Inspector:
     def _collect(self) -> Bundle:
         request = self._request
         search_path = [entry for entry in sys.path if not Path(entry).is_relative_to(self.work)]
-        bundle = collect(
+        collected = partial(
+            collect,
             request.script,
             request.arguments,
             search_path,
@@ -155,6 +162,12 @@ class Inspector:
             files=request.files,
             imported=[name for name in sys.modules.copy() if name not in self._loaded and "." not in name],
         )
+        bundle, deployed = collected(), self._deployed
+        if deployed is not None and not request.replaces and bundle.fingerprint != deployed.code:
+            # An unchanged script that an earlier release deployed must still count as unchanged.
+            with suppress(InvalidInput):
+                legacy = collected(legacy=True)
+                bundle = legacy if legacy.fingerprint == deployed.code else bundle
         # The script may have changed its directory by now.
         return replace(bundle, directory=self._directory)
 
@@ -201,6 +214,8 @@ class Inspector:
                 deterministic=request.deterministic or deployed.deterministic,
             )
         elif deployed is not None:
+            if without_included(deployed.packages) == script.packages:
+                script = replace(script, packages=deployed.packages)
             require_same_code(request.pipeline, deployed.to_json(), script.to_json())
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
         planner = Planner(
@@ -215,7 +230,8 @@ class Inspector:
     def _unstored(self, bundle: Bundle) -> list[str]:
         """A notice about the files near the script that it has read and that another machine would lack."""
         near = (Path(bundle.directory), Path(bundle.script).parent)
-        stored = (*self._request.files, *self._request.py_files, self._settings.home)
+        stored = [*self._request.files, *self._request.py_files, self._settings.home]
+        stored += [Path(root, name) for name in bundle.contents if (root := bundle.origins.get(name.partition("/")[0]))]
         paths = [
             str(path)
             for path in map(Path, sorted(self._opened.copy()))

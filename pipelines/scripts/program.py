@@ -11,21 +11,47 @@ import linecache
 import os
 import sys
 from collections.abc import Sequence
-from importlib.abc import MetaPathFinder, SourceLoader
+from importlib.abc import Loader, MetaPathFinder, SourceLoader
 from importlib.machinery import ModuleSpec
+from importlib.resources.abc import Traversable, TraversableResources
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
 
+from pipelines.scripts import libraries
 from pipelines.scripts.bundle import FILES, MAIN, PY_FILES, Bundle
 
 # The module that the script replaces. Its functions are still running.
 _replaced: list[ModuleType] = []
 
 
+class _Resources(TraversableResources):
+    """A package's folder, for `importlib.resources`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def files(self) -> Traversable:
+        return self._folder
+
+
+class _NamespaceLoader(Loader):
+    def __init__(self, resources: Path) -> None:
+        self._resources = resources
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
+
+    def get_resource_reader(self, _fullname: str) -> _Resources:
+        return _Resources(self._resources)
+
+
 class _StoredLoader(SourceLoader):
-    def __init__(self, path: str, source: bytes) -> None:
-        self._path, self._source = path, source
+    def __init__(self, path: str, source: bytes, resources: Path) -> None:
+        self._path, self._source, self._resources = path, source, resources
+
+    def get_resource_reader(self, _fullname: str) -> _Resources:
+        return _Resources(self._resources)
 
     def get_filename(self, fullname: str) -> str:
         return self._path
@@ -48,19 +74,22 @@ class _StoredFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        origin, contents = self._bundle.origins.get(fullname.partition(".")[0]), self._bundle.contents
+        top = fullname.partition(".")[0]
+        origin, contents = self._bundle.origins.get(top), self._bundle.contents
         if origin is None:
             return None
         root, stem = Path(origin) if os.path.isdir(origin) else self._unpacked, fullname.replace(".", "/")
+        has_data = any(name.startswith(f"{top}/") and not name.endswith(".py") for name in contents)
+        resources = self._unpacked if has_data else root
         for name, locations in ((f"{stem}/__init__.py", [str(root / stem)]), (f"{stem}.py", None)):
             if name in contents:
-                loader = _StoredLoader(str(root / name), contents[name])
+                loader = _StoredLoader(str(root / name), contents[name], (resources / name).parent)
                 return spec_from_file_location(
                     fullname, root / name, loader=loader, submodule_search_locations=locations
                 )
         if not any(name.startswith(f"{stem}/") for name in contents):
             return None
-        namespace = ModuleSpec(fullname, None, is_package=True)
+        namespace = ModuleSpec(fullname, _NamespaceLoader(resources / stem), is_package=True)
         namespace.submodule_search_locations = [str(root / stem)]
         return namespace
 
@@ -95,6 +124,7 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
         script = folder / script.name
     os.chdir(bundle.directory if script == Path(bundle.script) and os.path.isdir(bundle.directory) else folder)
     sys.argv = [str(script), *bundle.arguments]
+    libraries.add_to_path(bundle.libraries)
     sys.path[:0] = map(str, archives)
     # The script's `secrets.py`, say, must win over the standard module that we have imported.
     for name in [name for name in sys.modules.copy() if name.partition(".")[0] in bundle.origins]:
@@ -105,7 +135,7 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
 
 def run_main(bundle: Bundle, script: Path) -> None:
     """Run the script. It stays `__main__` afterwards, because Spark pickles its functions as that module's."""
-    loader = _StoredLoader(str(script), bundle.contents[MAIN])
+    loader = _StoredLoader(str(script), bundle.contents[MAIN], script.parent)
     module = ModuleType("__main__")
     module.__file__, module.__loader__ = str(script), loader
     _replaced.append(sys.modules["__main__"])

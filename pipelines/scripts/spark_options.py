@@ -6,7 +6,8 @@ import argparse
 import re
 import shlex
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cache
 from glob import glob
 from pathlib import Path
 
@@ -24,6 +25,9 @@ _CONNECTOR = re.compile(
 )
 _AVRO = re.compile(r"spark-avro_.*")
 _SCALA_SUFFIX = re.compile(r"_(2\.1[0-2]|3)(?=$|-)")
+_JARS = Path(pyspark.__file__).with_name("jars")
+_INCLUDED_GROUPS = ("org.apache.spark", "org.scala-lang")
+_MODULE_JAR = re.compile(r"(?:org\.apache\.spark_|org\.scala-lang_)?((?:spark|scala)-[a-z-]+?)(?:_[\d.]+)?-\d.*\.jar")
 # The service decides where Spark runs, and our jobs must run each task once, in our own Python workers.
 _SERVICE = re.compile(
     r"spark\.(master|remote|api\.mode|submit\.deployMode|speculation|task\.maxFailures|scheduler\.mode|local\.dir"
@@ -96,6 +100,9 @@ def _package(coordinate: str, notices: list[str]) -> str | None:
     if _CONNECTOR.fullmatch(name) or _AVRO.fullmatch(name):
         notices.append(_supplied(coordinate))
         return None
+    if _is_included(coordinate):
+        notices.append(_included(coordinate))
+        return None
     if _SCALA_SUFFIX.search(name):
         name = _SCALA_SUFFIX.sub(f"_{SCALA}", name)
         right = {
@@ -114,8 +121,28 @@ def _supplied(jar: str) -> str:
     return f"{jar} is ignored; the service supplies {what} for Spark {_SPARK}"
 
 
+def _included(jar: str) -> str:
+    return f"{jar} is ignored; Spark {_SPARK} includes it"
+
+
+def without_included(packages: Packages) -> Packages:
+    """The packages apart from Spark's own modules, which earlier releases resolved like any other."""
+    return replace(packages, coordinates=tuple(each for each in packages.coordinates if not _is_included(each)))
+
+
+def _is_included(coordinate: str) -> bool:
+    group, name = [*coordinate.split(":"), ""][:2]
+    return group in _INCLUDED_GROUPS and _SCALA_SUFFIX.sub("", name).removesuffix(f"_{SCALA}") in _modules()
+
+
+@cache
+def _modules() -> frozenset[str]:
+    """The modules of Spark and Scala that come with PySpark, without their versions."""
+    return frozenset(found[1] for jar in _JARS.iterdir() if (found := _MODULE_JAR.fullmatch(jar.name)))
+
+
 def _hadoop_version() -> str:
-    jar = next(Path(pyspark.__file__).with_name("jars").glob("hadoop-client-api-*.jar"))
+    jar = next(_JARS.glob("hadoop-client-api-*.jar"))
     return jar.stem.removeprefix("hadoop-client-api-")
 
 
@@ -128,6 +155,8 @@ def _jars(asked: Mapping[str, str], notices: list[str]) -> Iterator[str]:
             name = Path(jar).name
             if _CONNECTOR.search(name) or _AVRO.search(name):
                 notices.append(_supplied(name))
+            elif (module := _MODULE_JAR.fullmatch(name)) and module[1] in _modules():
+                notices.append(_included(name))
             elif _SCALA_SUFFIX.search(name):
                 artifact = name[: next(_SCALA_SUFFIX.finditer(name)).start()]
                 raise _other_scala(name, f"{artifact}_{SCALA}, in a release for Spark {_SPARK_LINE}")

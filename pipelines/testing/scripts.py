@@ -29,10 +29,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 
 from pipelines.delivery.writer import Writer
-from pipelines.scripts.bundle import is_installed
 from pipelines.scripts.catalyst import compile_query
 from pipelines.scripts.definition import ROLLFORWARD, QueryRecord
 from pipelines.scripts.intercept import intercept_queries
+from pipelines.scripts.libraries import is_installed
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.plain_values import plain
 from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark

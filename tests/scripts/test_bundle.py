@@ -2,8 +2,10 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
+from importlib.metadata import distribution
 
 import pytest
 
@@ -15,8 +17,10 @@ from pipelines.metastore.statement import Job, add_query, deploy_job, drop_pipel
 from pipelines.registry import Registry
 from pipelines.scripts import variables
 from pipelines.scripts.bundle import BYTES_MAX, Bundle, collect
-from pipelines.scripts.definition import QueryRecord, Script
+from pipelines.scripts.definition import QueryRecord, Request, Script
+from pipelines.scripts.inspection import Inspector
 from pipelines.scripts.spark_options import sort_options, submit_options
+from pipelines.settings import Settings
 from statestore.errors import DataCorrupted, InvalidConfig, InvalidInput
 
 RUN = """
@@ -71,6 +75,99 @@ def test_the_stored_code_runs_with_the_paths_of_the_deploy_where_they_exist(tmp_
     words = [sys.executable, "-c", RUN, tmp_path / "zip", bundle.fingerprint, tmp_path / "unpacked"]
     printed = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     assert printed.split() == ["__main__", "stored", "argument", str(home / "lib" / "a.py"), str(home)]
+
+
+def run_stored(bundle, folder, program=RUN):
+    (folder / "zip").write_bytes(bundle.packed())
+    words = [sys.executable, "-c", program, folder / "zip", bundle.fingerprint, folder / "unpacked"]
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    ended = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout.split()
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_package_reads_its_stored_data_files(tmp_path, is_moved):
+    job = "from importlib import resources\nfor p in ('lib', 'lib.data', 'plain'):\n"
+    job += "    print(resources.files(p).joinpath('a.txt').read_text())\nimport lib, plain"
+    script = project(tmp_path / "src", job=job, lib____init__="", plain__a="")
+    (script.parent / "lib" / "data").mkdir()
+    for name in ("lib/a.txt", "lib/data/a.txt", "plain/a.txt", "lib/.env"):
+        (script.parent / name).write_text(name)
+    bundle = bundle_of(script)
+    assert "lib/.env" not in bundle.names
+    (script.parent / "lib" / "a.txt").write_text("edited")
+    if is_moved:
+        shutil.rmtree(script.parent)
+    assert run_stored(bundle, tmp_path) == ["lib/a.txt", "lib/data/a.txt", "plain/a.txt"]
+
+
+def test_large_package_data_is_read_from_the_disk(tmp_path):
+    job = "import importlib.resources as r, lib\nprint(len(r.files(lib).joinpath('model').read_bytes()))"
+    script = project(tmp_path / "src", job=job, lib____init__="")
+    (script.parent / "lib" / "model").write_bytes(os.urandom(BYTES_MAX))
+    assert run_stored(bundle_of(script), tmp_path) == [str(BYTES_MAX)]
+
+
+def install(name, target):
+    """Lay out an installed distribution as `pip install --target` does."""
+    for file in distribution(name).files:
+        if ".." not in file.parts and file.locate().exists():
+            (target / file).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file.locate(), target / file)
+
+
+@pytest.mark.parametrize("target", ["libraries", "src"])
+def test_libraries_on_the_python_path_are_dependencies(tmp_path, monkeypatch, target):
+    job = "import os, psutil, tenacity, mine\nprint(tenacity.__file__, os.environ['PYTHONPATH'])"
+    script, target = project(tmp_path / "src", job=job), tmp_path / target
+    for name in ("psutil", "tenacity"):
+        install(name, target)
+    project(target, mine="")
+    monkeypatch.setenv("PYTHONPATH", str(target))
+    bundle = collect(script, (), [str(script.parent), str(target), *sys.path])
+    assert (bundle.names, bundle.libraries) == (("job.py", "mine.py"), (str(target),))
+    # The driver has imported psutil, and was started without that PYTHONPATH.
+    printed = run_stored(bundle, tmp_path, f"import psutil{RUN}")
+    assert printed == [str(target / "tenacity" / "__init__.py"), str(target)]
+
+
+def test_vendored_libraries_are_stored_unless_they_are_compiled(tmp_path):
+    script = project(tmp_path, job="import psutil, tenacity")
+    for name in ("psutil", "tenacity"):
+        install(name, tmp_path)
+    assert set(bundle_of(script).origins) == {"tenacity"}
+
+
+def test_a_script_that_an_earlier_release_stored_without_its_data_is_unchanged(tmp_path, monkeypatch):
+    script = project(tmp_path / "src", job="import pkgutil, lib", lib____init__="")
+    monkeypatch.syspath_prepend(script.parent)
+    stored = bundle_of(script).fingerprint
+    (script.parent / "lib" / "a.txt").write_text("data")
+
+    def collected(**request):
+        arguments = Settings(home=tmp_path), lambda _packages: [], Script("job.py", stored), {}
+        return Inspector(Request("p", script, **request), *arguments)._collect()
+
+    assert collected().fingerprint == stored
+    assert "lib/a.txt" in collected(replaces=True).names
+
+
+@pytest.mark.parametrize(
+    ("option", "jar"),
+    [
+        ("spark.jars.packages", "org.apache.spark:spark-streaming_2.12:3.5.0"),
+        ("spark.jars.packages", "org.apache.spark:spark-sql_2.13:3.5.0"),
+        ("spark.jars.packages", "org.apache.spark:spark-mllib-local_2.11:2.4.8"),
+        ("spark.jars.packages", "org.scala-lang:scala-library:2.12.18"),
+        ("spark.jars", "spark-streaming_2.12-3.5.0.jar"),
+        ("spark.jars", "org.apache.spark_spark-tags_2.12-3.5.0.jar"),
+    ],
+)
+def test_a_module_that_spark_includes_is_ignored_with_a_notice(option, jar):
+    found = sort_options({option: jar}, {})
+    assert (found.packages.coordinates, found.jars) == ((), [])
+    assert found.notices == [f"{jar} is ignored; Spark 4.2.0 includes it"]
 
 
 @pytest.mark.parametrize("module", ["pipelines__jobs", "ops"])
