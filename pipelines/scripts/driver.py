@@ -32,7 +32,8 @@ from pipelines.scripts import program, variables
 from pipelines.scripts.bundle import Bundle
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.definition import Packages, Script, ScriptFailed
-from pipelines.scripts.host import Host, report
+from pipelines.scripts.failures import failure_of, with_ansi_hint
+from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.launcher import Launcher
 from pipelines.scripts.live import LiveQuery, Queries
@@ -189,9 +190,10 @@ class ScriptDriver(PipelineDriver):
                 return error
             if patient and not script_failed and time.monotonic() < ended + _GRACE_S:
                 continue
-            summary = report(error, self._secrets)
-            is_safe = isinstance(error, RollforwardError) and self._secrets.masked(str(error)) == str(error)
-            return error if is_safe else ScriptFailed("a query failed", query=name, error=summary)
+            failure = failure_of(error, "a query failed", self._secrets, query=name)
+            if isinstance(error, RollforwardError) and self._secrets.masked(str(error)) == str(error):
+                return with_ansi_hint(error)
+            return failure
         # What the script does after we have interrupted it is no failure.
         return None if self._queries.is_closing else self._start_error or self._host.failure()
 

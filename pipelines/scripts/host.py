@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable
 
 from pipelines.scripts.definition import ScriptFailed
+from pipelines.scripts.failures import failure_of
 from pipelines.scripts.live import Queries
 from pipelines.scripts.variables import Secrets
 from statestore.errors import RollforwardError
@@ -93,7 +94,7 @@ class Host:
             return error
         if isinstance(error, SystemExit):
             return ScriptFailed("the script exited with an error", status=self._secrets.masked(str(error.code)))
-        return ScriptFailed("the script failed", error=report(error, self._secrets))
+        return failure_of(error, "the script failed", self._secrets)
 
 
 def _join_threads(earlier: set[threading.Thread]) -> None:
@@ -106,12 +107,3 @@ def _join_threads(earlier: set[threading.Thread]) -> None:
 
 def _is_worker(thread: threading.Thread) -> bool:
     return getattr(getattr(thread, "_target", None), "__module__", "") == "concurrent.futures.thread"
-
-
-def report(error: BaseException, secrets: Secrets) -> str:
-    """Print an error's traceback without secrets, and return its summary."""
-    frames = error.__traceback__
-    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("pipelines.scripts."):
-        frames = frames.tb_next
-    sys.stderr.write(secrets.masked("".join(traceback.format_exception(type(error), error, frames))))
-    return secrets.masked(f"{type(error).__name__}: {error}").strip()[:1000]

@@ -24,6 +24,7 @@ from pyspark.sql.utils import to_str
 
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.context import ScriptContext
+from pipelines.scripts.failures import log_errors_once
 from pipelines.scripts.live import Queries
 
 # Gets the frame, what the script said, and Spark's own writer with all of that applied except a `foreachBatch` function.
@@ -223,6 +224,7 @@ def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
             return ""
         return read_line(prompt)
 
+    log_errors_once()
     sys.modules["findspark"] = _findspark()
     return _patched(
         (SparkContext, "__init__", create_context),

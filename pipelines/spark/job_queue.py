@@ -15,6 +15,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from pyspark import SparkContext
 
@@ -22,6 +23,16 @@ POOLS = 256
 _LONG = "000"
 # A job of the last round that takes longer is overtaken.
 _PATIENCE_S = 30.0
+
+
+def write_pools(path: Path) -> None:
+    """Write the scheduler's allocation file. Spark logs a warning for each pool that it has to create by itself."""
+    modes = {"default": "FAIR", _LONG: "FIFO", **{f"{number:03d}": "FIFO" for number in range(1, POOLS + 1)}}
+    pools = (
+        f'<pool name="{name}"><schedulingMode>{mode}</schedulingMode><weight>1</weight><minShare>0</minShare></pool>'
+        for name, mode in modes.items()
+    )
+    path.write_text("\n".join(("<allocations>", *pools, "</allocations>")))
 
 
 class Line:

@@ -26,6 +26,7 @@ from pipelines.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
 from pipelines.processes import remove_left
 from pipelines.settings import Settings
 from pipelines.spark.background import beside
+from pipelines.spark.job_queue import write_pools
 from statestore.errors import Unavailable
 
 log = structlog.get_logger()
@@ -73,6 +74,7 @@ _END_S = 5.0
 _SOCKET_PATH_MAX = 107
 # Spark names a socket in our folder with `/.` and a UUID and `.sock`, and a few more to be safe.
 _SOCKET_NAME = 44
+_POOLS = "pools.xml"
 _MAIN = "org.apache.spark.deploy.SparkSubmit"
 # There is one JVM a process: Spark keeps it in a variable of its class.
 _launching = threading.Lock()
@@ -83,6 +85,8 @@ _ended = False
 def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> SparkConf:
     """Spark's configuration. Makes `work` for Spark's own files, and says in the environment what Spark reads there."""
     (work / "tmp").mkdir(parents=True, exist_ok=True, mode=0o700)
+    if not (work / _POOLS).exists():
+        write_pools(work / _POOLS)
     remove_foreign_spark(os.environ)
     # Without this Spark starts the first `python3` on the path, which knows none of our packages.
     os.environ["PYSPARK_PYTHON"] = os.environ["PYSPARK_DRIVER_PYTHON"] = sys.executable
@@ -180,6 +184,7 @@ def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OP
         "spark.speculation": "false",
         "spark.task.maxFailures": "1",
         "spark.scheduler.mode": "FAIR",
+        "spark.scheduler.allocation.file": f"file:{(work / _POOLS).absolute()}",
         # Checksums of shuffle files only tell why a fetch failed.
         "spark.shuffle.checksum.enabled": "false",
         "spark.sql.warehouse.dir": str(work / "warehouse"),
