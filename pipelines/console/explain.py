@@ -69,7 +69,8 @@ def _operation(node: Stateful) -> str:
     if isinstance(node, Join):
         kind = ("inner", "left", "right", "full")[node.keeps_left + 2 * node.keeps_right]
         within = f", {node.before_ms} ms before to {node.after_ms} ms after, grace {node.grace_ms} ms"
-        return f"{kind} {node.kind} join on {' = '.join(filter(None, keys))}" + within * (node.kind == STREAM_STREAM)
+        on = " = ".join(filter(None, keys)) + ("" if node.condition is None else f" and {node.condition}")
+        return f"{kind} {node.kind} join on {on}" + within * (node.kind == STREAM_STREAM)
     ttl = "" if node.ttl_ms is None else f", TTL {node.ttl_ms} ms"
     if isinstance(node, Rank):
         return f"first {node.most} of each {keys[0] or 'input'}{ttl}"

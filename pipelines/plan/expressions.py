@@ -27,7 +27,7 @@ INFIX = frozenset(("+", "-", "*", "/", "%", "div", "=", "<>", "<", "<=", ">", ">
 CALLS = frozenset(
     (
         *("abs", "ceil", "floor", "greatest", "least", "pmod", "sqrt"),
-        *("concat", "concat_ws", "length", "lower", "replace", "substring", "upper"),
+        *("concat", "concat_ws", "length", "lower", "md5", "replace", "substring", "upper"),
         *("coalesce", "element_at", "size"),
         *("date_format", "from_utc_timestamp", "timestamp_millis"),
     )

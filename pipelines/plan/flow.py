@@ -85,6 +85,7 @@ class Join:
     retention_ms: how long an as-of join keeps old versions.
     window_ms: the size of the window whose start is in the key, or 0.
     eager: an outer join of streams emits a row that has no match on arrival, and does not wait for one.
+    condition: what else two rows of an outer join of streams must satisfy to match.
     """
 
     inputs: tuple[Keyed, Keyed]
@@ -98,6 +99,7 @@ class Join:
     retention_ms: int = 0
     window_ms: int = 0
     eager: bool = False
+    condition: str | None = None
 
 
 @dataclass(frozen=True)
@@ -260,6 +262,7 @@ def _is_timed(node: Stateful) -> bool:
 def _state(node: Stateful) -> Any:
     """What the node's stores depend on: everything but its filters and where its rows come from."""
     plain = _plain(node)
+    plain.pop("condition", None)
     for each in plain["inputs"]:
         del each["rows"], each["where"]
         each.pop("identity", None)

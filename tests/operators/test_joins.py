@@ -171,7 +171,7 @@ def test_stream_with_stream(seed):
         if lk == rk is not None and lt - before <= rt <= lt + after and (not condition or lv % 2)
     ]
     expected = Counter({(lv, None) for lv, _ in matches} if semi else matches)
-    expected.update((lv, None) for *_, lv in lefts if keeps[0] and lv not in {m[0] for m in matches})
+    expected.update((lv, None) for *_, lv in [*lefts, given[-2]] if keeps[0] and lv not in {m[0] for m in matches})
     expected.update((None, rv) for *_, rv in rights if keeps[1] and rv not in {m[1] for m in matches})
     assert expected == pairs(run(query, given, seed, tasks=1))
     task = query.stages[0].tasks[0]

@@ -90,6 +90,7 @@ EXPRESSIONS = [
     *(f"CAST({name} AS {type_})" for name in "ilxm" for type_ in ("INT", "BIGINT", "DOUBLE")),
     *(f"CAST({name} AS {type_})" for name in "ilmnw" for type_ in ("DECIMAL(5, 1)", "DECIMAL(38, 20)")),
     *(f"CAST({name} AS STRING)" for name in "ilmnf"),
+    *("MD5(s)", "MD5('a')", "INT_FROM_BOOLEAN(f)"),
     *(f"{function}({name})" for name in "ilxm" for function in ("ABS", "-", "SQRT")),
     *(f"SUBSTRING(s, {rest})" for rest in ("0", "2", "-2", "9", "0, 2", "2, 1", "2, 0", "2, -1", "-3, 2", "-20, 2")),
     *(f"s LIKE '{pattern}'" for pattern in ("", "%", "a%", "%b", "%a%", "a_b", "_", "a\\b", "%.%", "_a_", "ab")),

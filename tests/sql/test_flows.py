@@ -253,6 +253,23 @@ def test_keys_of_several_columns_are_compared_in_a_common_type():
     assert [column.name for column in run.source.columns] == ["S_C", "S_V", "S_K", "M_I", "M_C", "M_Z"]
 
 
+@pytest.mark.parametrize("grace", ["GRACE PERIOD 0 SECONDS", ""])
+@pytest.mark.parametrize("kind", ["LEFT", "FULL"])
+def test_an_outer_join_emits_a_row_that_arrives_expired(kind, grace):
+    run = FlowRun(
+        f"CREATE STREAM r AS SELECT ROWKEY, v, w FROM s {kind} JOIN u WITHIN 1 SECOND {grace} ON s.k = u.k;", 1
+    )
+    now = 10_000 + (0 if grace else 86_400_000)
+    run.run([message("u", "p", 9_500, w=1), message("u", "z", now, w=2)])
+    entries = run.entries
+    found = run.run([message("s", "p", 8_600, v=1), message("s", "q", 8_600, v=2)])
+    assert ([("p", (1, 1)), ("q", (2, None))], []) == (found, run.letters)
+    assert 2 == run.memory.stages[0].tasks[0].order.dropped
+    # Only the flag of the matched right row is new.
+    assert entries + (kind == "FULL" and bool(grace)) == run.entries
+    assert [] == [value for _, value in run.run([message("u", "q", 9_500, w=3)]) if value[0]]
+
+
 def test_bad_and_late_records_are_dead_letters_of_their_own_topics():
     run = FlowRun(f"CREATE STREAM r AS SELECT s.c, name FROM s JOIN b ON s.k = b.id JOIN u {WITHIN};", tasks=1)
     run.run([message("u", "k", 1000, c="p"), message("b", "k", 1, 1, name=[1]), message("s", "k", 5, v="x")])
@@ -286,7 +303,13 @@ RANKED = "(SELECT *, ROW_NUMBER() OVER (PARTITION BY k ORDER BY v DESC, c) n FRO
         ("STREAM r AS SELECT k, x FROM s JOIN s ON k = k", "INVALID_JOIN alias"),
         ("STREAM r AS SELECT k, x FROM s JOIN a ON v = id", "INVALID_COMPARISON CAST"),
         ("STREAM r AS SELECT v, x FROM s JOIN a ON k = id", "KEY_NOT_SELECTED S.K"),
-        ("STREAM r AS SELECT k, x FROM s LEFT JOIN a ON k = id AND x > 1", "UNSUPPORTED_FEATURE outer join"),
+        ("TABLE r AS SELECT * FROM a FULL JOIN b ON a.id = b.id AND x > 1", "INVALID_JOIN share a primary key"),
+        ("STREAM r AS SELECT k, x FROM s LEFT JOIN a ON k = id AND x", "CONDITION_REQUIRED ON"),
+        ("STREAM r AS SELECT k, x FROM s LEFT JOIN a ON k = id AND ROWOFFSET > 1", "AMBIGUOUS_COLUMN qualify"),
+        (
+            "TABLE r AS SELECT * FROM a FULL JOIN b ON a.id = b.id LEFT JOIN b z ON ref = z.id AND ROWKEY > 'p'",
+            "INVALID_JOIN COALESCE",
+        ),
         ("TABLE r AS SELECT id, x FROM a JOIN b ON a.id = b.id", "AMBIGUOUS_COLUMN A.ID or B.ID"),
         ("TABLE r AS SELECT a.id, x FROM a RIGHT JOIN b ON ref = b.id", "INVALID_JOIN foreign-key"),
         ("TABLE r AS SELECT k, x FROM s JOIN a FOR SYSTEM_TIME AS OF v AS z ON k = id", "INVALID_JOIN own time"),

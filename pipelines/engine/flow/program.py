@@ -20,10 +20,11 @@ from pipelines.engine.segments import expression_segment, output_schema
 from pipelines.engine.sql.stateless import stateless_program
 from pipelines.engine.sql.steps import STOP, SourceRows, columns_read
 from pipelines.operators.aggregate.aggregation import Aggregation
-from pipelines.operators.columns import PASSED
+from pipelines.operators.columns import ERROR, PASSED
 from pipelines.operators.flow import task
 from pipelines.operators.flow.group import GroupStep, arguments_of
-from pipelines.operators.flow.join import join_step, references_step
+from pipelines.operators.flow.join import JoinStep, join_step, references_step
+from pipelines.operators.flow.join_condition import PairsStep, SettleJudged
 from pipelines.operators.flow.rank import RankStep
 from pipelines.operators.flow.rows import CARRIED, META, Reshape, Route, schema_of, with_meta
 from pipelines.operators.flow.sessions import SessionStep
@@ -110,8 +111,9 @@ class _Builder:
         hold_ms, follows = _hold_ms(node), self._follows(position)
         has_timers = hold_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
         is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
+        step, rest = self._split(node, self._step(position))
         operator = task.FlowOperator(
-            self._step(position),
+            step,
             tuple(schema for _, schema in keyed),
             self.flow.topics,
             is_table,
@@ -120,11 +122,23 @@ class _Builder:
         return Program(
             (*(branch for branch, _ in keyed), *forwarded),
             Routing.KEY,
-            (operator, *(self._result(operator.schema) if is_last else ())),
+            (operator, *rest, *(self._result(self._step(position).schema) if is_last else ())),
             every_task=has_timers,
             internal=not is_last,
             clock=FlowClock(follows, hold_ms or 0) if has_timers or follows else Clock(),
         )
+
+    def _split(self, node: Stateful, step: task.Step) -> tuple[task.Step, tuple[Step, ...]]:
+        """The step up to the node's own expression, if it has one, and the program's steps from there on."""
+        if not isinstance(node, Join) or node.condition is None:
+            return step, ()
+        assert isinstance(step, JoinStep)
+        pairs = PairsStep(step)
+        kept = [name for name in pairs.schema.names if name != ERROR]
+        judge = expression_segment(
+            pairs.schema, (), where=node.condition, keep=kept, on_error=self.on_error, passed=PASSED
+        )
+        return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.flow.topics))
 
     def _follows(self, position: int) -> bool:
         return any(_hold_ms(node) is not None for node in self.nodes[:position])

@@ -176,6 +176,7 @@ _KERNELS: dict[str, Callable[..., Values]] = {
     "least": partial(numbers.extreme, "min_element_wise"),
     "length": strings.length,
     "lower": partial(strings.recase, "lower"),
+    "md5": strings.md5,
     "negate": partial(numbers.signed, "negate"),
     "not": pc.invert,
     "pmod": numbers.pmod,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from functools import cache
 
@@ -55,6 +56,15 @@ def trim(texts: Values) -> Values:
     """Without spaces and control characters at either end."""
     _require_text(texts)
     return pc.ascii_trim(texts, BLANKS)
+
+
+def md5(texts: Values) -> pa.Array:
+    """The digest of the UTF-8 bytes, in lower-case hex."""
+    require(isinstance(texts, pa.Array))
+    _require_text(texts)
+    raws = texts.cast(pa.binary()).to_pylist()
+    digests = [None if raw is None else hashlib.md5(raw, usedforsecurity=False).hexdigest() for raw in raws]
+    return pa.array(digests, pa.string())
 
 
 def length(values: Values) -> Values:

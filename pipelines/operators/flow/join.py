@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -53,30 +53,44 @@ class JoinStep:
         return with_meta(own, self.key, [pa.field(WINDOW_BOUNDS[1], pa.int64())] if self.window_ms else [])
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        return map(self.shaped, self.applied(self.operators, sides, context))
+
+    def applied(
+        self, operators: Sequence[Operator], sides: list[pa.RecordBatch], context: TaskContext
+    ) -> Iterator[pa.RecordBatch]:
+        """The rows of the last of these operators, each with the turn of the row that caused it."""
         both = pa.concat_batches([rows.select([TURN, SERIAL, SOURCE_PARTITION, OFFSET]) for rows in sides])
         sizes = [len(rows) for rows in sides]
         order = order_of(both, -np.repeat(np.arange(len(sides)), sizes))
         # The operators sort by turn, so each row gets its position as its turn.
         positions = np.split(np.argsort(order), np.cumsum(sizes)[:-1])
-        turns = both[TURN].to_numpy()[order]
-        turns = np.append(turns, turns.max(initial=context.stream_time_ms))
+        turns = np.append(both[TURN].to_numpy()[order], last_turn(sides, context))
         inputs = iter([(side, self._headed(rows, positions[side])) for side, rows in enumerate(sides)])
-        for operator in self.operators:
+        for operator in operators:
             inputs = ((0, rows) for rows in operator.process(inputs, context))
         for _, rows in inputs:
-            columns = columns_of(rows) | key_columns(rows[KEY], self.key)
-            if self.window_ms:
-                columns[WINDOW_BOUNDS[1]] = pc.add(columns[WINDOW_BOUNDS[0]], self.window_ms)
-            columns |= {ROW: rows[KEY], ROWTIME: rows[TIME], SOURCE_PARTITION: rows["__slot"]}
-            columns[ERROR] = tombstones(rows["__deleted"])
-            columns[TURN] = turns[np.minimum(rows[TURN].to_numpy(), len(order))]
-            yield assembled(self.schema, columns, len(rows))
+            causes = np.minimum(rows[TURN].to_numpy(), len(order))
+            yield pa.record_batch(columns_of(rows) | {TURN: turns[causes]})
+
+    def shaped(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """The last operator's rows as rows of `schema`."""
+        columns = columns_of(rows) | key_columns(rows[KEY], self.key)
+        if self.window_ms:
+            columns[WINDOW_BOUNDS[1]] = pc.add(columns[WINDOW_BOUNDS[0]], self.window_ms)
+        columns |= {ROW: rows[KEY], ROWTIME: rows[TIME], SOURCE_PARTITION: rows["__slot"]}
+        columns[ERROR] = tombstones(rows["__deleted"])
+        return assembled(self.schema, columns, len(rows))
 
     def _headed(self, rows: pa.RecordBatch, positions: np.ndarray) -> pa.RecordBatch:
         head = {TIME: rows[ROWTIME], "__deleted": rows[GONE], "__slot": rows[SOURCE_PARTITION], TURN: positions}
         if self.foreign is not None:
             head[FOREIGN_KEY.name] = whole_keys([rows[name] for name in self.foreign.names], len(rows))
         return pa.record_batch(columns_of(rows) | head)
+
+
+def last_turn(sides: list[pa.RecordBatch], context: TaskContext) -> int:
+    """The turn of the results that follow all of a batch's rows."""
+    return max(int(rows[TURN].to_numpy().max(initial=context.stream_time_ms)) for rows in sides)
 
 
 def references_step(node: flow.References) -> JoinStep:
@@ -106,6 +120,13 @@ def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bo
             StreamSide(left, "left", node.after_ms + node.grace_ms, mark, waits[0], lefts, eager[0]),
             StreamSide(right, "right", node.before_ms + node.grace_ms, mark, waits[1], rights, eager[1]),
         )
-        join = StreamJoin(sides, node.before_ms, node.after_ms, topics=late_topics, buffers_null_keys=False)
+        join = StreamJoin(
+            sides,
+            node.before_ms,
+            node.after_ms,
+            topics=late_topics,
+            buffers_null_keys=False,
+            conditional=node.condition is not None,
+        )
         operators = (FindPairs(join), SettlePairs(join))
     return JoinStep(operators, schema_of(node.key), node.window_ms)

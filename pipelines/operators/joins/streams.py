@@ -54,7 +54,7 @@ class StreamSide:
     mark: the batch's mark that is this time; None for the task's stream time, by which a row that has expired on
         arrival is late.
     keeps_unmatched: a row that expires without a match is a result.
-    eager: a row that has no match on arrival is a result at once. The join must have no further condition.
+    eager: a row that has no match on arrival is a result at once.
     """
 
     payload: pa.Schema
@@ -83,6 +83,7 @@ class StreamJoin:
     semi: a left row is a result once, at its first match, with nulls on the right.
     topics: the first stage's inputs, if late rows are to become dead letters. `__slot` is input * 2**20 + partition.
     buffers_null_keys: otherwise a row with a null key is never late, and if it is a result, it is one at once.
+    conditional: a segment evaluates a further condition, so only `SettlePairs` can tell that an eager row has no match.
     """
 
     sides: tuple[StreamSide, StreamSide]
@@ -91,6 +92,7 @@ class StreamJoin:
     semi: bool = False
     topics: tuple[str, ...] = ()
     buffers_null_keys: bool = True
+    conditional: bool = False
 
     def span_ms(self, side: int) -> int:
         """How far apart the rows of a pack may be; 0 if the side has no packs.
@@ -152,7 +154,7 @@ class FindPairs:
             yield self._batch(rows.heads(new), buffers, at, side)
 
     def _on_time(self, rows: Merged, context: TaskContext) -> tuple[Ints, Bools]:
-        """The time by which buffered rows have expired at each row, and which rows are not late."""
+        """The time by which buffered rows have expired at each row, and which rows are not rejected as late."""
         if any(side.mark is not None or side.keep_ms is None for side in self.join.sides):
             return np.full(len(rows), -_FAR_MS), np.ones(len(rows), np.bool_)
         now = np.maximum(np.maximum.accumulate(rows.time), context.stream_time_ms)
@@ -160,6 +162,8 @@ class FindPairs:
         late = rows.time + np.array([side.keep_ms for side in self.join.sides])[rows.side] < now
         late &= self.join.buffers_null_keys | (rows.code >= 0)
         context.late += int(late.sum())
+        # An outer join loses no row of a side that it preserves. Such a row meets the buffered ones, and expires at once.
+        late &= ~np.array([side.keeps_unmatched or side.eager for side in self.join.sides])[rows.side]
         slots, offsets = (rows.head.column(name).to_numpy()[late] for name in ("__slot", "__offset"))
         for number, topic in enumerate(self.join.topics):
             mine = slots >> 20 == number
@@ -193,7 +197,7 @@ class FindPairs:
                 kept[asking] = buffer.is_there(theirs, position[asking], now[position[asking]])
                 times[asking] = np.maximum(times[asking], buffer.times[theirs])
                 at.append(found)
-            matched[probe[kept]] = True
+            matched[probe[kept]] = not self.join.conditional
             kept |= ~is_pair & ~matched[probe]
             yield self._batch(rows.heads(position[kept], time=times[kept]), buffers, [each[kept] for each in at], PAIR)
 
@@ -257,6 +261,18 @@ class _Buffer:
         return there
 
 
+def has_both(rows: pa.RecordBatch) -> pa.BooleanArray:
+    """Which rows of `FindPairs` have both sides, so that a further condition applies to them."""
+    return pc.and_(*(rows.column(name).is_valid() for name in _IDS))
+
+
+def _unless_matched(pairs: pa.RecordBatch, latest: pa.RecordBatch) -> pa.RecordBatch:
+    """Drops the row for an arrival without a match if it directly follows a match of its own. `latest` came before."""
+    before = pa.concat_batches([(latest if len(latest) else pairs[:1]).select(_IDS), pairs.select(_IDS)])[:-1]
+    same = pc.or_(*(pc.equal(pairs.column(name), before.column(name)).fill_null(False) for name in _IDS))
+    return only(pairs, pc.invert(pc.and_(pc.and_not(same, has_both(pairs)), has_both(before))))
+
+
 @dataclass(frozen=True)
 class SettlePairs:
     """Emits the pairs that match, buffers the new rows, and expires old ones, with their results if they have any."""
@@ -271,12 +287,15 @@ class SettlePairs:
         sides, between = self.join.sides, FindPairs(self.join).schema
         matched: list[set[bytes]] = [set(), set()]
         new: tuple[list[pa.RecordBatch], ...] = ([], [])
+        latest = pa.RecordBatch.from_pylist([], between)
         for _, rows in inputs:
             rows = rows.select(between.names).cast(between)
-            is_pair = pc.equal(rows.column("__kind"), PAIR)
-            for side in pc.unique(rows.column("__kind").filter(pc.invert(is_pair))).to_pylist():
+            is_result = pc.equal(rows.column("__kind"), PAIR)
+            for side in pc.unique(rows.column("__kind").filter(pc.invert(is_result))).to_pylist():
                 new[side].append(only(rows, pc.equal(rows.column("__kind"), side)))
-            pairs = only(rows, pc.and_(is_pair, rows.column("__match").fill_null(False)))
+            pairs = only(rows, pc.and_(is_result, rows.column("__match").fill_null(False)))
+            if self.join.conditional and any(side.eager for side in sides) and len(pairs):
+                pairs, latest = _unless_matched(pairs, latest), pairs.slice(len(pairs) - 1)
             if self.join.semi:
                 pairs = self._first_matches(pairs, matched[LEFT], context)
             for side in (LEFT, RIGHT):

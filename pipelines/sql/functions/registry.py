@@ -280,6 +280,11 @@ def _nullif(call: Call) -> Value:
     return call.result(applied("case", left.type, same, UNKNOWN, left.text), left.type)
 
 
+def _int_from_boolean(call: Call) -> Value:
+    flag = call.want(0, "boolean").text
+    return call.result(applied("case", INT, flag, constant(1), predicate("not", flag), constant(0)), INT)
+
+
 def _as_value(call: Call) -> Value:
     """AS_VALUE copies a key column into the value."""
     (value,) = call.arguments
@@ -320,10 +325,12 @@ SCALARS: dict[str, Scalar] = {
     "FLOOR": Scalar(1, 1, _whole("floor")),
     "GREATEST": Scalar(2, None, _extreme("greatest")),
     "IFNULL": Scalar(2, 2, _first_of("coalesce")),
+    "INT_FROM_BOOLEAN": Scalar(1, 1, _int_from_boolean),
     "LCASE": Scalar(1, 1, _string("lower")),
     "LEAST": Scalar(2, None, _extreme("least")),
     "LN": Scalar(1, 1, lambda call: call.result(logarithm(call.want(0, "number").cast(DOUBLE)), DOUBLE)),
     "LOWER": Scalar(1, 1, _string("lower")),
+    "MD5": Scalar(1, 1, _string("md5")),
     "NULLIF": Scalar(2, 2, _nullif),
     "REPLACE": Scalar(3, 3, _string("replace")),
     "ROUND": Scalar(1, 2, _round),

@@ -113,7 +113,9 @@ class FlowPlanner:
             rest, rows = plan_rank(select, *sides[0], outer, self.options.ttl_ms)
         elif select.joins:
             target = self.target if outer is None else None
-            rest, rows = plan_joins(select, sides, retention_ms=self.options.history_ms, target=target)
+            rest, rows = plan_joins(
+                select, sides, retention_ms=self.options.history_ms, target=target, edition=self.options.edition
+            )
         else:
             return select, sides[0][0].text, sides[0][1]
         return rest, "", rows

@@ -12,7 +12,7 @@ from pipelines.sql.names import ROWTIME, Name
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import STREAM, TABLE, Item, RowNumber, Select
 from pipelines.sql.planner.group_by import typed
-from pipelines.sql.planner.joins import conjuncts
+from pipelines.sql.planner.join_conditions import conjuncts
 from pipelines.sql.planner.rows import Rows, Scope, column_node, computed_source, key_names, named, regrouped, with_keys
 
 ROWS_MAX = 10_000

@@ -45,34 +45,38 @@ def stream_times(records):
     return list(accumulate((each.time if each.value else 0 for each in records), max))
 
 
-def late_rows(records):
-    """The positions of the rows of `s` and `u` that have expired on arrival."""
+def late_rows(records, outer):
+    """The positions of the rows that have expired on arrival, but for those of the `outer` topics."""
     timed = enumerate(zip(records, stream_times(records), strict=True))
-    return [at for at, (row, now) in timed if row.value and row.key and row.time + _KEEP_MS[row.topic] < now]
+    expired = (at for at, (row, now) in timed if row.value and row.key and row.time + _KEEP_MS[row.topic] < now)
+    return [at for at in expired if records[at].topic not in outer]
 
 
 def of_two_streams(records, results, outer):
-    """A row that has expired matches nothing. `outer` are the topics whose unmatched rows are results.
+    """A row that has expired matches nothing, unless it arrives so in one of the `outer` topics, which lose no row.
 
     Kafka Streams matches a row for as long as its store happens to hold it. It emits unmatched rows with the next
     record that has a key and is in order; we emit them as soon as stream time has passed.
     """
-    now, late = stream_times(records), set(late_rows(records))
+    now = stream_times(records)
     position = {(row.topic, row.value[COLUMNS[row.topic][1]]): at for at, row in enumerate(records) if row.value}
 
     def expiry(at):
         deadline = records[at].time + _KEEP_MS[records[at].topic]
         return next((later for later in range(at, len(records)) if now[later] > deadline), len(records))
 
+    def is_there(row, at):
+        return expiry(row) > at or (row == at and records[row].topic in outer)
+
     found, seen, matched = [[] for _ in records], set(), set()
     for at, some in enumerate(results):
         for each in some:
             rows = [position[side] for side in zip("su", each.value, strict=False) if side[1] is not None]
             seen.update(rows)
-            if each.key is None or (len(rows) == 2 and all(expiry(row) > at for row in rows)):
+            if each.key is None or (len(rows) == 2 and all(is_there(row, at) for row in rows)):
                 found[at].append(each)
                 matched.update(rows)
-    for at in sorted(seen - matched - late):
+    for at in sorted(seen - matched):
         row = records[at]
         if row.topic in outer and expiry(at) < len(records):
             value = tuple(row.value.get(name) for name in "vwcd")

@@ -126,7 +126,8 @@ def test_one_task_gives_every_result_of_late_input(kafka_streams, name, mode):
     rejected = {at for at, each in enumerate(given) if each.value is None and each.topic not in TABLES}
     letters = sorted(places.index((each["topic"], each["offset"])) for each in run.letters)
     if "group" not in CASES[name].steps[-1]:
-        late = differences.late_rows(given) if name.rpartition("-")[0] == "streams" else ()
+        family, _, kind = name.rpartition("-")
+        late = differences.late_rows(given, OUTER[kind]) if family == "streams" else ()
         assert sorted(rejected.union(late)) == letters
     elif name == "session-CHANGES":
         assert [at for at, some in enumerate(theirs) if not some] == letters

@@ -1,0 +1,80 @@
+"""An outer join of streams with a further condition in ON, as the two steps around the segment that evaluates it.
+
+If Spark evaluates the condition, the steps run in separate calls and share no context. So the first step ends with a
+row that carries the task's stream time and last turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.base import Inputs, TaskContext
+from pipelines.operators.columns import ERROR, OFFSET, PASSED, ROWTIME, TIME
+from pipelines.operators.flow.join import JoinStep, last_turn
+from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, tombstones
+from pipelines.operators.flow.task import BY_SLOT
+from pipelines.operators.joins.streams import has_both
+
+_KIND, _MATCH = "__kind", "__match"
+# The kind of the last row.
+_END = -1
+
+
+@dataclass(frozen=True)
+class PairsStep:
+    """Yields the rows of `FindPairs`. Those that lack a side are marked as tombstones, which a segment skips."""
+
+    join: JoinStep
+
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.schema([*self.join.operators[0].schema, (ROWTIME, pa.int64()), (ERROR, pa.string())])
+
+    def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        turn = last_turn(sides, context)
+        for rows in self.join.applied(self.join.operators[:1], sides, context):
+            added = {ROWTIME: rows[TIME], ERROR: tombstones(pc.invert(has_both(rows)))}
+            yield assembled(self.schema, columns_of(rows) | added, len(rows))
+        end = {_KIND: _END, TIME: context.stream_time_ms, TURN: turn, ERROR: NULL_VALUE}
+        yield pa.RecordBatch.from_pylist([end], self.schema)
+
+
+@dataclass(frozen=True)
+class SettleJudged:
+    """Runs `SettlePairs` on the rows that the segment has judged.
+
+    A pair on which the condition fails is no match, and its later record becomes a dead letter.
+    """
+
+    join: JoinStep
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.join.schema
+
+    def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
+        turn, failed = np.iinfo(np.int64).max, []
+
+        def judged() -> Inputs:
+            nonlocal turn
+            for _, rows in inputs:
+                if rows[_KIND][-1].as_py() == _END:
+                    context.stream_time_ms, turn = rows[TIME][-1].as_py(), rows[TURN][-1].as_py()
+                    rows = rows[:-1]
+                failed.extend(
+                    rows.select(["__slot", OFFSET, ERROR]).filter(pc.not_equal(rows[ERROR], NULL_VALUE)).to_pylist()
+                )
+                matches = pc.if_else(has_both(rows), rows[PASSED], rows[_MATCH])
+                yield 0, pa.record_batch(columns_of(rows) | {_MATCH: matches})
+
+        for rows in self.join.operators[1].process(judged(), context):
+            order = {TURN: np.minimum(rows[TURN].to_numpy(), turn), SERIAL: np.zeros(len(rows), np.int64)}
+            yield self.join.shaped(pa.record_batch(columns_of(rows) | order))
+        if failed:
+            context.reject(BY_SLOT, *zip(*(each.values() for each in failed), strict=True))
