@@ -1,8 +1,8 @@
-"""The record cache: the newest value of each key written since the last flush, for all stores of a task (KIP-63).
+"""The record cache, which holds the latest value of each recently written key for all stores of a task (KIP-63).
 
-One bound in bytes and one order of use for all namespaces, a namespace a store. A slot is a key in one of the store's
-spaces. An entry is dirty until its namespace has written it; a dirty entry is written when it is evicted, or at a
-flush, once, whatever number of values it had in between. Entries are flushed in the order in which they were written last.
+Each store has a namespace, and all share one size limit and one LRU order. A "slot" is a (column family, key) pair. A
+dirty entry is written to its store once, on eviction or flush, however many values it has had. A flush writes entries
+in the order of their last put.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _OVERHEAD_BYTES = 50
 
 @dataclass(frozen=True)
 class CacheEntry:
-    """A value, None for a deletion, and the record that wrote it; a clean entry equals the store below."""
+    """A cached value, or None for a delete, and the input record that wrote it. A clean entry equals the stored one."""
 
     value: bytes | None
     record: RecordContext | None = None
@@ -30,7 +30,7 @@ class CacheEntry:
 
     @property
     def size_bytes(self) -> int:
-        """Value, topic and what an entry takes besides."""
+        """The size of the value and topic name, plus a fixed overhead."""
         return len(self.value or b"") + (len(self.record.topic) if self.record else 0) + _OVERHEAD_BYTES
 
 
@@ -60,7 +60,7 @@ class RecordCache:
         return self._size_bytes
 
     def namespace(self, name: str, write_back: WriteBack) -> Namespace:
-        """The namespace of a store, new and empty. `write_back` gets each dirty entry once."""
+        """Create a store's namespace. `write_back` is called once for each dirty entry."""
         with self.lock:
             if name in self._namespaces:
                 raise ValueError(f"the cache is already used by a store named {name!r}")
@@ -68,31 +68,31 @@ class RecordCache:
             return self._namespaces[name]
 
     def touched(self, name: str, slot: Slot) -> None:
-        """Note that an entry was used."""
+        """Mark an entry as the most recently used."""
         self._used[name, slot] = None
         self._used.move_to_end((name, slot))
 
     def resized(self, by_bytes: int) -> None:
-        """Note that entries take more, or less."""
+        """Add `by_bytes`, which may be negative, to the cache's size."""
         self._size_bytes += by_bytes
 
     def forgotten(self, name: str, slot: Slot) -> None:
-        """Note that an entry is gone."""
+        """Remove an entry from the LRU order."""
         self._used.pop((name, slot), None)
 
     def released(self, name: str) -> None:
-        """Note that a namespace is closed."""
+        """Unregister a closed namespace."""
         self._namespaces.pop(name, None)
 
     def shrink(self) -> None:
-        """Evict what was not used for longest until the bound holds; dirty entries are written first."""
+        """Evict the least recently used entries until the size limit holds. Dirty ones are written first."""
         while self._size_bytes > self.max_bytes and self._used:
             name, slot = next(iter(self._used))
             self._namespaces[name].evict(slot)
 
 
 class Namespace:
-    """The entries of one store."""
+    """One store's entries in the record cache."""
 
     def __init__(self, cache: RecordCache, name: str, write_back: WriteBack) -> None:
         self._cache = cache
@@ -105,7 +105,7 @@ class Namespace:
         return len(self._entries)
 
     def get(self, slot: Slot) -> CacheEntry | None:
-        """The entry of a slot; None if the cache says nothing about it."""
+        """The cached entry, or None on a miss."""
         with self._cache.lock:
             entry: CacheEntry | None = self._entries.get(slot)
             if entry is not None:
@@ -113,17 +113,18 @@ class Namespace:
             return entry
 
     def put(self, slot: Slot, entry: CacheEntry) -> None:
-        """Set an entry, then evict what the bound has no room for: the entry itself if it must be."""
+        """Cache an entry, then evict entries until the size limit holds. That may evict this entry itself."""
         with self._cache.lock:
             self._set(slot, entry)
             if entry.dirty:
-                # To the end: what is forwarded has the order in which it came (`NamedCache.put` of Kafka Streams).
+                # Move it to the end, so that changes are forwarded in arrival order, as by Kafka Streams'
+                # `NamedCache.put`.
                 self._dirty.pop(slot, None)
                 self._dirty[slot] = None
             self._cache.shrink()
 
     def delete(self, slot: Slot) -> CacheEntry | None:
-        """Forget an entry unwritten and return it."""
+        """Remove an entry without writing it, and return it."""
         with self._cache.lock:
             self._dirty.pop(slot, None)
             return self._remove(slot)
@@ -131,7 +132,7 @@ class Namespace:
     def changes(
         self, space: str, lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
     ) -> list[Change]:
-        """Keys of a space between two, and their values, in key order, as they are now."""
+        """A copy of one column family's cached (key, value) pairs between two keys, in key order."""
         last = (space + "\0", b"") if upper is None else (space, upper)
         inclusive = (True, upper is not None and upper_inclusive)
         with self._cache.lock:
@@ -139,14 +140,15 @@ class Namespace:
             return [(slot[1], self._entries[slot].value) for slot in slots]
 
     def spaces(self) -> set[str]:
-        """The spaces in which the cache holds anything."""
+        """The column families that have cached entries."""
         with self._cache.lock:
             return {space for space, _ in self._entries}
 
     def flush(self) -> bool:
-        """Write every dirty entry, in the order in which they were written last. What was written stays, clean.
+        """Write all dirty entries in the order of their last put, and keep them as clean. Returns whether there were
+        any.
 
-        Gives whether there was one. What a write fills anew is left.
+        Entries that a write-back makes dirty again are left for the next flush.
         """
         with self._cache.lock:
             dirty = list(self._dirty)
@@ -155,20 +157,20 @@ class Namespace:
             return bool(dirty)
 
     def evict(self, slot: Slot) -> None:
-        """Forget an entry, written first if it is dirty. One that the write itself filled anew stays."""
+        """Write an entry if it is dirty, and remove it, unless the write-back has made it dirty again."""
         self._write(slot)
         if slot not in self._dirty:
             self._remove(slot)
 
     def clear(self) -> None:
-        """Forget every entry unwritten."""
+        """Remove all entries without writing them."""
         with self._cache.lock:
             self._dirty.clear()
             for slot in list(self._entries):
                 self._remove(slot)
 
     def close(self) -> None:
-        """Forget every entry unwritten and leave the cache."""
+        """Remove all entries without writing them, and unregister the namespace."""
         self.clear()
         self._cache.released(self._name)
 
@@ -188,7 +190,7 @@ class Namespace:
     def _write(self, slot: Slot) -> None:
         if slot not in self._dirty:
             return
-        # Clean before it is written: what the write brings about may fill the slot again.
+        # Mark it clean first, because the write-back may put the same key again.
         del self._dirty[slot]
         entry = self._entries[slot]
         self._entries[slot] = replace(entry, dirty=False)

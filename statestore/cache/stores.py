@@ -1,8 +1,8 @@
-"""Stores behind the record cache: a put stays in it until a flush or an eviction, and only then is it written and logged.
+"""Stores with a record cache: a put is written and logged only when it is flushed or evicted.
 
-So of several values of a key between two flushes the store, the changelog and whoever listens get the last one. Flush
-before the task's Kafka transaction ends; what the cache holds is otherwise lost with the transaction, as any
-uncommitted write. Reads are the store's own, over a view that has the cache in front (`view`).
+So the store, the changelog and the flush listener get only a key's last value between two flushes. Flush before the
+task's Kafka transaction commits, or the cached writes are not part of it. Reads see the cache through
+`view.CachedTransaction`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Listener = Callable[[bytes, Change, RecordContext | None], None]
 
 
 class Cached(Kind):
-    """What cached stores share; mixed in before the kind."""
+    """A mixin that adds the record cache to a store type. List it before that type among the base classes."""
 
     def __init__(self, *args: Any, cache: RecordCache, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -39,7 +39,7 @@ class Cached(Kind):
         self._send_old_values = False
 
     def set_flush_listener(self, listener: Listener, *, send_old_values: bool = False) -> None:
-        """Forward what is flushed, with the value that the store had before if that is asked for."""
+        """Call `listener` for each flushed entry. With `send_old_values` it also gets the previously stored value."""
         self._listener = listener
         self._send_old_values = send_old_values
 
@@ -61,7 +61,7 @@ class Cached(Kind):
         self._transaction = CachedTransaction(self.transaction, namespace)
 
     def flush_cache(self) -> bool:
-        """Write what is only cached to the store and its changelog, and forward it; gives whether there was anything."""
+        """Write, log and forward the dirty entries. Returns whether there were any."""
         return self.cached.flush()
 
     def commit(self, offset: int | None) -> None:
@@ -70,7 +70,10 @@ class Cached(Kind):
         super().commit(offset)
 
     def close(self) -> None:
-        """Flush, leave the cache, close: each even if another fails. Raises the first error."""
+        """Flush, release the cache and close the store.
+
+        Every step runs even if one fails; the first error is raised.
+        """
         namespace = self._namespace
         if namespace is None:
             return
@@ -96,7 +99,7 @@ class Cached(Kind):
         asked = self._listener is not None and (entry.value is None or self._send_old_values)
         old = self._beneath.get(space, key) if asked else None
         if asked and entry.value is None and old is None:
-            return  # Neither the store nor the listener has ever heard of the key.
+            return  # A delete of a key that neither the store nor the listener has seen.
         with self._as_of(entry.record):
             self._put_beneath(key, entry.value)
             if self._listener is not None:
@@ -109,7 +112,7 @@ class Cached(Kind):
 
     @contextmanager
     def _as_of(self, record: RecordContext | None) -> Iterator[None]:
-        # The write counts as the record's that made it: time and position are that record's.
+        # The write gets the timestamp and position of the record that originally made it.
         current = self.context.record
         self.context.record = record
         try:
@@ -119,11 +122,11 @@ class Cached(Kind):
 
     @abstractmethod
     def _put_beneath(self, key: bytes, value: bytes | None) -> None:
-        """Write past the cache."""
+        """Write to the underlying store, bypassing the cache."""
 
 
 class CachedKeyValue(Cached, KeyValue):
-    """A plain key-value store behind the cache. Its position includes what is cached."""
+    """A plain key-value store with a cache. Its position includes cached writes."""
 
     def _opened(self) -> None:
         super()._opened()
@@ -151,11 +154,11 @@ class CachedKeyValue(Cached, KeyValue):
 
 
 class CachedTimestampedKeyValue(CachedKeyValue, TimestampedKeyValue):
-    """A timestamped key-value store behind the cache. While it is being upgraded, puts go straight through."""
+    """A timestamped key-value store with a cache. During an upgrade from a plain store, puts bypass the cache."""
 
     @property
     def _moving(self) -> AbstractContextManager[object]:
-        # Who moves a value asks the cache, and a flush of another store's may write here.
+        # Use the cache's lock: a migration reads the cache, and another store's flush may write to this one.
         return self._cache.lock
 
     def put(self, key: bytes, value: bytes | None) -> None:

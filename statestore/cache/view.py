@@ -1,6 +1,6 @@
-"""A transaction with a store's part of the record cache laid over it: reads see what was put and is not flushed yet.
+"""A transaction wrapper through which reads see a store's cached, unflushed writes.
 
-Writes go to the transaction: they are what a flush makes. Reads of the committed version go past the cache.
+Writes go to the wrapped transaction, because they come from flushes. READ_COMMITTED reads bypass the cache.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from statestore.transactions.write_buffer import merge
 
 
 class CachedTransaction(Transaction):
-    """`beneath` is the mechanism's own."""
+    """Overlays a store's cache on the transaction `beneath`."""
 
     def __init__(self, beneath: Transaction, cached: Namespace) -> None:
         super().__init__(beneath.store, beneath.base)
@@ -66,7 +66,7 @@ class CachedTransaction(Transaction):
         reverse: bool = False,
         isolation: Isolation = Isolation.READ_UNCOMMITTED,
     ) -> Iterator[Entry]:
-        # The cache is copied first: what a flush moves in between is then seen twice, which the merge folds.
+        # Copy the cache first. An entry that is flushed meanwhile then appears twice, and the merge deduplicates it.
         changes = []
         if isolation is Isolation.READ_UNCOMMITTED and (lower is None or upper is None or lower <= upper):
             changes = self._cached.changes(space, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse)

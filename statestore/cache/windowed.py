@@ -1,4 +1,4 @@
-"""Window and session stores behind the record cache. Their position is that of what was flushed."""
+"""Window and session stores with a record cache. Their position includes only flushed writes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from statestore.windows import Windowed
 
 
 class CachedSegmented(Cached, Segmented):
-    """Reads reach as far as the cache; what is late is judged when it is flushed, as if it were written then."""
+    """A cached segmented store. Reads include cached entries, and lateness is checked when an entry is flushed."""
 
     def _opened(self) -> None:
         super()._opened()
@@ -36,7 +36,7 @@ class CachedSegmented(Cached, Segmented):
         return flushed
 
     def _scan_lock(self) -> AbstractContextManager[object]:
-        # Who opens a segment asks the cache, and a write that lets one expire has its lock.
+        # Use the cache's lock: opening a segment reads the cache, and a write that expires one holds that lock.
         return self._cache.lock
 
     def _cache_put_at(self, stored_key: bytes, value: bytes | None, time_ms: int) -> None:
@@ -45,7 +45,7 @@ class CachedSegmented(Cached, Segmented):
 
 
 class CachedWindow(CachedSegmented, Window):
-    """A window store behind the cache. It cannot retain duplicates: the cache keeps one value a key."""
+    """A window store with a cache. It cannot retain duplicates, because the cache keeps one value per key."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -66,11 +66,11 @@ class CachedWindow(CachedSegmented, Window):
 
 
 class CachedTimestampedWindow(CachedWindow, TimestampedWindow):
-    """A timestamped window store behind the cache."""
+    """A timestamped window store with a cache."""
 
 
 class CachedSession(CachedSegmented, Session):
-    """A session store behind the cache."""
+    """A session store with a cache."""
 
     def put(self, session: Windowed[bytes], value: bytes | None) -> None:
         key, start_ms, end_ms = session

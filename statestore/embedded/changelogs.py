@@ -1,4 +1,4 @@
-"""The changelog topics of one task: made when they have never been, refused when they are gone."""
+"""A task's changelog topics: creates new ones, and fails if one that was in use is missing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _HISTORY_EXTRA_BYTES = 64
 
 
 class Changelogs:
-    """`topic_configs` are settings by store name; they go over those of the store's kind."""
+    """Checks and creates a task's topics. `topic_configs`, by store name, override the store type's settings."""
 
     def __init__(
         self, config: StreamConfig, reader: Reader, topic_configs: Mapping[str, Mapping[str, str]] | None = None
@@ -56,9 +56,9 @@ class Changelogs:
                 )
 
     def look(self, kinds: Iterable[Kind], note: CommitNote | None) -> dict[str, Changelog]:
-        """The changelog of every store that has one, by its name, as it is now: ask after `check` and owning the task.
+        """Describe each logged store's changelog by store name, creating new topics. Call after `check` and fencing.
 
-        Raises `Unrecoverable` if one is missing that the task's last commit speaks of.
+        Raises `Unrecoverable` if a topic that the task's last commit refers to is missing.
         """
         return {kind.name: self._look(kind, note) for kind in kinds if kind.logged}
 
@@ -133,7 +133,7 @@ class Changelogs:
                 )
 
     def _input_partitions(self) -> int:
-        """As many as the input with the most has."""
+        """Check the input topics, record their ids, and return the largest partition count."""
         config = self._config
         inputs = self._admin.describe(config.inputs)
         if any(topic not in inputs or inputs[topic].partitions <= config.partition for topic in config.inputs):
@@ -146,7 +146,7 @@ class Changelogs:
         return max(about.partitions for about in inputs.values())
 
     def require_empty(self, changelogs: Iterable[Changelog]) -> None:
-        """Refuse a first start beside changelogs that have, or had, records: it would take the whole input once more."""
+        """On a first start, raise if a changelog has or had records. The whole input would be applied a second time."""
         for changelog in changelogs:
             if changelog.first > 0 or any(
                 self._reader.read(changelog.topic, changelog.partition, start=changelog.first)

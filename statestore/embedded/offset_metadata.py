@@ -1,14 +1,14 @@
-"""What a task's commit says beside its input offsets: who made it, and where its stores stand.
+"""A `StreamTask`'s commit record ("note"): which instance committed, and each store's changelog offset.
 
-The note is the metadata of the consumer group's offsets, so it becomes true with the transaction that commits them:
+It is the offset commit metadata of the consumer group, so it takes effect in the same transaction as the offsets:
 
     {"v":1,"owner":"<who>","number":<n-th commit>,"stores":{"<store>":["<changelog topic id>",<next offset>]},
      "times":[<stream time of each store, in the same order>],"inputs":{"<input topic>":"<topic id>"}}
 
-`inputs` and `times` are optional. Each is left out if it is empty or does not fit; `inputs` gets the room first.
+`inputs` and `times` are optional. Each is left out if it is empty or does not fit, and `inputs` has priority.
 
-A task reads it after it has fenced older owners, and knows then which version of its stores is committed. About 60
-stores fit into the 4096 bytes that the broker allows. Offsets that another program has committed have no note.
+A task reads the note after fencing older owners, to learn which state is committed. About 60 stores fit into the
+broker's limit of 4096 bytes. Offsets that another program has committed have no note.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _BYTES_MAX = 4096
 
 @dataclass(frozen=True)
 class CommitNote:
-    """`number` grows by one with every commit of the task, whoever makes it."""
+    """The metadata of one commit. `number` increases by one with each commit of the task, by any instance."""
 
     owner: str = ""
     number: int = 0
@@ -34,7 +34,7 @@ class CommitNote:
     input_ids: dict[str, str] = field(default_factory=dict)
 
     def encode(self) -> str:
-        """As text."""
+        """The JSON string to commit with the offsets."""
         stores = {name: [at.topic_id, at.offset] for name, at in self.stores.items()}
         fields = {"v": _VERSION, "owner": self.owner, "number": self.number, "stores": stores}
         times = [self.stream_times.get(name, -1) for name in stores] if self.stream_times else []
@@ -45,7 +45,7 @@ class CommitNote:
 
     @classmethod
     def decode(cls, text: str) -> CommitNote | None:
-        """None for what is no note, or one of another version."""
+        """Parse offset commit metadata. Returns None if it is not a note, or has another version."""
         try:
             fields = json.loads(text)
             if fields["v"] != _VERSION:

@@ -1,7 +1,7 @@
-"""What a task's open transaction sends: changelog records and outputs, in the order in which they were made.
+"""Collects the changelog and output records of a task's open transaction, in order.
 
-Records wait here until the commit, so that a Kafka transaction lasts as long as sending takes and not as long as the
-program thinks; past `bytes_max` of them the transaction begins early.
+Records are buffered until the commit, so that the Kafka transaction stays open only while they are sent, and not during
+processing. If the buffer grows too large, the task begins the transaction early.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from statestore.failpoints import reach
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
 
-# What CPython spends on a record and on each of its headers beside their bytes. Measured, rounded up.
+# CPython's memory overhead per record and per header. Measured, and rounded up.
 RECORD_OVERHEAD_BYTES = 250
 HEADER_OVERHEAD_BYTES = 150
 
 
 @dataclass(frozen=True)
 class Output:
-    """One record for a topic of the program's own. A `partition` of -1 is chosen by the key, as Java clients do."""
+    """A record for one of the application's output topics. Partition -1 is chosen by key, as Java clients do."""
 
     topic: str
     key: bytes | None
@@ -32,11 +32,13 @@ class Output:
 
 @dataclass
 class Outbox:
-    """`changelogs` is the topic of each store; `offsets` their next offsets, moved by `deliver`.
+    """Buffers a task's records, and sends them in its Kafka transaction.
 
-    bytes: an upper estimate of what waits, objects included.
-    outputs: topic and partition of each output since the last commit.
-    largest: size and topic of the largest record since the last commit.
+    changelogs: each store's changelog topic.
+    offsets: each changelog's next offset, which `deliver` advances.
+    bytes: an upper estimate of the memory that the buffered records use.
+    outputs: the topic and partition of each output since the last commit.
+    largest: the size and topic of the largest record since the last commit.
     """
 
     producer: TransactionalProducer
@@ -54,16 +56,16 @@ class Outbox:
         return len(self._waiting)
 
     def add(self, record: ChangelogRecord | Output) -> None:
-        """Send it with the transaction."""
+        """Buffer a record for the open transaction."""
         self._waiting.append(record)
         self.bytes += RECORD_OVERHEAD_BYTES + len(record.key or b"") + len(record.value or b"")
         for _, value in record.headers:
             self.bytes += HEADER_OVERHEAD_BYTES + len(value)
 
     def send(self) -> None:
-        """Begin the transaction if it has not begun, and hand over all that waits.
+        """Begin the transaction if necessary, and produce all buffered records.
 
-        Raises `Unavailable` before it begins if brokers have lost changelog records that were committed.
+        Raises `Unavailable` before it begins if Kafka has lost committed changelog records.
         """
         if not self.begun:
             reach("program.before-begin")
@@ -84,14 +86,14 @@ class Outbox:
         self.bytes = 0
 
     def deliver(self) -> None:
-        """`send`, and wait until Kafka has everything."""
+        """`send`, and wait until all records are delivered."""
         self.send()
         reach("program.sent")
         self.producer.flush()
         reach("program.delivered")
 
     def ended(self) -> None:
-        """The transaction was committed."""
+        """Reset the state after the transaction has committed."""
         self.begun = False
         self.outputs.clear()
         self.largest = (0, "")

@@ -1,15 +1,14 @@
-"""Bringing one store to its task's last commit, from its changelog.
+"""Restores one store of a `StreamTask` from its changelog to the task's last commit.
 
-A few records are written as they come, by `restore_store`. Many are loaded into a database beside the task's, by
-`load_store` (`load` has the steps), if what a record changes depends on none before it.
+`plan_restore` picks the strategy. It needs the changelog's end offset as read after fencing older owners, including
+open transactions, which would otherwise hide committed records.
 
-`plan_restore` decides from facts gathered before: read the changelog's end after fencing older owners, open
-transactions included, or an open one hides committed records. `restore_store` goes the way. Every chunk goes into the
-store in one write with its offset, so a restore that dies goes on where it was; a store without transactions has no
-offset meanwhile and begins anew, and so does a load.
+`restore_store` replays records with ordinary writes. Each chunk is written atomically with its offset, so an
+interrupted restore resumes there, except in a non-transactional store. `load_store` bulk-loads many records into a new
+database (see `recovery.bulk_load`) if the store type allows that, and starts over if it is interrupted.
 
-A deletion is kept for `delete.retention.ms`. What was read later than that since the version with which a restore begins may
-lack one, and does not go into the store; until its end the store is as old as that version.
+Kafka keeps a tombstone for `delete.retention.ms`. Records that are read later than that after the starting version was
+written may lack tombstones, and are not applied. Until the restore ends, the checkpoint keeps that version's time.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from statestore.runtime.clock import Moment
 
 @dataclass(frozen=True)
 class Changelog:
-    """One partition of a changelog, as Kafka has it: `first` offset present, `end` after the last."""
+    """One changelog partition's metadata. `first` is its log start offset, and `end` its end offset."""
 
     topic: str
     topic_id: str
@@ -64,16 +63,16 @@ class RestorePlan:
 def plan_restore(
     store: str, local: StoreVersion, committed: ChangelogPosition | None, changelog: Changelog, now_ms: int
 ) -> RestorePlan:
-    """The cheapest correct way. Raises `Unrecoverable` if there is none.
+    """Choose the cheapest correct strategy. Raises `Unrecoverable` if there is none.
 
-    `committed` is what the task's last commit says; None if it says nothing of this store: then all there is counts.
+    `committed` is the store's position in the task's last commit. If it is None, the whole changelog is restored.
     """
     end = _end(store, committed, changelog)
     refused = _why_not_local(local, changelog, end, now_ms)
     if refused:
-        if beheaded := why_beheaded(changelog.first, changelog.cleanup_policy):
+        if truncated := why_beheaded(changelog.first, changelog.cleanup_policy):
             raise Unrecoverable(
-                f"{beheaded}, so the store cannot be restored from it",
+                f"{truncated}, so the store cannot be restored from it",
                 store=store,
                 topic=changelog.topic,
                 local=refused,
@@ -113,7 +112,7 @@ def _end(store: str, committed: ChangelogPosition | None, changelog: Changelog) 
 
 
 def _why_not_local(local: StoreVersion, changelog: Changelog, end: int, now_ms: int) -> str:
-    """Why what is on disk must not be used; empty if it may be."""
+    """Why the restore cannot start from the local store, or "" if it can."""
     if local.offset is None:
         return "no local store"
     ahead = ""
@@ -125,7 +124,7 @@ def _why_not_local(local: StoreVersion, changelog: Changelog, end: int, now_ms: 
 
 
 def is_loaded(kind: Kind, plan: RestorePlan) -> bool:
-    """Whether files pay for so many records, and the kind can be loaded from files."""
+    """Whether to bulk-load the store: its type supports that, and there are enough records for it to be faster."""
     return kind.loads and kind.persistent() and plan.end - plan.start >= LOAD_RECORDS_MIN
 
 
@@ -140,9 +139,9 @@ def load_store(
     asked: Moment,
     piece_bytes: int,
 ) -> int:
-    """Go the way of `plan` in a database beside the one that the store is open on; gives the number of records.
+    """Bulk-load the plan's offsets into `database`, and return the number of records.
 
-    That database has what the store holds now. When it has taken its place, the store is opened again. For `asked` see
+    `database` is a copy of the store's current one. The caller swaps it in and reopens the store. For `asked`, see
     `restore_store`.
     """
     age = _Age.of(kind, plan, changelog, asked)
@@ -160,9 +159,10 @@ def load_store(
 def restore_store(
     kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, asked: Moment
 ) -> int:
-    """Go the way of `plan` with an open store; gives the number of records taken in.
+    """Replay the plan's offsets into an open store, and return the number of records applied.
 
-    `asked` is before Kafka was asked how far the store is committed. Raises `Unavailable` where deletions may be gone.
+    `asked` must have been taken before the task's last commit was read. Raises `Unavailable` if compaction may have
+    removed tombstones meanwhile.
     """
     records = 0
     if plan.way is not Way.NOTHING and plan.start < plan.end:
@@ -182,21 +182,21 @@ def _replay(
     with told(listener, restoring) as on_batch:
         for chunk in reader.read(changelog.topic, changelog.partition, start=plan.start, end=plan.end):
             offset = chunk[-1].offset + 1
-            # A record has all that restoring reads of a changelog record: converting each would double the time.
+            # A `Record` has all the fields that a restore reads. Converting each would double the time.
             taken = cast(Sequence[ChangelogRecord], [record for record in chunk if record.key is not None])
             age.require_in_time()
             kind.restore(taken, offset=offset, topic_id=changelog.topic_id, at_ms=age.since_ms)
             records += len(taken)
             reach("program.in-restore")
             on_batch(offset, len(taken))
-        # Behind the last record there may have been a deletion.
+        # A tombstone after the last record that was read may have been removed too.
         age.require_in_time()
     return records
 
 
 @dataclass(frozen=True)
 class _Age:
-    """How old the version is with which a restore begins: `since_ms` is its `written_at_ms`."""
+    """The age of the version that a restore starts from. `since_ms` is its `written_at_ms`."""
 
     changelog: Changelog
     since_ms: int
@@ -204,12 +204,12 @@ class _Age:
 
     @classmethod
     def of(cls, kind: Kind, plan: RestorePlan, changelog: Changelog, asked: Moment) -> _Age:
-        """That of the store as it is, or of one that begins empty."""
+        """The age of the local store if it is rolled forward, and otherwise of an empty store created now."""
         local_ms = kind.committed_version.written_at_ms
         return cls(changelog, local_ms if plan.way is Way.ROLL_FORWARD else asked.at_ms, asked)
 
     def require_in_time(self) -> None:
-        """Raise `Unavailable` if a deletion since the version may have been dropped before it was read."""
+        """Raise `Unavailable` if compaction may have removed a tombstone before the restore read it."""
         age_s = (self.asked.at_ms - self.since_ms) / 1000 + self.asked.age_s()
         if age_s * 1000 >= self.changelog.delete_retention_ms:
             raise Unavailable(

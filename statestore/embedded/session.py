@@ -1,24 +1,25 @@
-"""One ownership of a task: from fencing the owners before it to letting go. `StreamTask` has one at a time.
+"""One period of owning a task, from fencing earlier owners until closing. A `StreamTask` has one at a time.
 
-What is committed is Kafka's word: the input offsets of the consumer group, with a note beside them (`commitnote`) that
-says where each changelog stands. Local stores are a cache. Opening:
+Kafka holds the truth: the consumer group's input offsets, whose commit metadata (the "note", see `offset_metadata`) has
+each changelog's offset. Local stores are a cache. To open:
 
-    1  own       lock the folder and check the topics, so that a process that cannot run fences nobody; then
-                 `init_transactions` of `<application>-<partition>`: an older owner cannot commit any more
-    2  look      input offsets and note, and whether the inputs still have the records from there on
-    3  restore   each store to the note's offset, from where it stands
-    4  claim     commit the same offsets with a note of our own: an older owner sees it and keeps away
+    1  own       lock the directory and check the topics, so that a process that cannot run fences nobody; then
+                 call `init_transactions` for `<application>-<partition>`, which fences older owners
+    2  look      read the input offsets and the note, and check that the inputs still have those offsets
+    3  restore   bring each store from its checkpoint to the note's offset
+    4  claim     commit the same offsets with our own note, which tells an older owner not to reopen the task
 
-Committing:
+To commit:
 
-    1  caches    what is only cached is logged, and may be forwarded to outputs
-    2  send      where no changelog has lost its end: changelog records and outputs, and their delivery, for the
-                 changelogs' offsets
-    3  offsets   how far the input is processed, and the note
-    4  commit    all of it, or none: from here on the commit exists
-    5  apply     each store commits its changelog's offset
+    1  caches    flush the record caches, which logs their entries and may produce outputs
+    2  send      check that no changelog has lost records, produce changelog and output records, and wait for
+                 their delivery to learn the changelog offsets
+    3  offsets   add the input offsets and the note to the transaction
+    4  commit    commit the Kafka transaction; from here on the commit is durable
+    5  apply     commit each local store with its changelog offset
 
-A crash before 4 drops all of it; one after it is found at the next opening as a store that stands behind its note.
+A crash before step 4 discards everything. After a later crash, the next open finds a store behind the note and restores
+it.
 """
 
 from __future__ import annotations
@@ -66,13 +67,13 @@ from statestore.typed.base import TypedStore
 log = structlog.get_logger()
 
 Store = TypedStore[Any, Any, Any] | Kind
-# More than any chain of stores has members.
+# More than the length of any realistic chain of stores with flush listeners.
 _FLUSHES_MAX = 100
 
 
 @dataclass(frozen=True)
 class Committed:
-    """What the group has committed of a task's inputs: next offsets, and the newest note if there is one."""
+    """The consumer group's committed offsets for a task's inputs, and the latest note if there is one."""
 
     offsets: dict[TopicPartition, int]
     note: CommitNote | None
@@ -80,20 +81,20 @@ class Committed:
 
     @classmethod
     def read(cls, config: StreamConfig, *, stable: bool = True) -> Committed:
-        """`stable` waits for what an open transaction makes of them."""
+        """Read them from Kafka. With `stable`, wait for open transactions that commit offsets to end."""
         group = GroupOffsets(config.kafka, config.application)
         found = group.committed([(topic, config.partition) for topic in config.inputs], stable=stable)
         notes = [note for _, text in found.values() if (note := CommitNote.decode(text)) is not None]
         offsets = {where: offset for where, (offset, _) in found.items()}
         notes.sort(key=lambda note: note.number)
-        # An input that was left out for some runs is only in its own, older note.
+        # An input that recent runs did not read appears only in its own, older note.
         input_ids = {topic: topic_id for note in notes for topic, topic_id in note.input_ids.items()}
         return cls(offsets, notes[-1] if notes else None, input_ids)
 
 
 @dataclass(frozen=True)
 class TaskParts:
-    """What a task is made of, the same in each of its sessions."""
+    """A task's settings, stores and callbacks, which stay the same across its sessions."""
 
     config: StreamConfig
     stores: Sequence[Store]
@@ -106,9 +107,10 @@ class TaskParts:
 
 @dataclass
 class TaskSession:
-    """`next` are the input offsets that the next commit says; `plans` tell how each store was restored.
+    """One ownership of a task. After any method has raised, it can only be closed.
 
-    With an error out of any method it is of no more use but to be closed.
+    next: the input offsets for the next commit.
+    plans: how each store was restored.
     """
 
     parts: TaskParts
@@ -118,7 +120,7 @@ class TaskSession:
 
     def __post_init__(self) -> None:
         config = self.parts.config
-        # Before anything is asked: what the stores are restored to is of then, or newer.
+        # Taken before anything is read from Kafka, so the restored state is at least this recent.
         self._asked = Moment()
         self._kinds = {one.name: one.store if isinstance(one, TypedStore) else one for one in self.parts.stores}
         self._reader = Reader(config.kafka)
@@ -148,13 +150,13 @@ class TaskSession:
     def open(self) -> None:
         """Steps 1 to 4. Raises `Fenced`, `Unrecoverable`, `Unavailable`."""
         config = self.parts.config
-        # 1 Own.
+        # 1 Own: lock and fence.
         self._lock = self._lock_folder()
         self.topics.check(self._kinds.values())
         reach("program.before-init")
         self.outbox.producer.init()
         reach("program.after-init")
-        # 2 Look.
+        # 2 Look: read the last commit.
         committed = Committed.read(config)
         self.next = self.inputs.resume(committed.offsets, committed.input_ids, self.topics.input_ids)
         changelogs = self.topics.look(self._kinds.values(), committed.note)
@@ -171,12 +173,12 @@ class TaskSession:
 
     def _open_stores(self, note: CommitNote | None, changelogs: Mapping[str, Changelog]) -> None:
         self.outbox.changelogs = {name: changelog.topic for name, changelog in changelogs.items()}
-        # Without transactions, what was sent after the last commit is there for good.
+        # Without transactions, records sent after the last commit stay in the changelog, so all of it is restored.
         known = note.stores if note is not None and self.parts.config.exactly_once else {}
         try:
             self._restore_all(known, changelogs)
         except TaskCorrupted as error:
-            # Nothing is deleted where a changelog does not give its store.
+            # Before deleting anything, check that every store can be rebuilt from its changelog.
             for name, changelog in changelogs.items():
                 plan_restore(name, StoreVersion(), known.get(name), changelog, self.context.now_ms())
             self._log.warning(
@@ -188,32 +190,32 @@ class TaskSession:
             self._restore_all(known, changelogs)
 
     def _restore_all(self, known: Mapping[str, ChangelogPosition], changelogs: Mapping[str, Changelog]) -> None:
-        """First a plan for every store: where there is none, what is on disk stays as it is, for whoever reads it there."""
+        """Plan every store's restore first, so that if one is impossible the data on disk stays unchanged and readable."""
         self.context.restoring = True
         for store in self.parts.stores:
-            self._open_if_whole(store, logged=store.name in changelogs)
+            self._open_if_intact(store, logged=store.name in changelogs)
         for name, changelog in changelogs.items():
             self.plans[name] = self._plan(name, changelog, known.get(name))
         self._plan_histories(known, changelogs)
         if any(self._changes_disk(name) for name in changelogs):
             self.context.restore_begins()
         for store in self.parts.stores:
-            if not store.is_open() or self._begins_anew(store.name):
+            if not store.is_open() or self._needs_full_replay(store.name):
                 self._empty(store)
-        many = {name: log for name, log in changelogs.items() if is_loaded(self._kinds[name], self.plans[name])}
+        bulk_loaded = {name: log for name, log in changelogs.items() if is_loaded(self._kinds[name], self.plans[name])}
         try:
-            if many:
-                self._load(many)
+            if bulk_loaded:
+                self._load(bulk_loaded)
             for name, changelog in changelogs.items():
-                if name not in many:
+                if name not in bulk_loaded:
                     self._restore(name, changelog)
         except OffsetsGone as error:
-            # The broker has deleted its head since the plan was made.
+            # The broker has deleted records from the start of the changelog since the plan was made.
             raise Unavailable("changelog records were deleted during the restore", error=error) from error
         self.context.restored()
 
-    def _open_if_whole(self, store: Store, *, logged: bool) -> None:
-        """Open a store, but none that belongs to no commit, and none that is new: others would read it as empty."""
+    def _open_if_intact(self, store: Store, *, logged: bool) -> None:
+        """Open a store, unless it is corrupt or new. Other processes would read a new one as empty."""
         persistent = self._kinds[store.name].persistent()
         try:
             if logged and persistent and self.context.version(store.name, persistent=True) is None:
@@ -225,7 +227,7 @@ class TaskSession:
             )
 
     def _empty(self, store: Store) -> None:
-        """Open a store without what is there of it."""
+        """Wipe a store and open it empty."""
         if store.is_open():
             store.close()
         self.context.wipe(store.name)
@@ -234,7 +236,7 @@ class TaskSession:
     def _changes_disk(self, name: str) -> bool:
         return self._kinds[name].persistent() and self.plans[name].way is not Way.NOTHING
 
-    def _begins_anew(self, name: str) -> bool:
+    def _needs_full_replay(self, name: str) -> bool:
         return name in self.plans and self._kinds[name].persistent() and self.plans[name].way is Way.FULL_REPLAY
 
     def _lock_folder(self) -> FolderLock:
@@ -278,9 +280,9 @@ class TaskSession:
                         self.plans[name] = self._plan(name, changelogs[name], known.get(name), anew=True)
 
     def _load(self, changelogs: Mapping[str, Changelog]) -> None:
-        """Load these stores into a copy of the task's database, and go on with that."""
+        """Bulk-load these stores into a copy of the task's database, and switch to that copy."""
         config, records = self.parts.config, {}
-        # What a store writes as it is closed belongs into the copy.
+        # Close the stores first, because the copy must include what they write on close.
         self._close_stores()
         with beside(self.context.committed, config.rocks, copied=self.context.database) as database:
             for name, changelog in changelogs.items():
@@ -299,18 +301,18 @@ class TaskSession:
         self.context = self._new_context()
         self.context.restoring = True
         for store in self.parts.stores:
-            # A corrupted one would be emptied and not loaded again: let all of it be.
+            # Let `TaskCorrupted` propagate and restore everything: a store that was emptied here would not be reloaded.
             store.init(self.context)
         for name in changelogs:
             self.context.count("restore-total", name, records[name])
-            self._is_open(name, records[name])
+            self._record_restored(name, records[name])
 
     def _restore(self, name: str, changelog: Changelog) -> None:
         kind, plan = self._kinds[name], self.plans[name]
         records = restore_store(kind, plan, changelog, self._reader, self.parts.listener, self._asked)
-        self._is_open(name, records)
+        self._record_restored(name, records)
 
-    def _is_open(self, name: str, records: int) -> None:
+    def _record_restored(self, name: str, records: int) -> None:
         plan = self.plans[name]
         self.outbox.offsets[name] = plan.end
         self._log.info("store opened", store=name, way=plan.way.value, reason=plan.reason, records=records)
@@ -328,7 +330,10 @@ class TaskSession:
     # Committing.
 
     def flush_caches(self) -> None:
-        """Step 1: until nothing is only cached. A flush listener may put into a store that was flushed before its own."""
+        """Step 1.
+
+        Repeats until all caches are clean, because a flush listener may write to an already flushed store.
+        """
         for _ in range(_FLUSHES_MAX):
             if not sum(store.flush_cache() for store in self.parts.stores):
                 break
@@ -342,8 +347,9 @@ class TaskSession:
         reach("program.cache-flushed")
 
     def transaction(self) -> None:
-        """Steps 2 to 4. Raises `Fenced`, or an error of the producer that leaves the outcome open."""
-        # However long this process sleeps from here on: nothing behind the commit is committed before.
+        """Steps 2 to 4. Raises `Fenced`, or a producer error after which the outcome is unknown."""
+        # The checkpoints' time is taken before the commit. It then precedes every later commit, even if this process
+        # pauses and another owner commits meanwhile.
         self.context.version_at_ms = now_ms()
         self.inputs.require_no_loss()
         self.outbox.deliver()
@@ -366,7 +372,7 @@ class TaskSession:
         self.outbox.ended()
 
     def apply(self) -> None:
-        """Step 5."""
+        """Step 5: commit the local stores."""
         for store in self.parts.stores:
             store.commit(self.outbox.offsets.get(store.name))
             reach("program.in-apply")
@@ -374,19 +380,19 @@ class TaskSession:
 
     @property
     def failed(self) -> list[str]:
-        """The stores of which a write has failed since the last commit."""
+        """The stores in which a write has failed since the last commit."""
         return [name for name, kind in self._kinds.items() if kind.failed]
 
     @property
     def uncommitted_bytes(self) -> int:
-        """What waits to be sent, and changes in memory that do not spill to disk."""
+        """The memory used by unsent records, and by uncommitted writes that cannot spill to disk."""
         kinds = [kind for kind in self._kinds.values() if _in_memory(kind)]
         return self.outbox.bytes + sum(kind.uncommitted_memory_bytes() for kind in kinds)
 
     # Closing.
 
     def close(self) -> None:
-        """Drop what is uncommitted, release the folder, and abort what is open, so that no reader waits for it."""
+        """Discard uncommitted work, unlock the directory, and abort any open transaction so that readers do not wait."""
         try:
             self._release_stores()
         finally:
@@ -404,7 +410,7 @@ class TaskSession:
             store.close()
 
     def _roll_back(self) -> None:
-        """Of every store that is open: a cache would write what is in it as it is closed."""
+        """Roll back every open store. Otherwise closing it would flush its cache."""
         for store in self.parts.stores:
             if store.is_open():
                 with suppress(RollforwardError):

@@ -1,4 +1,4 @@
-"""What every store kind shares: opening, the open transaction, the changelog, commit, recovery and restoring."""
+"""The base class of all store types ("kinds"): opening, the open transaction, the changelog, commit and restore."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ V = TypeVar("V")
 Found = TypeVar("Found")
 UNCOMMITTED_BYTES = "uncommitted-bytes"
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
-# So often a committed read in memory is tried beside commits; then they wait for it.
-_READS_BESIDE = 2
+# How often an in-memory READ_COMMITTED read is tried without a lock. After that it blocks commits.
+_LOCK_FREE_ATTEMPTS = 2
 
 
 class Kind(StateStore):
-    """A store over a transaction: the space of its name, or spaces whose names begin with it and a dot.
+    """A store that reads and writes through a `Transaction`, in the column families `<name>` and `<name>.*`.
 
-    layout: what its data looks like on disk, `<kind>/<version>`. Data of another layout is refused, unless it is one
-        of `reads_layouts`, which the kind upgrades.
-    loads: whether `load` may take the place of `restore`: what a record changes depends on no record before it.
+    layout: the format of its stored data, `<type>/<version>`. Data in another format is rejected, unless that is one of
+    `reads_layouts`, which this store type upgrades.
+    loads: whether it can be restored by bulk `load`, which requires that no record's effect depends on earlier ones.
     timestamped: whether values start with an 8-byte timestamp.
     """
 
@@ -57,7 +57,7 @@ class Kind(StateStore):
         if name is None:
             raise TypeError("the store name must be a string, not None")
         if not _NAME.fullmatch(name):
-            # A dot separates the store's name from its spaces; files and topics are named after stores.
+            # A dot is the separator in column family names, and files and topics are named after stores.
             raise ValueError(f"a store name may contain only letters, digits, _ and -: {name!r}")
         self._name = name
         self._mechanism = mechanism
@@ -86,7 +86,7 @@ class Kind(StateStore):
         return self._transaction is not None
 
     def init(self, context: StoreContext) -> None:
-        """Open. Raises `TaskCorrupted` if the content may belong to no commit: wipe the store and restore it."""
+        """Open the store. Raises `TaskCorrupted` if it may hold uncommitted data; wipe and restore it then."""
         context.register(self)
         self._context = context
         transaction = context.transaction(self._name, self._mechanism, persistent=self._persistent)
@@ -104,7 +104,7 @@ class Kind(StateStore):
         context.metrics.gauge(UNCOMMITTED_BYTES, self._name, lambda: transaction.uncommitted_bytes)
 
     def _check(self, transaction: Transaction) -> None:
-        """Refuse content that this store cannot read, or that no commit stands for."""
+        """Raise if the stored data has another format, or may not match any commit."""
         found = self.context.version(self._name, persistent=self._persistent) or StoreVersion()
         if found.layout and self.layout and found.layout not in {self.layout, *self.reads_layouts}:
             raise self._other_layout(found.layout)
@@ -145,7 +145,7 @@ class Kind(StateStore):
         self._position = self._committed.position
 
     def _mark(self) -> None:
-        """Write down which layout begins here, and that a store without transactions is being written."""
+        """Record the layout in the checkpoint, and mark a non-transactional store as running."""
         version = replace(self._committed, layout=self.layout, running=self._unprotected)
         if version != self._committed:
             self._write_version(version if not self._unprotected else replace(version, offset=None))
@@ -153,7 +153,10 @@ class Kind(StateStore):
 
     @property
     def _unprotected(self) -> bool:
-        """Writes between commits reach the base, though only commits may: KIP-844 takes its offset away meanwhile."""
+        """Whether uncommitted writes reach the backend under exactly-once.
+
+        As in KIP-844, the checkpoint of such a store has no offset while it is open.
+        """
         return self._mechanism is None and self.context.exactly_once
 
     def _version_at_ms(self) -> int:
@@ -165,7 +168,7 @@ class Kind(StateStore):
         self.transaction.restore({space: entries})
 
     def _opened(self) -> None:
-        """For subclasses: the transaction is open and stands at the committed version."""
+        """A hook for subclasses, called after opening, a rollback or recovery."""
 
     def commit(self, offset: int | None) -> None:
         if offset is not None and offset < 0:
@@ -182,7 +185,7 @@ class Kind(StateStore):
         self._committed = version
 
     def rollback(self) -> None:
-        """Forget the open transaction: its writes, its position, its stream time."""
+        """Discard the open transaction's writes, position and stream time."""
         self.transaction.rollback()
         if self.transactional():
             self._read_version()
@@ -197,21 +200,21 @@ class Kind(StateStore):
 
     @property
     def failed(self) -> bool:
-        """Whether a write has failed since the last commit: what is uncommitted is then not whole."""
+        """Whether a write has failed since the last commit, which leaves the uncommitted changes incomplete."""
         return self._transaction is not None and self._transaction.failed
 
     def committed_offset(self) -> int | None:
-        """The changelog offset that the last commit gave; None if it gave none."""
+        """The changelog offset of the last commit, or None if it had none."""
         return self._committed.offset
 
     @property
     def committed_version(self) -> StoreVersion:
-        """What the last commit or restore said."""
+        """The checkpoint of the last commit or restore."""
         return self._committed
 
     @property
     def mechanism(self) -> TransactionalMechanism | None:
-        """How uncommitted writes are kept apart; None if they are not."""
+        """The transactional mechanism, or None for a non-transactional store."""
         return self._mechanism
 
     @property
@@ -220,9 +223,9 @@ class Kind(StateStore):
         return self._logged
 
     def flush_cache(self) -> bool:
-        """Bring what is only cached to the store and its changelog: before the task's Kafka transaction ends.
+        """Write cached entries to the store and its changelog. Call this before the task's Kafka transaction commits.
 
-        Gives whether there was anything: a flush listener may have put it into a store that was flushed before.
+        Returns whether there were any. If so, a flush listener may have written to a store that was already flushed.
         """
         return False
 
@@ -236,7 +239,7 @@ class Kind(StateStore):
         self.context.metrics.gauge(UNCOMMITTED_BYTES, self._name, None)
         self._iterators.store_closed()
         if isinstance(transaction, DirectTransaction) and self._unprotected and not transaction.dirty:
-            # Nothing was written since the commit, so its offset is true and may be kept.
+            # Nothing was written since the last commit, so the checkpoint can get its offset back.
             space, entries = self.context.version_entries(self._name, replace(self._committed, running=False))
             transaction.restore({space: entries})
         transaction.close()
@@ -251,10 +254,12 @@ class Kind(StateStore):
         topic_id: str | None = None,
         at_ms: int | None = None,
     ) -> None:
-        """Take in records of the changelog, in its order, with one atomic write past the open transaction.
+        """Apply changelog records in order, with one atomic write that bypasses the open transaction.
 
-        `offset` is the next offset to read after them, in the topic with that id; a restore that dies goes on from
-        there. Positions that the records carry are taken over. `at_ms` is the version's `written_at_ms`, None the context's.
+        Positions in the records' headers are merged into the store's.
+
+        offset: the next offset to read in the topic `topic_id`. An interrupted restore resumes there.
+        at_ms: the checkpoint's `written_at_ms`. If None, the context supplies it.
         """
         with self.context.metrics.timed("restore", self._name):
             self._restore(records, offset, topic_id, at_ms)
@@ -293,21 +298,21 @@ class Kind(StateStore):
         self._observe(time_ms)
 
     def load(self, records: Columns) -> Mapping[str, Entries]:
-        """`restore` of many, into a database that is not this store's yet: what they change, per space, in order.
+        """The bulk form of `restore`: return the records' changes by column family, in order, without writing them.
 
-        Nothing is written. After the last records `loaded` and `expired` say what else belongs into that database; the
-        store is opened again on it. Until then it is of no use.
+        The caller loads them into a new database, applies `loaded` and `expired` after the last records, and reopens
+        the store on that database. Until then the store is unusable.
         """
         for headers in records.headers:
             self._position = self._position.merged(position_of(headers))
         return self._loaded(records.with_keys())
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
-        """For subclasses: `_restored` of columns. The records have keys."""
+        """For subclasses: the columnar form of `_restored`. All records have keys."""
         return {self._name: Entries(records.keys, records.values)}
 
     def loaded(self, *, offset: int, topic_id: str) -> Mapping[str, Changes]:
-        """What is written after everything loaded: the store's version, as a clean close leaves it."""
+        """The entries to write after a bulk load: the store's checkpoint, as a clean close would leave it."""
         version = replace(
             self._committed,
             layout=self.layout,
@@ -322,15 +327,15 @@ class Kind(StateStore):
         return {space: entries}
 
     def expired(self, spaces: list[str]) -> list[str]:
-        """Those of the spaces that what was loaded has left behind."""
+        """The column families among `spaces` that have expired by the end of a bulk load."""
         return []
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """For subclasses: what the records change, per space. May call `_observe`; must not change the base."""
+        """For subclasses: the records' changes by column family. May call `_observe`, but must not write."""
         return {self._name: [(record.key, record.value) for record in records]}
 
     def _restore_ended(self) -> None:
-        """For subclasses: the restored version is written, so what it does without may go."""
+        """A hook for subclasses, called once restored data is written. Expired column families can be dropped now."""
 
     def changelog_config(self) -> dict[str, str]:
         """Topic settings of the changelog."""
@@ -340,7 +345,7 @@ class Kind(StateStore):
 
     @property
     def context(self) -> StoreContext:
-        """The task around. Raises `InvalidStateStore` before `init`."""
+        """The task's store context. Raises `InvalidStateStore` before `init`."""
         if self._context is None:
             raise InvalidStateStore("store is not initialised", store=self._name)
         return self._context
@@ -353,49 +358,49 @@ class Kind(StateStore):
         return self._transaction
 
     def position(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> Position:
-        """Which input is in the store at that isolation."""
+        """The input offsets that the store reflects at this isolation level."""
         uncommitted = isolation is Isolation.READ_UNCOMMITTED or not self.transactional()
         return self._position if uncommitted else self._committed.position
 
     @property
     def stream_time_ms(self) -> int:
-        """The highest time the store has seen, uncommitted writes included; -1 before the first."""
+        """The highest timestamp that the store has seen, including uncommitted writes; -1 before the first."""
         return self._stream_time_ms
 
     def _stream_time(self, isolation: Isolation) -> int:
-        """The stream time of what reads see at that isolation."""
+        """The stream time at this isolation level."""
         committed = isolation is Isolation.READ_COMMITTED and self.transactional()
         return self._version_seen().stream_time_ms if committed else self._stream_time_ms
 
     def _version_seen(self) -> StoreVersion:
-        """That of committed reads. `_committed` follows it, a moment after the one step of a commit."""
+        """The checkpoint that READ_COMMITTED reads see. `_committed` is updated only just after a commit's write."""
         found = self.context.version(self._name, persistent=self._persistent, seen_by=self.transaction)
         return found or StoreVersion()
 
     def _of_one_version(self, isolation: Isolation, read: Callable[[int], Found]) -> Found:
-        """What `read` finds in several steps, given the stream time at that isolation.
+        """Run a read of several steps, passing it the stream time at this isolation level.
 
-        Committed, it is of one version: if a commit came between two steps, which writes the store's version in its one
-        step, all are taken again.
+        With READ_COMMITTED all steps see the same commit. Each commit changes the checkpoint atomically, and the read
+        is retried if that happened meanwhile.
         """
         if isolation is Isolation.READ_UNCOMMITTED or not self.transactional():
             return read(self._stream_time(isolation))
         tries = count()
-        while self._persistent or next(tries) < _READS_BESIDE:
+        while self._persistent or next(tries) < _LOCK_FREE_ATTEMPTS:
             known, version = self._committed, self._version_seen()
             found = read(version.stream_time_ms)
             if known is self._committed and version == self._version_seen():
                 return found
-        # What is in memory is copied as it is opened: that may always take longer than commits are apart.
+        # An in-memory scan copies its data, which may always take longer than the commit interval. So block commits.
         with self.transaction.base.still():
             return read(self._version_seen().stream_time_ms)
 
     def approximate_num_uncommitted_bytes(self) -> int:
-        """Keys and values written since the last commit, overwrites counted again; 0 if not transactional."""
+        """Bytes of keys and values written since the last commit, counting overwrites; 0 if not transactional."""
         return self.transaction.uncommitted_bytes
 
     def uncommitted_memory_bytes(self) -> int:
-        """An upper estimate of what uncommitted writes take in this process, bookkeeping included."""
+        """An upper estimate of the memory that uncommitted writes use, including per-entry overhead."""
         return self.transaction.memory_bytes
 
     def _observe(self, time_ms: int) -> None:
@@ -407,12 +412,12 @@ class Kind(StateStore):
             self._position = self._position.advanced(record.topic, record.partition, record.offset)
 
     def _record_time_ms(self) -> int:
-        """The time of the input record being processed; `UNKNOWN` outside of one, which is sent as the time of now."""
+        """The current input record's timestamp. Without one it is `UNKNOWN`, which is sent as the current time."""
         record = self.context.record
         return UNKNOWN if record is None else record.timestamp_ms
 
     def _log(self, key: bytes, value: bytes | None, timestamp_ms: int, headers: Headers = ()) -> None:
-        """One record to the changelog, if the store has one. Advance the position before."""
+        """Write a record to the changelog, if the store has one. Call `_advance_position` first."""
         if self._logged:
             if self.context.positions_in_changelog:
                 headers = (*headers, *changelog_headers(self._position))
@@ -427,7 +432,7 @@ class Kind(StateStore):
         self._log(key, value, timestamp_ms, () if timestamp_ms > 0 else time_header(timestamp_ms))
 
     def _require_value(self, value: bytes | None) -> None:
-        """Reject a value that the changelog could not give back, before anything is written."""
+        """Reject a value that could not be restored from the changelog, before anything is written."""
         if value is None:
             return
         if not isinstance(value, bytes):
@@ -441,11 +446,11 @@ class Kind(StateStore):
                 self._require_value(value)
 
     def _iterate(self, pieces: Iterator[list[tuple[K, V]]], *, ends_with_store: bool = False) -> StoreIterator[K, V]:
-        """Pieces of entries as what a read gives: it fails, or ends, once this store is closed."""
+        """Wrap lists of entries in a `StoreIterator`, which fails or ends when this store is closed."""
         iterator = StoreIterator(pieces, ends_with_store=ends_with_store)
         self._iterators.add(iterator)
         if self._transaction is None:
-            # Closed meanwhile, and perhaps before it was added.
+            # The store was closed concurrently, perhaps before the iterator was registered.
             iterator.store_closed()
         return iterator
 
@@ -471,7 +476,7 @@ def require_key(key: bytes) -> None:
 
 
 def require_keys(keys: Iterable[object]) -> None:
-    """`require_key` of many: their types are looked at all at once."""
+    """`require_key` for many keys. Checks each distinct type only once."""
     for other in set(map(type, keys)) - {bytes}:
         if not issubclass(other, bytes):
             raise TypeError(f"a key must be bytes, not {other.__name__}")

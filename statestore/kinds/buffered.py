@@ -1,20 +1,20 @@
-"""One change held back by a suppression buffer, and its bytes in the changelog.
+"""A change that a suppression buffer holds back, and its changelog encoding.
 
-Written is format 3, named by the record header `v` (one byte):
+Format 3 is written, and is identified by the one-byte record header `v`:
 
     context · prior · old · new · buffer time (8)
 
-`context` is the input record the change comes from: time (8), offset (8), topic, partition (4), number of headers (4),
-per header name and value. Integers are big-endian; a text or value is its length (4) and its bytes; length -1 is none,
-and as the length of `old` -2 says that it equals `prior`.
+`context` is the input record that caused the change: time (8), offset (8), topic, partition (4), number of headers (4),
+and each header's name and value. Integers are big-endian. A string or value is its length (4) followed by its bytes.
+Length -1 means null, and for `old`, length -2 means that it equals `prior`.
 
-Older formats are read:
+Older formats can be read:
 
     none  buffer time · [old · new]                       the context is the changelog record's own
     1     buffer time · context · length · [old · new]
     2     context · length · [old · new] · prior · buffer time
 
-Format 2 of Kafka Streams 2.4.0, 2.4.1 and 2.5.0 is format 3 under the wrong number; it is told apart by trying.
+Kafka Streams 2.4.0, 2.4.1 and 2.5.0 wrote format 3 with the header of format 2, so for that header both are tried.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Change:
 
 @dataclass(frozen=True)
 class Buffered:
-    """The newest change of a key. `prior` is the value downstream still has: the one before the key was buffered."""
+    """A key's latest change. `prior` is the value that downstream still has, from before the key was buffered."""
 
     change: Change
     prior: bytes | None
@@ -52,7 +52,7 @@ class Buffered:
 
     @property
     def size_bytes(self) -> int:
-        """What it counts for in a buffer limited by bytes; `old` counts once if it equals `prior`."""
+        """The size that counts towards the buffer's byte limit. `old` is not counted if it equals `prior`."""
         values = [self.change.new, self.prior, None if self.change.old == self.prior else self.change.old]
         return sum(len(value) for value in values if value is not None) + _context_size(self.context)
 
@@ -93,7 +93,7 @@ def _sized(value: bytes | None) -> bytes:
 
 
 class _Reader:
-    """Takes fields off bytes from the front. Raises `DataCorrupted` where a field does not fit."""
+    """Reads fields sequentially from bytes. Raises `DataCorrupted` if a field is truncated."""
 
     def __init__(self, raw: bytes) -> None:
         self._raw = raw
@@ -147,10 +147,10 @@ class _Reader:
 def restored(
     value: bytes, headers: Headers, *, own_context: RecordContext, buffered: Buffered | None
 ) -> tuple[int, Buffered]:
-    """Buffer time and change of a changelog record in any format.
+    """Decode a changelog record of any format into its buffer time and change.
 
-    `own_context` is the changelog record itself and `buffered` what the buffer holds for the key: the formats that
-    lack a context or a prior value take them from there. Raises `FormatUnsupported` for an unknown format.
+    Formats without a context use `own_context`, that of the changelog record. Formats without a prior value use
+    `buffered`, the key's current entry. Raises `FormatUnsupported` for an unknown format.
     """
     version = next((value for name, value in reversed(headers) if name == "v"), None)
     reader = _Reader(value)

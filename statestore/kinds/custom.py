@@ -1,4 +1,4 @@
-"""A store of the program's own in a task: opened, logged, committed, restored and wiped as the library's own are.
+"""Adapts a user's own `StateStore`, so that a task opens, logs, commits, restores and wipes it like a built-in one.
 
     class Totals(StateStore):
         def init(self, context):
@@ -8,11 +8,12 @@
 
     task = StreamTask(config, [custom_store_builder("totals", Totals)])
 
-The store keeps its content as it likes and makes it durable in `commit` and `close`; opened anew it holds what its folder
-does, or nothing. What it stands at is kept by `Custom` in the task's database.
-Without transactions its content belongs to no commit once it has logged something, so under exactly-once a crash wipes
-its folder and its changelog restores it (KIP-844, "Compatibility": such stores go on as they are). One that says
-`transactional()` keeps the contract of `StateStore.commit` and `recover`: its own word of where it stands is taken.
+The store keeps its data in any form, and makes it durable in `commit` and `close`. When reopened, it holds what is in
+its directory, or nothing. `Custom` keeps its checkpoint in the task's database.
+
+A non-transactional store matches no commit once it has logged a change. So under exactly-once, its directory is wiped
+after a crash and restored from the changelog, as in the section "Compatibility" of KIP-844. A store whose
+`transactional()` is true must implement `commit` and `recover`, and the offset that it reports is trusted.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from statestore.transactions.direct import DirectTransaction
 
 
 class Custom(Kind):
-    """What stands for the store in its task. `mechanism` and `persistent` of the supplier are not asked: the store is.
+    """The task's wrapper of a custom store. `mechanism` and `persistent` are ignored, because the store decides.
 
-    Raises `TypeError` if `make` gives no `StateStore`, and `ValueError` if it has another name.
+    Raises `TypeError` if `make` does not return a `StateStore`, and `ValueError` if that has another name.
     """
 
     layout = "custom/1"
@@ -64,11 +65,11 @@ class Custom(Kind):
         return not self.transactional() and self.context.exactly_once
 
     def init(self, context: StoreContext) -> None:
-        """Open. Raises `TaskCorrupted` as every store does, and `ValueError` for a logged one without a callback."""
+        """Open the store. Raises `TaskCorrupted` like any store, and `ValueError` if it needs a restore callback."""
         super().init(context)
         self._callback = None
         try:
-            self.store.init(_Around(context, self))
+            self.store.init(_CustomContext(context, self))
             if self._logged and self._callback is None:
                 raise ValueError(
                     f"store {self._name} has a changelog, but its init did not pass a restore callback to context.register"
@@ -81,25 +82,25 @@ class Custom(Kind):
             raise
 
     def registered(self, callback: RestoreCallback | None) -> None:
-        """The store has named what restores it."""
+        """Record the restore callback that the store has registered."""
         self._callback = callback
 
     def logs(self, record: ChangelogRecord) -> None:
-        """A record of the store for its changelog. Raises `ValueError` if it names another store."""
+        """Send one of the store's records to its changelog. Raises `ValueError` if it names another store."""
         if record.store != self._name:
             raise ValueError(f"store {self._name} cannot write to the changelog of {record.store}")
-        self._touched()
+        self._mark_dirty()
         self._advance_position()
         self._log(record.key, record.value, record.timestamp_ms, record.headers)
 
-    def _touched(self) -> None:
-        """What the store holds belongs to no commit from here to the next one."""
+    def _mark_dirty(self) -> None:
+        """Mark the store as dirty until the next commit."""
         transaction = self.transaction
         if isinstance(transaction, DirectTransaction):
             transaction.dirty = True
 
     def commit(self, offset: int | None) -> None:
-        """First the store's own content, then what it stands at."""
+        """Commit the store's own data first, then its checkpoint."""
         self.store.commit(offset)
         super().commit(offset)
 
@@ -117,7 +118,7 @@ class Custom(Kind):
         topic_id: str | None = None,
         at_ms: int | None = None,
     ) -> None:
-        """Give them to the store's callback. A restore ends with an empty call: all of it is made durable then."""
+        """Pass the records to the store's callback. An empty call ends a restore, and commits the store."""
         super().restore(records, offset=offset, topic_id=topic_id, at_ms=at_ms)
         if not records:
             self.store.commit(offset)
@@ -131,19 +132,19 @@ class Custom(Kind):
         self.store.flush()
 
     def close(self) -> None:
-        """The store first: only then does what it stands at say that it was closed."""
+        """Close the store first, and only then record a clean close in its checkpoint."""
         try:
             if self.is_open():
                 self.store.close()
         except BaseException:
-            self._touched()
+            self._mark_dirty()
             raise
         finally:
             super().close()
 
 
-class _Around(StoreContext):
-    """The task as the store sees it."""
+class _CustomContext(StoreContext):
+    """The `StoreContext` that a custom store receives."""
 
     def __init__(self, context: StoreContext, kind: Custom) -> None:
         self._context = context
@@ -177,7 +178,7 @@ class _Around(StoreContext):
         self._refuse()
 
     def _refuse(self) -> NoReturn:
-        """A store inside a store would outlive the wipe of the outer one."""
+        """Reject nested stores, because the inner one would survive a wipe of the outer one."""
         raise InvalidStateStore(
             "a custom store cannot open another store inside itself",
             store=self._kind.name,

@@ -1,8 +1,7 @@
-"""A sorted map from bytes to bytes, plain or with a time in front of each value.
+"""The key-value store: a sorted map from bytes to bytes.
 
-Plain: one space of the store's name, values as they are given; the changelog has key and value, and the input
-record's time. Timestamped: values are an 8-byte big-endian time in ms and the value; the changelog has the value alone
-and that time as the record's.
+It uses one column family with the store's name, and stores values unchanged. Changelog records have the key, the value
+and the input record's timestamp. `timestamped.py` has the variant that keeps a timestamp with each value.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from statestore.store import Isolation, KeyValueStore
 
 
 class KeyValue(Kind, KeyValueStore):
-    """Keys and values are bytes; None deletes; an empty value is a value."""
+    """A key-value store of bytes. A value of None deletes the key, but an empty value does not."""
 
     layout = "key-value/1"
     loads = True
@@ -29,7 +28,7 @@ class KeyValue(Kind, KeyValueStore):
     def get(self, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:
         if type(key) is not bytes:
             require_key(key)
-        # A call for each of its parts would be a tenth of a get.
+        # Inlined, because each call would add a tenth to the cost of a get.
         transaction = self._transaction
         if transaction is None:
             transaction = self.transaction
@@ -100,7 +99,7 @@ class KeyValue(Kind, KeyValueStore):
 
 
 class _Live(StoreIterator[bytes, bytes]):
-    """Skips what was deleted since: a store in memory without transactions has no older view to keep to."""
+    """An iterator that skips keys deleted since it was opened, for a non-transactional in-memory store."""
 
     def __init__(self, store: KeyValue, entries: StoreIterator[bytes, bytes]) -> None:
         super().__init__(iter(()))

@@ -1,8 +1,8 @@
-"""A store that keeps every value of a key, in the order of the puts: the side buffer of an outer stream-stream join.
+"""A store that keeps all values of a key in insertion order, as an outer stream-stream join needs.
 
-The stored value is the list of the key's values, and so is the changelog's, as Kafka Streams' list serde writes it
-for values of varying size: 1 (one byte) · number of values (4) · { length (4) · value }, big-endian. A put appends, a
-put of None deletes the whole list; reads give the values one by one.
+The stored value and the changelog value are the whole list, in the format of Kafka Streams' list serde for values of
+variable size: 1 (one byte) · number of values (4) · { length (4) · value }, big-endian. A put appends a value, and a
+put of None deletes the list.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _INT = struct.Struct(">i")
 
 
 def pack_values(values: list[bytes]) -> bytes:
-    """A list of values as one."""
+    """Encode a list of values."""
     parts = [_VARIABLE_SIZE, _INT.pack(len(values))]
     for value in values:
         parts += [_INT.pack(len(value)), value]
@@ -45,7 +45,7 @@ def unpack_values(raw: bytes) -> list[bytes]:
 
 
 class ListValue(Kind):
-    """Keys to lists of values. It has no range, no delete and no put if absent, as Kafka Streams' has none."""
+    """Maps keys to lists of values. Like Kafka Streams' store, it has no `range`, `delete` or `put_if_absent`."""
 
     layout: ClassVar[str] = "list/1"
     loads: ClassVar[bool] = True

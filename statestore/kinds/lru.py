@@ -1,7 +1,7 @@
-"""A map of bounded size in memory: a write beyond its capacity evicts the entry that was not used for longest.
+"""A bounded in-memory map, in which a write beyond the capacity evicts the least recently used entry.
 
-Eviction deletes, in the open transaction and in the changelog. Use is a property of the process: after a rollback the
-order is that of the last commit, after a restore that of the restored records.
+An eviction is a delete, in the open transaction and in the changelog. Recency is not stored: after a rollback it is
+that of the last commit, and after a restore it follows the order of the changelog.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from statestore.store import Isolation, KeyValueStore, TransactionalMechanism
 
 
 class LruMap(KeyValue):
-    """At most `capacity` entries, uncommitted ones included."""
+    """An LRU map of at most `capacity` entries, including uncommitted ones."""
 
     layout = "lru-map/1"
     loads = False
@@ -35,7 +35,7 @@ class LruMap(KeyValue):
         if capacity < 1:
             raise ValueError(f"capacity must be 1 or more: {capacity}")
         self._capacity = capacity
-        # Least recently used first; reading threads move entries, too.
+        # Least recently used first. Reader threads reorder it too.
         self._used: OrderedDict[bytes, None] = OrderedDict()
         self._committed_use: list[bytes] = []
         self._lock = RLock()
@@ -58,7 +58,7 @@ class LruMap(KeyValue):
     def put(self, key: bytes, value: bytes | None) -> None:
         require_key(key)
         self._require_value(value)
-        while value is not None and (evicted := self._in_the_way_of(key)) is not None:
+        while value is not None and (evicted := self._eviction_for(key)) is not None:
             self.put(evicted, None)
         super().put(key, value)
         with self._lock:
@@ -66,8 +66,11 @@ class LruMap(KeyValue):
             if value is not None:
                 self._used[key] = None
 
-    def _in_the_way_of(self, key: bytes) -> bytes | None:
-        """What is to go before the key comes: in this order its changelog fills no map beyond its capacity."""
+    def _eviction_for(self, key: bytes) -> bytes | None:
+        """The key to evict before `key` is added, or None.
+
+        Evicting first keeps a changelog replay within the capacity.
+        """
         with self._lock:
             is_full = key not in self._used and len(self._used) >= self._capacity
             return next(iter(self._used)) if is_full else None
@@ -89,9 +92,10 @@ class LruMap(KeyValue):
         return len(self._used)
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """An eviction while restoring is not logged: the changelog has its own.
+        """Evictions during a restore are not logged, because the changelog already has them.
 
-        In changelogs of earlier versions that comes behind what it makes room for, so all records are taken in first.
+        Earlier releases logged an eviction after the put that caused it, so all records are applied before any is
+        evicted.
         """
         changes: list[tuple[bytes, bytes | None]] = []
         with self._lock:

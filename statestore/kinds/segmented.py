@@ -1,17 +1,17 @@
-"""What window and session stores share: entries in segments by time, expiry, lateness, reads over segments.
+"""The base of window and session stores: time segments, expiry, late writes, and reads across segments.
 
-Each entry belongs to one time, and its segment is a space of its own. When stream time moves on, segments that are
-dead by it are dropped, staged in the open transaction like any other write. Kafka Streams' two backings differ in three
-ways, and so do these:
+Each entry has a timestamp that selects its segment, and each segment is a column family. When stream time advances,
+expired segments are dropped in the open transaction, like any other write. As in Kafka Streams, the persistent and
+in-memory variants differ in three ways:
 
 | | persistent | in memory |
 |---|---|---|
-| too late to be written | when the whole segment is dead | at stream time - retention, exactly |
-| order over keys | segment by segment, in one by key, then time | by time, then key |
-| a dropped segment under an open iterator | its entries are gone | its entries are still given |
+| a write is too late | when its whole segment has expired | at exactly stream time - retention |
+| order across keys | by segment, then key, then time | by time, then key |
+| a segment dropped under an open iterator | its entries are gone | its entries are still returned |
 
-An iterator of the uncommitted version opens a segment when it comes to it, so it sees writes made there until then. One
-of the committed version opens all of them at once: it shows one version.
+A READ_UNCOMMITTED iterator opens each segment when it reaches it, and sees the writes made until then. A READ_COMMITTED
+iterator opens all segments at once, so it sees one commit.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ Placed = tuple[bytes, int, bytes, bytes]
 
 
 class SegmentScan:
-    """Entries of several segments of a store in memory, one segment after the other."""
+    """A scan of an in-memory store that opens its segments lazily, one after the other."""
 
     def __init__(self, numbers: Iterable[int], open_segment: OpenSegment, lock: AbstractContextManager[object]) -> None:
         self._waiting = deque(numbers)
@@ -66,16 +66,16 @@ class SegmentScan:
             return self._open_segment(number) if held is None else held
 
     def hold(self, number: int) -> None:
-        """Open a segment now that is still to come, so that what happens to it later does not matter."""
+        """Open a segment that the scan has not reached yet, so that dropping it does not affect the scan."""
         with self._lock:
             if number in self._waiting and number not in self._held:
                 self._held[number] = self._open_segment(number)
 
 
 class Segmented(Kind):
-    """A store whose entries expire by segment. Times and lengths are ms.
+    """A store whose entries expire by segment. Times and durations are in milliseconds.
 
-    placed_at: where a stored key's 8-byte time is, counted from the key's end.
+    placed_at: the slice of a stored key that holds its 8-byte timestamp, counted from the end.
     """
 
     loads: ClassVar[bool] = True
@@ -94,23 +94,23 @@ class Segmented(Kind):
     ) -> None:
         super().__init__(name, mechanism=mechanism, persistent=persistent, logged=logged)
         interval_ms = default_interval_ms(retention_ms) if segment_interval_ms is None else segment_interval_ms
-        # With another interval, segments would be looked for in the wrong places: it is part of the layout.
+        # The interval is part of the layout, because another one would map entries to the wrong segments.
         self.layout = f"{self.layout}/{interval_ms}"  # type: ignore[misc]
         self.reads_layouts = frozenset(f"{known}/{interval_ms}" for known in self.reads_layouts)  # type: ignore[misc]
         self._segments = Segments(name, retention_ms, interval_ms, segment_suffix)
         self._oldest_live = 0
-        # Readers add to it while the writer goes through it.
+        # Has a lock, because readers add to it while the writer iterates.
         self._scans: WeakSet[SegmentScan] = WeakSet()
-        self._scanning = Lock()
+        self._scans_lock = Lock()
 
     @property
     def retention_ms(self) -> int:
-        """How long after its time an entry can be read, in stream time."""
+        """How long after its timestamp an entry can be read, in stream time."""
         return self._segments.retention_ms
 
     @abstractmethod
     def _place(self, stored_key: bytes) -> tuple[int, bytes]:
-        """Time and key of a stored key. The time decides segment and expiry."""
+        """The timestamp and user key of a stored key. The timestamp determines the segment and expiry."""
 
     # Writing.
 
@@ -119,7 +119,7 @@ class Segmented(Kind):
         self._expire(self.transaction.drop)
 
     def _write(self, stored_key: bytes, value: bytes | None, time_ms: int) -> None:
-        """Set or delete one entry, unless it comes too late: then it is counted and nothing is written."""
+        """Write or delete one entry. A late one is dropped and counted."""
         self._observe(time_ms)
         if self._is_late(time_ms):
             self.context.count(DROPPED_RECORDS, self.name)
@@ -128,7 +128,7 @@ class Segmented(Kind):
         self.transaction.put(self._space(time_ms), stored_key, value)
 
     def _write_all(self, writes: ChangeColumns, times_ms: list[int]) -> None:
-        """`_write` of many, with the time of each. What the last of them leaves behind is never written."""
+        """`_write` for many entries. Those whose segment has expired by the end of the call are never written."""
         if not times_ms:
             return
         first, last = min(times_ms), max(times_ms)
@@ -136,7 +136,7 @@ class Segmented(Kind):
         if self._segments.number(first) == self._segments.number(last) and first >= self._live_from(
             max(last, self._stream_time_ms)
         ):
-            # The usual case: one segment takes them all as they are.
+            # The usual case: all entries are on time and in one segment.
             placed, late = {self._segments.number(first): writes}, 0
         else:
             placed, late = self._placed_by_segment(writes, times_ms)
@@ -149,7 +149,7 @@ class Segmented(Kind):
                 self.transaction.put_all(self._segments.space(number), changes)
 
     def _placed_by_segment(self, writes: ChangeColumns, times_ms: list[int]) -> tuple[dict[int, list[Change]], int]:
-        """The writes of each segment, and how many came too late, by the stream time at which each comes."""
+        """Group writes by segment, and count the late ones. Each is judged by the stream time when it arrives."""
         stream_time_ms, live_ms = self._stream_time_ms, self._live_from(self._stream_time_ms)
         placed: dict[int, list[Change]] = {}
         late = 0
@@ -163,7 +163,7 @@ class Segmented(Kind):
         return placed, late
 
     def _live_from(self, stream_time_ms: int) -> int:
-        """The first time that is not too late to be written at that stream time."""
+        """The earliest timestamp that can still be written at this stream time."""
         if self._persistent:
             return self._segments.oldest_live(stream_time_ms) * self._segments.interval_ms
         return self._segments.readable_from(stream_time_ms)
@@ -175,7 +175,7 @@ class Segmented(Kind):
         return time_ms < self._live_from(self._stream_time_ms)
 
     def _expire(self, drop: Callable[[str], None]) -> None:
-        """Drop the segments that stream time has left behind."""
+        """Drop the segments that have expired at the current stream time."""
         oldest = self._segments.oldest_live(self._stream_time_ms)
         if oldest <= self._oldest_live:
             return
@@ -187,13 +187,13 @@ class Segmented(Kind):
                 drop(self._segments.space(number))
 
     def _hold(self, number: int) -> None:
-        with self._scanning:
+        with self._scans_lock:
             scans = list(self._scans)
         for scan in scans:
             scan.hold(number)
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """Stream time first moves to the newest of all records, so what is dead by then is never written."""
+        """Advance stream time over all records first, so that entries that have expired by then are never written."""
         for record in records:
             self._observe(self._place(record.key)[0])
         changes: dict[str, list[Change]] = {}
@@ -204,7 +204,7 @@ class Segmented(Kind):
         return changes
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
-        """As `_restored`: stream time moves first."""
+        """Like `_restored`, this advances stream time first."""
         times_ms = integers(records.keys, *self.placed_at)
         if not len(times_ms):
             return {}
@@ -232,7 +232,7 @@ class Segmented(Kind):
     # Reading.
 
     def _readable(self, from_ms: int, to_ms: int, stream_time_ms: int) -> tuple[int, range]:
-        """The first time that is read of those between two, and the segments that may have entries of them."""
+        """Clip a time range to the retention. Returns its new start and the segments that overlap it."""
         interval_ms = self._segments.interval_ms
         first = max(from_ms, self._segments.readable_from(stream_time_ms))
         last = min(to_ms, stream_time_ms)
@@ -241,7 +241,8 @@ class Segmented(Kind):
     def _get(self, stored_key: bytes, time_ms: int, isolation: Isolation) -> bytes | None:
         """The value of one entry, if it is not expired."""
         value = self.transaction.get(self._space(time_ms), stored_key, isolation)
-        # Stream time comes after the value: by an older one, what a commit changes and lets expire would show.
+        # Read stream time after the value. Otherwise a value that one commit both changes and expires could be
+        # returned.
         return None if time_ms < self._segments.readable_from(self._stream_time(isolation)) else value
 
     def _scan(
@@ -254,9 +255,9 @@ class Segmented(Kind):
         reverse: bool,
         isolation: Isolation,
     ) -> Iterator[list[Placed]]:
-        """Entries whose stored key lies in `bounds` and whose time lies between the two, both included.
+        """The entries whose stored key is within `bounds` and whose timestamp is from `from_ms` to `to_ms`, inclusive.
 
-        What expired before the call is left out; what expires later is not, as far as it is still there.
+        Entries that expired before the call are skipped. Those that expire later are returned if they are still stored.
         """
 
         def read(stream_time_ms: int) -> Iterator[list[Placed]]:
@@ -275,7 +276,7 @@ class Segmented(Kind):
         reverse: bool,
         isolation: Isolation,
     ) -> Iterator[list[Entry]]:
-        """Entries in `bounds` of these segments, piece by piece. No piece is of two segments."""
+        """The entries of these segments within `bounds`, as lists. No list spans two segments."""
         transaction = self.transaction
         lower, upper = bounds
 
@@ -294,12 +295,12 @@ class Segmented(Kind):
         if self._persistent:
             return chain.from_iterable(map(open_segment, ordered))
         scan = SegmentScan(ordered, open_segment, self._scan_lock())
-        with self._scanning:
+        with self._scans_lock:
             self._scans.add(scan)
         return iter(scan)
 
     def _scan_lock(self) -> AbstractContextManager[object]:
-        """What a scan holds while it opens a segment, and who lets that expire."""
+        """The lock that keeps a scan from opening a segment while that segment is being expired."""
         return Lock()
 
     def _placed(self, piece: list[Entry], from_ms: int, to_ms: int) -> list[Placed]:

@@ -1,8 +1,8 @@
-"""A session store: for each key any number of sessions, each with a first and a last time and a value.
+"""A session store: each key has any number of sessions, each with a start, an end and a value.
 
-A session is named by key, start and end; to grow one is to remove it and to put a longer one. Reads look for sessions
-that end late enough and start early enough, so they find every session that a record may belong to. Every interval
-includes both ends. Order: by end.
+A session is identified by key, start and end, so extending one means removing it and putting a longer one. Reads take
+an earliest end and a latest start, which finds every session that a record may belong to. Intervals include both ends,
+and a key's sessions are ordered by their end.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Sessions = StoreIterator[Windowed[bytes], bytes]
 
 
 class Session(Segmented):
-    """Bytes in sessions."""
+    """A session store of bytes."""
 
     layout = "session/1"
     # key · end · start
@@ -35,16 +35,15 @@ class Session(Segmented):
         return end_ms, key
 
     def changelog_config(self) -> dict[str, str]:
-        """Topic settings of the changelog."""
         return changelog_topic.windowed(self.retention_ms)
 
     # Writing.
 
     def put(self, session: Windowed[bytes], value: bytes | None) -> None:
-        """Set the value of one session; None removes it.
+        """Set the value of a session. None removes it.
 
-        A session that ends before what the store keeps is counted in `dropped-records-total`; it is in the changelog
-        all the same, as Kafka Streams writes it, and a restore drops it again.
+        A session that has already expired is dropped and counted in `dropped-records-total`. As in Kafka Streams it is
+        still written to the changelog, and a restore drops it again.
         """
         key, start_ms, end_ms = session
         self._require_entry(session, value)
@@ -62,7 +61,7 @@ class Session(Segmented):
         require_time("a session's end", end_ms)
 
     def remove(self, session: Windowed[bytes]) -> None:
-        """Remove one session. Harmless if there is none."""
+        """Remove a session if it exists."""
         self.put(session, None)
 
     # Reading.
@@ -94,7 +93,7 @@ class Session(Segmented):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> Sessions:
-        """`find_sessions` for all keys between two; a key of None is an open end."""
+        """`find_sessions` for the keys from `lower` to `upper`. None is unbounded."""
         return self._find_range(lower, upper, earliest_end_ms, latest_start_ms, reverse=False, isolation=isolation)
 
     def backward_find_sessions_range(
@@ -109,7 +108,7 @@ class Session(Segmented):
         return self._find_range(lower, upper, earliest_end_ms, latest_start_ms, reverse=True, isolation=isolation)
 
     def find_ended(self, earliest_end_ms: int, latest_end_ms: int, isolation: Isolation = _UNCOMMITTED) -> Sessions:
-        """Sessions of every key that end between the two. (Kafka Streams answers this in memory only.)"""
+        """The sessions of all keys that end in this time range. Kafka Streams supports this only in memory."""
         entries = self._scan((None, None), earliest_end_ms, latest_end_ms, reverse=False, isolation=isolation)
         return self._sessions(entries, None, None, MAX_TIME_MS)
 
@@ -122,7 +121,7 @@ class Session(Segmented):
         return self.backward_find_sessions(key, 0, MAX_TIME_MS, isolation)
 
     def fetch_range(self, lower: bytes | None, upper: bytes | None, isolation: Isolation = _UNCOMMITTED) -> Sessions:
-        """Every session of all keys between two; None is an open end."""
+        """All sessions of the keys from `lower` to `upper`. None is unbounded."""
         return self.find_sessions_range(lower, upper, 0, MAX_TIME_MS, isolation)
 
     def backward_fetch_range(

@@ -1,9 +1,9 @@
-"""A buffer of changes in the order of their buffer times (KIP-328), one slot a key.
+"""A buffer that holds one change per key, ordered by buffer time (KIP-328).
 
-A later change of a buffered key takes the slot, and so the place in time, of the earlier one. The store's space has
-the key and, as value, the bytes that the changelog gets (`buffered`); the order is kept in memory and made anew when
-the store is opened, so it follows every rollback. The changelog is written when caches are flushed, one record a key
-that has changed since: what is in the buffer, or a tombstone for what has left it.
+A later change of a buffered key replaces the earlier one and keeps its buffer time. The store maps each key to its
+changelog value (see `buffered`). The time order is kept in memory, and is rebuilt on open and after a rollback. The
+changelog is written when caches are flushed, with one record per changed key: its buffered change, or a tombstone if it
+has left the buffer.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Eviction:
 
 @dataclass(frozen=True)
 class PriorValue:
-    """What downstream has for a buffered key. Its time is not known."""
+    """The value that downstream last saw for a buffered key. Its timestamp is unknown."""
 
     value: bytes | None
     timestamp_ms: int = -1
@@ -72,7 +72,10 @@ class SuppressionBuffer(Kind):
             self._place(key, *_read(raw))
 
     def commit(self, offset: int | None) -> None:
-        """Flush, then commit. With a Kafka transaction flush before it ends, so that the changelog is part of it."""
+        """Flush, then commit.
+
+        With Kafka transactions, call `flush_cache` before their commit, to include the changelog.
+        """
         self.flush_cache()
         super().commit(offset)
 
@@ -82,17 +85,17 @@ class SuppressionBuffer(Kind):
 
     @property
     def num_records(self) -> int:
-        """Keys in the buffer."""
+        """The number of keys in the buffer."""
         return len(self._times)
 
     @property
     def size_bytes(self) -> int:
-        """Keys, values and contexts in the buffer, 8 bytes a key for its time."""
+        """The size of the buffered keys, values and contexts, plus 8 bytes per key for its buffer time."""
         return self._size_bytes
 
     @property
     def min_timestamp_ms(self) -> int:
-        """The least buffer time; `EMPTY_MIN_TIME` if there is none."""
+        """The earliest buffer time, or `EMPTY_MIN_TIME` if the buffer is empty."""
         return self._ordered.peekitem(0)[0][0] if self._ordered else EMPTY_MIN_TIME
 
     def put(self, buffer_time_ms: int, key: bytes, change: Change, context: RecordContext) -> None:
@@ -105,19 +108,19 @@ class SuppressionBuffer(Kind):
         self._dirty[key] = None
 
     def observe(self, time_ms: int) -> int:
-        """The stream time when a record of this time has come. It goes back with a rollback."""
+        """Advance stream time with a record's timestamp, and return it. A rollback undoes this."""
         self._observe(time_ms)
         return self._stream_time_ms
 
     def prior_value(self, key: bytes) -> PriorValue | None:
-        """What downstream has for a buffered key; None if the key is not in the buffer."""
+        """The value that downstream last saw for a key, or None if the key is not in the buffer."""
         buffered = self._buffered(key)
         return None if buffered is None else PriorValue(buffered.prior)
 
     def evict_while(self, predicate: Callable[[], bool], callback: Callable[[Eviction], None]) -> None:
-        """Give the changes out, oldest first, as long as `predicate` holds.
+        """Pass changes to `callback` and remove them, oldest first, as long as `predicate` is true.
 
-        The predicate is asked before each. During the callback the change still counts as buffered.
+        The predicate is checked before each change. During the callback the change still counts as buffered.
         """
         while self._ordered and predicate():
             (time, key), buffered = self._ordered.peekitem(0)
@@ -126,7 +129,7 @@ class SuppressionBuffer(Kind):
             self._dirty[key] = None
 
     def flush_cache(self) -> bool:
-        """Write the changelog: each key that has changed since the last time, once. Gives whether there was one."""
+        """Log each key that has changed since the last flush. Returns whether there were any."""
         found = bool(self._dirty)
         for key in self._dirty if self._logged else ():
             buffered = self._buffered(key)

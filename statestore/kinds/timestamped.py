@@ -1,9 +1,9 @@
-"""A key-value store whose values begin with the time of their record, and its upgrade from one without.
+"""A key-value store that keeps a timestamp with each value, and its lazy upgrade from a plain store.
 
-The data is in the space `<store>.timestamped`. A store that was plain before has the space `<store>`, too; while that
-holds anything, a read looks into both, the owner's reads of single keys move what they find, and writes leave the
-plain copy behind. A moved value has the time -1: it is not known. Upgrading is part of the open transaction like any
-write, and once the plain space is empty the next opening drops it.
+The data is in the column family `<store>.timestamped`. A store that used to be plain also has `<store>`. While that has
+entries, reads check both, a READ_UNCOMMITTED `get` migrates the value that it finds, and a write deletes the plain
+copy. A migrated value gets the timestamp -1 (unknown). Migration is part of the open transaction like any write. Once
+the plain column family is empty, the next open drops it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from statestore.transactions.write_buffer import merge
 
 
 class TimestampedKeyValue(KeyValue):
-    """Values are given and stored as 8-byte big-endian time in ms and value."""
+    """A key-value store whose values start with an 8-byte big-endian timestamp in milliseconds."""
 
     layout = "timestamped-key-value/1"
     reads_layouts = frozenset({"key-value/1"})
@@ -42,7 +42,7 @@ class TimestampedKeyValue(KeyValue):
 
     @cached_property
     def _moving(self) -> AbstractContextManager[object]:
-        """A reader's thread may move a value, too: not in the middle of a write of the owner's, or of its commit."""
+        """The migration lock. A reader's thread may migrate a value, but not during the writer's put or commit."""
         return RLock()
 
     def commit(self, offset: int | None) -> None:
@@ -55,7 +55,7 @@ class TimestampedKeyValue(KeyValue):
 
     @property
     def upgrading(self) -> bool:
-        """Whether there is plain data still."""
+        """Whether the store still has plain values to migrate."""
         return self._upgrading
 
     def get(self, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:
@@ -65,7 +65,7 @@ class TimestampedKeyValue(KeyValue):
             found = super().get(key, isolation)
             plain = self.transaction.get(self._name, key, isolation) if found is None else None
             if plain is None:
-                # A commit between the two may have moved it.
+                # A commit between the two reads may have migrated it.
                 return super().get(key, isolation) if found is None else found
             if isolation is Isolation.READ_UNCOMMITTED:
                 self._write(key, pack(plain, UNKNOWN))
@@ -98,7 +98,8 @@ class TimestampedKeyValue(KeyValue):
             return timestamped()
 
         def read(_stream_time_ms: int) -> Iterator[tuple[bytes, bytes]]:
-            # The plain space first: what is moved in between is then seen twice, which the merge folds.
+            # Scan the plain values first. One that is migrated meanwhile then appears twice, and the merge deduplicates
+            # it.
             plain = self.transaction.scan(
                 self._name,
                 lower=lower,

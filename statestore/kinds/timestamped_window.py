@@ -1,8 +1,8 @@
-"""A window store whose values carry a time in front (`statestore.layouts.timestamped`).
+"""A window store that keeps a timestamp with each value (`statestore.layouts.timestamped`).
 
-The changelog has values without it and it as the record's time. A store that was plain before is upgraded when it is
-opened: each plain segment is copied with unknown times, and dropped when its copy is complete. Nothing is written to
-the store before all segments are, so a copy that a crash cut short is simply made again.
+A changelog record holds only the value, and carries the timestamp as its own. A store that used to be plain is upgraded
+on open: each plain segment is copied with unknown timestamps, and then dropped. No other write happens before all
+segments are upgraded, so a copy that a crash interrupted is simply repeated.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CHUNK = 10_000
 
 
 class TimestampedWindow(Window):
-    """Values given and read are an 8-byte time and the value."""
+    """A window store whose values start with an 8-byte timestamp."""
 
     layout: ClassVar[str] = "timestamped-window/1"
     reads_layouts: ClassVar[frozenset[str]] = frozenset({Window.layout})

@@ -45,7 +45,7 @@ class ResultOrder(Enum):
 
 
 def default_segment_interval_ms(history_retention_ms: int) -> int:
-    """Kafka Streams' choice: shorter histories have fewer segments."""
+    """Kafka Streams' default segment interval. A shorter history has fewer segments."""
     for longest_ms, parts, least_ms in ((60_000, 3, 2_000), (300_000, 5, 20_000), (3_600_000, 12, 60_000)):
         if history_retention_ms <= longest_ms:
             return max(history_retention_ms // parts, least_ms)
@@ -53,7 +53,7 @@ def default_segment_interval_ms(history_retention_ms: int) -> int:
 
 
 class Versioned(Kind):
-    """Keys to histories of values. Times are record times in ms; a value of None deletes from its time on."""
+    """Maps keys to histories of values. Times are record timestamps in ms, and None deletes from its timestamp on."""
 
     layout: ClassVar[str] = "versioned/1"
 
@@ -71,7 +71,7 @@ class Versioned(Kind):
         if segment_interval_ms is None:
             segment_interval_ms = default_segment_interval_ms(history_retention_ms)
         self.history_retention_ms = history_retention_ms
-        # With another interval, versions would be looked for in the wrong segments: it is part of the layout.
+        # The interval is part of the layout, because another one would map versions to the wrong segments.
         self.layout = f"{type(self).layout}/{segment_interval_ms}"  # type: ignore[misc]
         self._segments = Segments(name, history_retention_ms, segment_interval_ms)
         self._timelines = Timelines(self._segments)
@@ -85,10 +85,10 @@ class Versioned(Kind):
     # Writes.
 
     def put(self, key: bytes, value: bytes | None, timestamp_ms: int) -> int | None:
-        """Add a version; the same time replaces.
+        """Add a version, or replace the one with the same timestamp.
 
-        Returns until when it is valid, None if it is the newest, `NOT_PUT` if it is older than stream time less the
-        history retention.
+        Returns the time until which it is valid, None if it is the newest, or `NOT_PUT` if it is older than stream time
+        minus the history retention.
         """
         require_key(key)
         self._require_value(value)
@@ -117,7 +117,10 @@ class Versioned(Kind):
         return valid_to
 
     def delete(self, key: bytes, timestamp_ms: int) -> VersionedRecord[bytes] | None:
-        """Put a tombstone. Returns the version that was valid then; None if there was none or it is too late."""
+        """Put a tombstone.
+
+        Returns the version that was valid at that time; None if there was none or the put is late.
+        """
         require_time("a version's timestamp", timestamp_ms)
         late = self._is_late(timestamp_ms)
         existing = None if late else self.get(key, timestamp_ms)
@@ -153,7 +156,7 @@ class Versioned(Kind):
                 return None
             return self._timelines.superseded_at(view, self._segment_numbers(isolation), key, as_of_ms)
 
-        # A commit between two reads may move the version from one to the other.
+        # A commit between the two reads could move the latest version into a segment.
         return self._of_one_version(isolation, read)
 
     def versions(
@@ -164,10 +167,10 @@ class Versioned(Kind):
         order: ResultOrder = ResultOrder.ANY,
         isolation: Isolation = Isolation.READ_UNCOMMITTED,
     ) -> Iterator[VersionedRecord[bytes]]:
-        """The versions that were valid at some time between two, both included; None is an open end.
+        """The versions that were valid at any time from `from_ms` to `to_ms`, inclusive. None is unbounded.
 
         Versions that were superseded before the history retention began are left out. If the whole interval is older
-        than the history retention, only the newest version can be among them.
+        than the history retention, only the newest version can be returned.
         """
         require_key(key)
         found = [
@@ -192,7 +195,7 @@ class Versioned(Kind):
         for record in self._timelines.superseded(view, self._segment_numbers(isolation), key):
             if record.valid_to_ms is not None and record.valid_to_ms <= stream_time_ms - self.history_retention_ms:
                 return
-            # A put between two reads, seen without isolation, may have moved a version that was given already.
+            # Under READ_UNCOMMITTED, a concurrent put may have moved a version that was already returned.
             if newer_ms is None or record.valid_from_ms < newer_ms:
                 newer_ms = record.valid_from_ms
                 yield record
@@ -205,7 +208,6 @@ class Versioned(Kind):
     # The changelog.
 
     def changelog_config(self) -> dict[str, str]:
-        """Topic settings of the changelog."""
         return changelog_topic.versioned(self.history_retention_ms)
 
     def _log_version(self, key: bytes, value: bytes | None, time_ms: int) -> None:
@@ -268,7 +270,7 @@ class Versioned(Kind):
 
 
 class _RestoreBatch:
-    """Committed data under the writes of one restore. Dropped spaces go when the writes are in, not before."""
+    """Buffers one restore's writes over the committed data. Column families are dropped only after the write."""
 
     def __init__(self, base: Base) -> None:
         self._base = base
@@ -291,7 +293,7 @@ class _RestoreBatch:
 
 @dataclass(frozen=True)
 class _View:
-    """The store at one isolation."""
+    """Point reads of the store at one isolation level."""
 
     transaction: Transaction
     isolation: Isolation

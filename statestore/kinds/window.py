@@ -1,8 +1,8 @@
-"""A window store: for each key and start of a window one value, or every value written if it retains duplicates.
+"""A window store: one value per key and window start, or every value written if it retains duplicates.
 
-Reads name windows by their start; every interval includes both ends. Kafka Streams' change-logging sits above the
-store and sees neither a late write that the store drops nor a deletion that a store with duplicates ignores: both are
-in the changelog, and so they are in ours. A restore drops and ignores them again.
+Reads select windows by their start, and intervals include both ends. In Kafka Streams, change logging wraps the store,
+so the changelog also has late writes that the store drops, and deletes that a store with duplicates ignores. This store
+logs them too, and a restore drops or ignores them again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ManyKeys = StoreIterator[Windowed[bytes], bytes]
 
 
 class Window(Segmented):
-    """Bytes in windows. `retain_duplicates` keeps all values of a key and start, in the order written."""
+    """A window store of bytes. `retain_duplicates` keeps all values of a key and window, in write order."""
 
     layout: ClassVar[str] = "window/1"
     # key · start · sequence
@@ -72,10 +72,9 @@ class Window(Segmented):
         return start_ms, key
 
     def changelog_config(self) -> dict[str, str]:
-        """Topic settings of the changelog."""
         return changelog_topic.windowed(self.retention_ms, retain_duplicates=self.retain_duplicates)
 
-    # The sequence of a store with duplicates is committed with them, so no write ever takes the key of another.
+    # With duplicates, the sequence number is committed with the data, so no write ever reuses another's key.
 
     def _opened(self) -> None:
         super()._opened()
@@ -125,7 +124,7 @@ class Window(Segmented):
         self._log_write(stored_key, value)
 
     def put_all(self, entries: Iterable[tuple[bytes, bytes | None, int]]) -> None:
-        """`put` each (key, value, start) in the order given: faster than one after the other."""
+        """`put` each (key, value, start) in the order given. Faster than separate calls."""
         wanted = list(entries)
         keys, values = [key for key, _, _ in wanted], [value for _, value, _ in wanted]
         starts_ms = [start_ms for _, _, start_ms in wanted]
@@ -172,7 +171,7 @@ class Window(Segmented):
         return self._get(layout.pack(key, start_ms), start_ms, isolation)
 
     def fetch(self, key: bytes, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> OneKey:
-        """(start, value) of one key for starts between the two, ascending."""
+        """(window start, value) of the key's windows that start from `from_ms` to `to_ms`, in ascending order."""
         return self._fetch_key(key, from_ms, to_ms, reverse=False, isolation=isolation)
 
     def backward_fetch(self, key: bytes, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> OneKey:
@@ -187,7 +186,7 @@ class Window(Segmented):
         to_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> ManyKeys:
-        """Entries of all keys between two, for starts between two; a key of None is an open end."""
+        """The windows of the keys from `lower` to `upper` that start from `from_ms` to `to_ms`. None is unbounded."""
         return self._fetch_range(lower, upper, from_ms, to_ms, reverse=False, isolation=isolation)
 
     def backward_fetch_range(
@@ -202,7 +201,7 @@ class Window(Segmented):
         return self._fetch_range(lower, upper, from_ms, to_ms, reverse=True, isolation=isolation)
 
     def fetch_all(self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
-        """Entries of every key for starts between the two."""
+        """The windows of all keys that start from `from_ms` to `to_ms`."""
         return self.fetch_range(None, None, from_ms, to_ms, isolation)
 
     def backward_fetch_all(self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
@@ -222,7 +221,7 @@ class Window(Segmented):
         if to_ms < 0:
             return StoreIterator(iter(()))
         if isolation is Isolation.READ_UNCOMMITTED:
-            # As below, but at the cost of what is read alone: it is asked for every record.
+            # The same as below without the overhead of `_of_one_version`, because this runs for every record.
             now = self._stream_time(isolation)
             pieces = self._starts_of_key(key, from_ms, to_ms, now, reverse=reverse, isolation=isolation)
         else:
@@ -236,7 +235,7 @@ class Window(Segmented):
         from_ms, numbers = self._readable(from_ms, to_ms, stream_time_ms)
         bounds = layout.key_bounds(key, from_ms, min(to_ms, MAX_TIME_MS))
         if len(numbers) == 1:
-            # The usual case: what there is is read at once.
+            # The usual case: one segment with few entries, which are read in one call.
             few = self.transaction.few(self._segments.space(numbers[0]), *bounds, isolation)
             if few is not None:
                 found = layout.starts_of_key(key, few)

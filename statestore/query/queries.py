@@ -1,7 +1,7 @@
-"""What can be asked of a store (KIP-796): each query says which stores answer it and how.
+"""The query types of interactive queries (KIP-796). Each declares which store types support it.
 
-A query runs on a store of bytes or on the typed store over it, with keys and values to match; the methods have the same
-names. Bounds include both ends and None leaves an end open; times are ms. The order of keys is that of their bytes.
+A query runs on a byte store or on a typed store, with keys and values of the matching types. Bounds are inclusive, None
+is unbounded, and times are in milliseconds. Keys are ordered by their bytes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""How a question is put: to which store and partitions, how far along it must be, at which isolation (KIP-796, KIP-844).
+"""Interactive query requests: the store, partitions, position bound and isolation level (KIP-796, KIP-844).
 
-Requests are values: every `with_…` and `enable_…` gives a new one.
+Requests are immutable. Every `with_…` and `enable_…` method returns a copy.
 """
 
 from __future__ import annotations

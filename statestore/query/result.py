@@ -1,4 +1,4 @@
-"""What comes back from a query: per partition an answer with the store's position, or the reason why there is none."""
+"""Interactive query results: for each partition, an answer with the store's position, or the reason for a failure."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class FailureReason(Enum):
     partition is not open in this process, and `DOES_NOT_EXIST` that the store has no such partition.
     """
 
-    UNKNOWN_QUERY_TYPE = "unknown_query_type"  # the store does not know this query: ask another
-    NOT_ACTIVE = "not_active"  # being restored, or a standby where an active one was asked for: ask elsewhere or later
-    NOT_UP_TO_BOUND = "not_up_to_bound"  # behind the position asked for: ask later
-    NOT_PRESENT = "not_present"  # the partition is not open here: ask elsewhere
-    DOES_NOT_EXIST = "does_not_exist"  # there is no such partition anywhere
-    STORE_EXCEPTION = "store_exception"  # the store failed: the message says how
+    UNKNOWN_QUERY_TYPE = "unknown_query_type"  # the store type does not support this query
+    NOT_ACTIVE = "not_active"  # being restored, or a standby when an active store is required
+    NOT_UP_TO_BOUND = "not_up_to_bound"  # behind the position bound: retry later
+    NOT_PRESENT = "not_present"  # the partition is not open in this process
+    DOES_NOT_EXIST = "does_not_exist"  # the store has no such partition
+    STORE_EXCEPTION = "store_exception"  # the store raised an error: see the message
 
 
 @dataclass(frozen=True)

@@ -1,10 +1,11 @@
-"""The open stores of a process, as readers of any thread see them.
+"""Interactive queries on a process's open stores, from any thread.
 
-A query is answered by every partition that it names and that is open; nothing here writes or waits for a writer. Stores
-that their task is restoring do not answer, since a part of what is committed may not be in them yet: a task restores
-them whenever it is opened, which a commit that failed does by itself.
-Isolation is the request's, else the default. A store without transactions has one version only, its newest, cache
-included, and answers with that at either level (KIP-844).
+Each requested partition that is open answers the query, without writing or waiting for a writer. A store that is being
+restored does not answer, because it may lack committed data. A task restores its stores on every open, including the
+automatic one after a failed commit.
+
+The isolation level is the request's, or else the default. A non-transactional store returns its newest data, including
+its cache, at either level (KIP-844).
 """
 
 from __future__ import annotations
@@ -67,9 +68,9 @@ _READS = frozenset(
 
 
 class ReadOnlyStore:
-    """The reads of a store, bound to one isolation.
+    """The read methods of a store, bound to one isolation level.
 
-    They raise `InvalidStateStore` while the store is being restored, unless it is `stale`: read whatever is in it.
+    They raise `InvalidStateStore` while the store is being restored, unless `stale` is set.
     """
 
     def __init__(self, store: Any, isolation: Isolation, *, stale: bool = False) -> None:
@@ -83,9 +84,9 @@ class ReadOnlyStore:
         return partial(self._read, getattr(self._store, name))
 
     def _read(self, read: Callable[..., R], *args: Any, **options: Any) -> R:
-        before = _restored_in(self._store)
+        before = _open_token(self._store)
         found = read(*args, isolation=self._isolation, **options)
-        if not self._stale and (before is None or _restored_in(self._store) is not before):
+        if not self._stale and (before is None or _open_token(self._store) is not before):
             raise InvalidStateStore("store is being restored", store=self._store.name, hint="retry later")
         return found
 
@@ -142,7 +143,7 @@ class QueryableStores:
             store, active = stores.get(number, (None, False))
             if store is None or not store.is_open():
                 continue
-            if not parameters.stale_stores and (not active or _restored_in(store) is None):
+            if not parameters.stale_stores and (not active or _open_token(store) is None):
                 continue
             kind = _KINDS[parameters.store_type]
             if not isinstance(_beneath(store), kind):
@@ -182,23 +183,23 @@ class QueryableStores:
                 FailureReason.UNKNOWN_QUERY_TYPE,
                 f"{type(store).__name__} does not answer {type(request.query).__name__}",
             )
-        restored_in = _restored_in(store)
-        if restored_in is None:
+        token = _open_token(store)
+        if token is None:
             return _failed(FailureReason.NOT_ACTIVE, "the partition is being restored")
         try:
             result = self._answer(request, store, partition)
         except Exception as error:
             return _failed(FailureReason.STORE_EXCEPTION, str(error))
-        if _restored_in(store) is not restored_in:
+        if _open_token(store) is not token:
             return _failed(FailureReason.NOT_ACTIVE, "the partition was reopened during the query")
         return result
 
     def _answer(self, request: StateQueryRequest[R], store: Any, partition: int) -> QueryResult[R]:
         began = time.perf_counter_ns()
         isolation = self._isolation(store, request.isolation)
-        # Before the answer: what is read is at least as new as the position says.
+        # Read the position first, so that the answer is at least as recent as it.
         position = store.position(isolation)
-        # A bound that is the position of an answer has those of all partitions, of which the store takes in its own.
+        # A bound from an earlier result covers all partitions, and this store is compared only with its own.
         bound = request.position_bound.of(partition)
         if not position.reaches(bound):
             behind = f"{position.to_json()} is behind {bound.to_json()}"
@@ -215,8 +216,8 @@ def _beneath(store: object) -> object:
     return store.store if isinstance(store, TypedStore) else store
 
 
-def _restored_in(store: object) -> object | None:
-    """What is another one whenever the store is opened anew; None while it is being restored."""
+def _open_token(store: object) -> object | None:
+    """A token that changes whenever the store is reopened, or None while it is being restored."""
     kind = _beneath(store)
     if not isinstance(kind, Kind):
         return store

@@ -1,4 +1,4 @@
-"""What every typed store shares: a bytes store beneath, serdes, figures, and refusing what has no bytes."""
+"""The base class of typed stores, which add serdes and metrics to a byte store."""
 
 from __future__ import annotations
 
@@ -99,17 +99,17 @@ class TypedStore(StateStore, Generic[S, K, V]):
         return raw
 
     def _bound(self, key: K | None) -> bytes | None:
-        """An end of a range: None is open."""
+        """Serialize a range bound. None is unbounded."""
         return self.keys.serialize(key)
 
     def _bounds(self, lower: K | None, upper: K | None) -> tuple[bytes | None, bytes | None]:
-        """Both ends of a range; an inverted one is warned of."""
+        """Serialize both bounds of a range, and log a warning if they are inverted."""
         low, high = self._bound(lower), self._bound(upper)
         self._inverted(low, high)
         return low, high
 
     def _inverted(self, lower: bytes | None, upper: bytes | None) -> bool:
-        """Whether the range is empty for its ends' sake, which is then said once."""
+        """Whether `lower` sorts after `upper`. If so, log a warning."""
         if lower is None or upper is None or lower <= upper:
             return False
         log.warning(INVERTED_RANGE, store=self.name)

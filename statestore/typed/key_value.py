@@ -1,4 +1,4 @@
-"""Key-value stores with types, plain and timestamped."""
+"""Typed key-value stores, plain and timestamped."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ V = TypeVar("V")
 
 
 class _KeyValueKind(Kind, KeyValueStore):
-    """What lies beneath: a kind that is a key-value store."""
+    """For type checking: a `Kind` that is also a `KeyValueStore`."""
 
 
 class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):

@@ -1,7 +1,7 @@
-"""How typed keys and values become bytes: the formats of Kafka's own serializers, big-endian.
+"""Serdes for typed keys and values, in the big-endian formats of Kafka's own serializers.
 
-None stays None both ways: it is a missing value, never bytes. Bytes sort like the values for strings (by UTF-8), bytes
-and numbers that are not negative; a negative integer sorts after the positive ones.
+None is never converted, in either direction. The bytes sort like the values for strings (by UTF-8), bytes and
+non-negative numbers. A negative integer sorts after the positive ones.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class ValueAndTimestamp(Generic[T]):
 
 
 def timestamped(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
-    """An 8-byte time, then the value. A value that the inner serde turns into None is a deletion."""
+    """A serde that writes an 8-byte timestamp before the value. A value that serializes to None is a delete."""
 
     def encode(value: ValueAndTimestamp[T]) -> bytes | None:
         raw = serde.serialize(value.value)
@@ -107,7 +107,7 @@ def timestamped(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
 
 
 def without_time(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
-    """The value alone: its time is dropped, and -1 when it is read."""
+    """A serde that stores only the value. The timestamp is dropped, and reads back as -1."""
     return Serde(
         f"{serde.name} without time",
         lambda value: serde.serialize(value.value),

@@ -1,4 +1,4 @@
-"""Session stores with types."""
+"""Typed session stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Versioned key-value stores with types."""
+"""Typed versioned key-value stores."""
 
 from __future__ import annotations
 

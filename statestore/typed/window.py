@@ -1,4 +1,4 @@
-"""Window stores with types, plain and timestamped."""
+"""Typed window stores, plain and timestamped."""
 
 from __future__ import annotations
 
