@@ -1,1 +1,1 @@
-"""The local stack as code: Java, jars, a Kafka broker and Dagster, started, found again and stopped."""
+"""The local stack: finds Java, fetches jars, and starts and stops Kafka, S3 and Dagster as local processes."""

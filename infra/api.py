@@ -12,21 +12,21 @@ from infra import ports, process
 from infra.process import ProcessSpec
 
 API = "api"
-# Where clients look by default.
+# The port that clients use by default.
 USUAL_PORT = 8088
 START_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True)
 class ApiServer:
-    """The server of one folder; `record` and `log` belong to its process."""
+    """The API server with its files in `home`. `record` is its process record (`infra.process`), `log` its log file."""
 
     home: Path
     log: Path
     record: Path
 
     def start(self, command: Sequence[str], env: Mapping[str, str]) -> None:
-        """Start it on its last port, or else the usual one, or else a free one. Raises `InfraError`."""
+        """Start the server on its previous port, or else the default one, or else a free one. Raises `InfraError`."""
         process.stop(self.record)
         last = ports.kept(self.home, API) or (USUAL_PORT if ports.is_free(USUAL_PORT) else None)
         port = ports.choose(None, last, component=API)
@@ -39,7 +39,7 @@ class ApiServer:
 
     @property
     def url(self) -> str | None:
-        """Its address; None if it was never started."""
+        """The server's URL, or None if it was never started."""
         port = ports.kept(self.home, API)
         return f"http://{ports.HOST}:{port}" if port else None
 

@@ -1,10 +1,11 @@
-"""A Kafka broker of one node: broker and KRaft controller in one JVM, on loopback.
+"""A single-node Kafka cluster: broker and KRaft controller in one JVM, on loopback.
 
-Owns `<home>/kafka`: `server.properties` and `log4j2.properties`, written anew at each start; `ports.json`, which keeps
-the advertised address the same for the life of the data; `data/`, formatted once. A folder is formatted when
-`data/meta.properties` is there, which the tool writes last, so a kill in mid-format is made good by the next start.
-Acknowledged records survive kill -9 of the broker, not power loss (no sync per record). A restart after kill -9 waits
-for the dead broker's session, 3 s.
+Its directory `<home>/kafka` holds `server.properties` and `log4j2.properties`, which are rewritten at each start;
+`ports.json`, which keeps the advertised address stable; and `data/`, which is formatted once. The format tool writes
+`data/meta.properties` last, so an interrupted format is repeated at the next start.
+
+Acknowledged records survive kill -9 of the broker, but not a power loss, because they are not synced. After kill -9, a
+restart waits 3 s for the old broker's session to expire.
 """
 
 from __future__ import annotations
@@ -27,10 +28,9 @@ START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 1.0
 FORMAT_TIMEOUT_S = 60
 STOP_GRACE_S = 20.0
-# Any 16 bytes in base64; one node never meets another cluster.
+# Any 16 bytes in base64 will do, because this node never joins another cluster.
 CLUSTER_ID = "cm9sbGZvcndhcmRsb2NhbA"
-# Serial starts fastest of the collectors and needs the least memory beside the heap; two cores gain nothing from a
-# concurrent one.
+# The serial collector starts fastest and has the least memory overhead. Two cores gain nothing from a concurrent one.
 JVM_OPTIONS = ("-Xmx512m", "-XX:+UseSerialGC", "-Xshare:auto", "-Djava.awt.headless=true")
 
 SETTINGS = {
@@ -39,11 +39,11 @@ SETTINGS = {
     "listener.security.protocol.map": "CLIENTS:PLAINTEXT,CONTROLLER:PLAINTEXT",
     "inter.broker.listener.name": "CLIENTS",
     "controller.listener.names": "CONTROLLER",
-    # A misspelt topic must fail, not appear.
+    # A misspelled topic name must cause an error instead of creating a topic.
     "auto.create.topics.enable": "false",
     "default.replication.factor": "1",
     "min.insync.replicas": "1",
-    # Internal topics: one copy, and few partitions, since each costs files, memory and time at start.
+    # Internal topics have one replica and few partitions, because each costs files, memory and startup time.
     "offsets.topic.replication.factor": "1",
     "offsets.topic.num.partitions": "4",
     "transaction.state.log.replication.factor": "1",
@@ -53,16 +53,15 @@ SETTINGS = {
     "share.coordinator.state.topic.min.isr": "1",
     "share.coordinator.state.topic.num.partitions": "4",
     "group.initial.rebalance.delay.ms": "0",
-    # Retention goes by the records' own time: replayed input of another year would be deleted at once. `down --wipe`
-    # frees the disk.
+    # Retention uses record timestamps, so replayed historical input would be deleted at once. `down --wipe` frees the
+    # disk.
     "log.retention.ms": "-1",
     "offsets.retention.minutes": "525600",
     "log.segment.bytes": str(64 * 1024 * 1024),
     "log.cleaner.threads": "1",
-    # Taken from the heap when the broker starts; the default of 128 MiB would be a quarter of it.
+    # Allocated on the heap at startup. The default of 128 MiB would take a quarter of it.
     "log.cleaner.dedupe.buffer.size": str(16 * 1024 * 1024),
-    # A restarted broker is let in when its dead predecessor's session ends: the default of 9 s would be the time of
-    # every restart after a kill.
+    # A killed broker can register again only after its old session expires, which takes 9 s by default.
     "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "500",
     "num.network.threads": "2",
@@ -82,9 +81,9 @@ rootLogger.appenderRef.out.ref=out
 
 @dataclass(frozen=True)
 class Broker:
-    """The broker of one folder; `record` and `log` are where its process is remembered and writes.
+    """The broker with its files in `home`. `record` is its process record (`infra.process`), `log` its log file.
 
-    `settings` are laid over SETTINGS; what they hold stands in `server.properties`.
+    `settings` override `SETTINGS`, and are written to `server.properties`.
     """
 
     home: Path
@@ -95,11 +94,11 @@ class Broker:
     def start(
         self, java: JavaHome, jars: list[Path], *, port: int | None = None, on_step: Callable[[str], None] | None = None
     ) -> ProcessRecord:
-        """Starts the broker and returns when it answers; formats its folder the first time.
+        """Start the broker and wait until it answers. The first start formats its data directory.
 
-        `port` is the one to listen on; by default the folder's own of last time if it is free, else a free one. Raises
-        PortInUse for a given port that is taken, StartFailed with the log's end when the broker ends or does not answer
-        within two minutes.
+        `port` defaults to the previous one if that is free, and otherwise to any free port. Raises `PortInUse` if a
+        given port is taken, and `StartFailed` with the end of the log if the broker exits or does not answer within two
+        minutes.
         """
         process.stop(self.record, grace_s=STOP_GRACE_S)
         client = ports.choose(port, self.port, component="kafka")
@@ -131,17 +130,17 @@ class Broker:
         return process.start_and_await(spec, lambda: answers(client), timeout_s=START_TIMEOUT_S, grace_s=STOP_GRACE_S)
 
     def stop(self) -> bool:
-        """Stops the broker; tells whether it was running."""
+        """Stop the broker. Returns whether it was running."""
         return process.stop(self.record, grace_s=STOP_GRACE_S)
 
     @property
     def port(self) -> int | None:
-        """The port that was advertised last; None for a folder that was never started."""
+        """The last advertised port, or None if the broker was never started."""
         return ports.kept(self.home, "clients")
 
     @property
     def address(self) -> str | None:
-        """What clients take as `bootstrap.servers`; None for a folder that was never started."""
+        """The value for `bootstrap.servers`, or None if the broker was never started."""
         return f"{ports.HOST}:{self.port}" if self.port else None
 
     @property
@@ -162,13 +161,14 @@ class Broker:
         ports.keep(self.home, {"clients": client})
 
     def _own_options(self) -> tuple[str, ...]:
-        # A library that it unpacks there stays when it is killed.
+        # Use a private temp directory that is emptied at each start: a killed JVM leaves unpacked native libraries
+        # behind.
         temporary = new_folder(self.home / "tmp")
         return (f"-Dlog4j2.configurationFile={self.home / 'log4j2.properties'}", f"-Djava.io.tmpdir={temporary}")
 
     def _format(self, java: JavaHome, classpath: str) -> None:
         self.log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Short-lived: the quick compiler alone saves a tenth of a second.
+        # The tool is short-lived, so using only the C1 compiler saves a tenth of a second.
         flags = (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1", *self._own_options())
         command = [
             str(java.java),
@@ -198,7 +198,7 @@ class Broker:
 def answers(port: int) -> bool:
     """Whether a Kafka broker on loopback answers an ApiVersions request (key 18, version 0) without an error.
 
-    A broker opens this door last, when it is registered and has loaded its logs.
+    A broker starts serving this port last, after it has registered and loaded its logs.
     """
     client, correlation = b"infra", 7
     request = struct.pack(">hhih", 18, 0, correlation, len(client)) + client

@@ -1,14 +1,13 @@
-"""Dagster's webserver and daemon as two processes of our own.
+"""Runs Dagster's webserver and daemon as two detached processes.
 
-Owns `<home>/dagster` (DAGSTER_HOME): `dagster.yaml`, copied from the project at each start, and whatever Dagster keeps
-there; the port is kept in `ports.json`, so that links and bookmarks stay good. Two processes start faster than `dagster
-dev`, need 100 MB less, and end on SIGTERM. They are started as modules of the running interpreter, so they see its
-packages; the webserver behind a gate that keeps other sites' pages out (`infra.webserver`). Both may be killed at any
-time; Dagster's storage is its own.
+DAGSTER_HOME is `<home>/dagster`. It holds `dagster.yaml`, copied from the project at each start, Dagster's own data,
+and `ports.json`, which keeps the URL stable. Two processes start faster than `dagster dev`, need 100 MB less, and exit
+on SIGTERM. They run as modules of the current interpreter, so they see its packages. The webserver is protected against
+cross-site requests (`infra.webserver`). Either may be killed at any time.
 
-Before the first start, and before the first one with another version of Dagster or another dagster.yaml, a third process
-makes or migrates the storage alone and names both in the file `storage-version`: two that make it at once can mark it with
-two revisions, which Dagster never opens again. Killed half-way, it is repeated.
+Before the first start, and after Dagster's version or dagster.yaml has changed, a third process creates or migrates the
+storage, and records both in the file `storage-version`. It runs alone, because two processes that create the storage
+concurrently can stamp it with two schema revisions, after which Dagster cannot open it. If interrupted, it is repeated.
 """
 
 from __future__ import annotations
@@ -33,26 +32,26 @@ from infra.process import ProcessSpec
 WEBSERVER = "dagster-webserver"
 DAEMON = "dagster-daemon"
 STORAGE = "dagster-storage"
-# Importing definitions that bring Spark and pandas takes long on a loaded machine.
+# Definitions that import Spark and pandas load slowly on a busy machine.
 START_TIMEOUT_S = 120.0
-# A long history takes its time to be migrated.
+# Migrating a long run history is slow.
 STORAGE_TIMEOUT_S = 1800.0
 STOP_GRACE_S = 15.0
 PROBE_TIMEOUT_S = 2.0
 STORAGE_MARKER = "storage-version"
-# The interpreter and the text are its arguments, so nothing of them is read by the shell.
+# The interpreter's path and the marker's text are passed as arguments, so that the shell does not interpret them.
 MAKE_STORAGE = f'"$0" -m dagster instance migrate && echo "$1" > {STORAGE_MARKER}'
 LOCATIONS_QUERY = """{ workspaceOrError { __typename
   ... on Workspace { locationEntries { name loadStatus locationOrLoadError { __typename ... on PythonError { message errorChain { error { message } } } } } } } }"""
-# Dagster gives a code server a minute to start a run's process, and fails the run of a machine that is busy with what
-# the run is to mend. A sensor's tick that hangs is still given up as early as ever, since the next one does its work.
+# By default Dagster fails a run whose process takes more than a minute to start, which happens on an overloaded machine
+# just when a recovery run is needed. Sensor ticks keep the default timeout, because the next tick retries.
 PATIENCE = {
     "DAGSTER_GRPC_TIMEOUT_SECONDS": "240",
     "DAGSTER_SENSOR_GRPC_TIMEOUT_SECONDS": "60",
     "DAGSTER_SCHEDULE_GRPC_TIMEOUT_SECONDS": "60",
     "DAGSTER_GRPC_SHUTDOWN_GRACE_PERIOD": "60",
 }
-# What any program needs to run as this user; everything else comes from the caller.
+# The environment variables that the Dagster processes inherit. All others come from the caller's `env`.
 INHERITED = (
     "PATH",
     "HOME",
@@ -67,20 +66,20 @@ INHERITED = (
     "PYTHONPATH",
     "VIRTUAL_ENV",
     "XDG_CACHE_HOME",
-    # What traces are sent with, which their library reads by itself.
+    # Tracing settings, which OpenTelemetry reads directly.
     "OTEL_EXPORTER_OTLP_CERTIFICATE",
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_RESOURCE_ATTRIBUTES",
-    # The way to object storage, for drivers that Dagster starts; proxies are read in either spelling.
+    # Proxy settings, with which the drivers that Dagster starts reach object storage. Both spellings are in use.
     *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
 )
-# And its credentials: everything that AWS clients find in the environment.
+# All AWS variables are inherited too, for object storage credentials.
 INHERITED_PREFIX = "AWS_"
 
 
 @dataclass(frozen=True)
 class Dagster:
-    """The two processes of one Dagster home; `records` and `logs` are folders for one file each."""
+    """The webserver and daemon of one DAGSTER_HOME. `records` and `logs` hold their process records and log files."""
 
     home: Path
     logs: Path
@@ -95,11 +94,14 @@ class Dagster:
         port: int | None = None,
         on_step: Callable[[str], None] | None = None,
     ) -> list[str]:
-        """Starts whichever of the two does not run and returns their names when the webserver answers and both live.
+        """Start the processes that are not running, wait until both are up, and return the names of those started.
 
-        `module` holds the definitions; `config` is the dagster.yaml to use; `env` is added to a small inherited
-        environment. A given `port` that is taken raises PortInUse; without one the port of last time is used if it is
-        free. Raises StartFailed with the log's end.
+        module: the module with the definitions.
+        config: the dagster.yaml to use.
+        env: variables to add to the small inherited environment.
+        port: defaults to the previous one if that is free. Raises `PortInUse` if a given port is taken.
+
+        Raises `StartFailed` with the end of the log.
         """
         self._move_legacy_marker()
         missing = [name for name in (DAEMON, WEBSERVER) if not self.is_alive(name)]
@@ -130,7 +132,7 @@ class Dagster:
             for spec, record in started:
                 # The webserver's answer says nothing about the daemon.
                 process.await_ready(spec, record, partial(process.is_alive, record), timeout_s=0.0)
-            self._refuse_unloadable(module)
+            self._require_definitions_load(module)
         except BaseException:
             for name in missing:
                 process.stop(self.record(name), grace_s=STOP_GRACE_S)
@@ -138,7 +140,7 @@ class Dagster:
         return missing
 
     def stop(self) -> bool:
-        """Stops both, the daemon first, which is the one that starts runs; tells whether any was running."""
+        """Stop both processes, first the daemon, because it launches runs. Returns whether any was running."""
         running = [process.stop(self.record(name), grace_s=STOP_GRACE_S) for name in (DAEMON, WEBSERVER, STORAGE)]
         return any(running)
 
@@ -151,7 +153,7 @@ class Dagster:
             return False
 
     def load_error(self) -> str | None:
-        """Why the webserver could not load the definitions; None if it could or is still at it."""
+        """Why the webserver could not load the definitions, or None if it has loaded them or is still loading."""
         body = json.dumps({"query": LOCATIONS_QUERY}).encode()
         request = urllib.request.Request(f"{self.url}/graphql", body, {"Content-Type": "application/json"})
         with urllib.request.urlopen(request, timeout=PROBE_TIMEOUT_S) as response:
@@ -159,27 +161,27 @@ class Dagster:
         for entry in workspace.get("locationEntries", []):
             found = entry["locationOrLoadError"] or {}
             if found.get("__typename") == "PythonError":
-                # The outermost says only that loading failed; the innermost says why.
+                # The outermost error says only that loading failed. The innermost has the cause.
                 chain = [str(link["error"]["message"]) for link in found.get("errorChain") or []]
                 return "\n".join([str(found["message"]), *chain])
         return None
 
     def is_alive(self, name: str) -> bool:
-        """Whether one of the two runs."""
+        """Whether the named process is running."""
         record = process.read_record(self.record(name))
         return record is not None and process.is_alive(record)
 
     def record(self, name: str) -> Path:
-        """Where one of the two is remembered."""
+        """The path of the named process's record."""
         return self.records / f"{name}.json"
 
     def log(self, name: str) -> Path:
-        """Where one of the two writes."""
+        """The path of the named process's log."""
         return self.logs / f"{name}.log"
 
     @property
     def port(self) -> int | None:
-        """The webserver's port of last time; None if there was none."""
+        """The webserver's most recent port, or None if it was never started."""
         return ports.kept(self.home, "webserver")
 
     @property
@@ -194,25 +196,25 @@ class Dagster:
             legacy.replace(self.home / STORAGE_MARKER)
 
     def _has_storage(self) -> bool:
-        """Whether the storage was made, whole, by the Dagster that is installed now and as dagster.yaml names it now."""
+        """Whether the storage was completely set up for the installed Dagster version and the current dagster.yaml."""
         try:
-            return (self.home / STORAGE_MARKER).read_text(encoding="utf-8").strip() == self._storage()
+            return (self.home / STORAGE_MARKER).read_text(encoding="utf-8").strip() == self._storage_version()
         except (OSError, ValueError):
             return False
 
-    def _storage(self) -> str:
+    def _storage_version(self) -> str:
         return f"{version('dagster')} {hashlib.sha256((self.home / 'dagster.yaml').read_bytes()).hexdigest()}"
 
     def _make_storage(self, module: str, env: Mapping[str, str]) -> None:
-        """Makes the storage that dagster.yaml names, or migrates it; raises StartFailed with the log's end."""
+        """Create or migrate the storage that dagster.yaml configures. Raises `StartFailed` with the end of the log."""
         spec = self._spec(STORAGE, module, env)
         try:
             process.start_and_await(spec, self._has_storage, timeout_s=STORAGE_TIMEOUT_S)
         finally:
             process.stop(spec.record)
 
-    def _refuse_unloadable(self, module: str) -> None:
-        """Raises StartFailed when the definitions do not load: the webserver runs without them and would look healthy."""
+    def _require_definitions_load(self, module: str) -> None:
+        """Raise `StartFailed` if the definitions do not load. The webserver would run without them and look healthy."""
         try:
             reason = self.load_error()
         except (OSError, ValueError, KeyError, TypeError):
@@ -225,19 +227,19 @@ class Dagster:
             )
 
     def _spec(self, name: str, module: str, env: Mapping[str, str]) -> ProcessSpec:
-        words: tuple[str, ...]
+        command: tuple[str, ...]
         if name == STORAGE:
-            words = ("/bin/sh", "-c", MAKE_STORAGE, sys.executable, self._storage())
+            command = ("/bin/sh", "-c", MAKE_STORAGE, sys.executable, self._storage_version())
         elif name == WEBSERVER:
-            words = (sys.executable, "-m", "infra.webserver", "-m", module, "-h", ports.HOST, "-p", str(self.port))
+            command = (sys.executable, "-m", "infra.webserver", "-m", module, "-h", ports.HOST, "-p", str(self.port))
         else:
-            words = (sys.executable, "-m", "dagster._daemon", "run", "-m", module)
+            command = (sys.executable, "-m", "dagster._daemon", "run", "-m", module)
         inherited = {
             key: value for key, value in os.environ.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)
         }
         return ProcessSpec(
             name=name,
-            command=words,
+            command=command,
             env={**inherited, **PATIENCE, "PYTHONUNBUFFERED": "1", **env, "DAGSTER_HOME": str(self.home)},
             cwd=self.home,
             log=self.log(name),

@@ -1,7 +1,6 @@
-"""Errors of the local stack, sorted by what the reader does next.
+"""The errors of the local stack.
 
-Owns the shape of every message: lowercase, then the facts as key=`value`, then a hint that names the next step. Nothing
-here survives anything; an error is raised, shown and forgotten.
+Every message is lowercase, and is followed by details as key=`value` pairs and a hint that names the next step.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ LOG_TAIL_LINES = 20
 
 
 class InfraError(Exception):
-    """The local stack could not do what was asked; the message says what, with which facts, and what to do next."""
+    """The base class of the local stack's errors. The message has details and a hint about what to do next."""
 
     def __init__(self, message: str, *, hint: str, **facts: object) -> None:
         self.hint = hint
@@ -22,31 +21,31 @@ class InfraError(Exception):
 
 
 class JavaMissing(InfraError):
-    """No Java of the needed version starts on this machine: install one."""
+    """No working Java of the required version was found. Install one."""
 
 
 class JarsUnavailable(InfraError):
-    """The jars of a set could not be fetched: check the network, then try again."""
+    """Jars could not be downloaded. Check the network and try again."""
 
 
 class JarsDamaged(InfraError):
-    """What was fetched is not what the lock file pins: do not use it."""
+    """A download does not match its pinned checksum, and must not be used."""
 
 
 class PortInUse(InfraError):
-    """Another process listens on the port that was asked for: stop it or choose another port."""
+    """Another process listens on the requested port. Stop it or choose another port."""
 
 
 class StartFailed(InfraError):
-    """A component ended or did not answer in time; the message carries the last lines of its log."""
+    """A component exited or did not answer in time. The message includes the last lines of its log."""
 
 
 class StopFailed(InfraError):
-    """A process is still there after SIGKILL: it is stuck in the kernel or belongs to someone else."""
+    """A process survived SIGKILL. It is stuck in the kernel or belongs to another user."""
 
 
 class CopiedHome(InfraError):
-    """The home is a copy of one whose processes run: stop the original first."""
+    """The data directory is a copy of one whose processes are running. Stop the original first."""
 
 
 class StackBusy(InfraError):
@@ -54,7 +53,7 @@ class StackBusy(InfraError):
 
 
 def log_tail(log: Path, lines: int = LOG_TAIL_LINES) -> str:
-    """The last lines of a log, indented for an error message; a note in their place when there is none."""
+    """The last lines of a log, indented for an error message, or a note if the log is empty or unreadable."""
     try:
         with log.open("rb") as file:
             file.seek(0, 2)
@@ -66,5 +65,5 @@ def log_tail(log: Path, lines: int = LOG_TAIL_LINES) -> str:
 
 
 def indented(text: str) -> str:
-    """A block of foreign text inside a message, on lines of its own."""
+    """Indent text, such as another program's output, as a block inside an error message."""
     return "\n" + "".join(f"  {line}\n" for line in text.strip().splitlines())

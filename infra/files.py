@@ -1,10 +1,11 @@
-"""Small durable files, empty folders and the lock between processes.
+"""Atomic file writes, private directories and an inter-process lock.
 
-Two things need care. `write_atomic` replaces a whole file: temporary file in the same folder, flush, sync, rename, so that a
-reader sees the old or the new content and never a part; the folder is not synced, so after power loss the old content
-may be back. `FileLock` is an exclusive flock(2) on a file that holds the owner's pid for messages only. The kernel
-drops the lock with its process, so a killed owner never blocks anyone. A lock file may be deleted by its owner: whoever
-waited for the deleted one notices and takes the new one.
+`write_atomic` writes a temporary file in the same directory, syncs it and renames it, so a reader sees either the old
+or the new content. The directory is not synced, so the old content may be back after a power loss.
+
+`FileLock` is an exclusive flock(2) on a file that holds the owner's pid, for messages only. The kernel releases the
+lock when its process exits, so a killed owner blocks nobody. The owner may delete the lock file: a waiting process
+detects that and locks the new one.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ LOCK_POLL_S = 0.05
 
 
 def write_atomic(path: Path, content: str) -> None:
-    """Replaces a text file as a whole; its folder is made if need be, for this user alone."""
+    """Replace a text file atomically. Creates its directory with mode 0700 if necessary."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     with temporary.open("w", encoding="utf-8") as file:
@@ -35,19 +36,19 @@ def write_atomic(path: Path, content: str) -> None:
 
 
 def new_folder(path: Path) -> Path:
-    """Makes the folder, empty and for this user alone; what was in it is gone."""
+    """Create an empty directory with mode 0700, deleting any that is already there."""
     shutil.rmtree(path, ignore_errors=True)
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
 
 
 def write_json(path: Path, content: dict[str, Any]) -> None:
-    """Replaces a JSON file as a whole."""
+    """Replace a JSON file atomically."""
     write_atomic(path, json.dumps(content, indent=2, sort_keys=True) + "\n")
 
 
 def read_json(path: Path) -> dict[str, Any] | None:
-    """The object in a JSON file; None when the file is missing, cut short or not an object."""
+    """The object in a JSON file, or None if the file is missing, truncated or not an object."""
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -56,7 +57,7 @@ def read_json(path: Path) -> dict[str, Any] | None:
 
 
 class FileLock:
-    """Exclusive lock between processes and between threads; waits up to `timeout_s`, then raises StackBusy with the owner's pid."""
+    """An exclusive lock across processes and threads. After `timeout_s` it raises `StackBusy` with the owner's pid."""
 
     def __init__(self, path: Path, *, timeout_s: float = 300.0) -> None:
         self._path = path
@@ -86,13 +87,12 @@ class FileLock:
             self._fd = None
 
     def _try(self) -> int | None:
-        # Of a home this is what makes it, where no other command has.
+        # This may be what creates the data directory, so the mode matters.
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # A lock on a file that was deleted meanwhile excludes nobody: the next comer locks a new file of the same
-            # name.
+            # A lock on a file that was deleted meanwhile excludes nobody, because the next process locks a new file.
             if os.fstat(fd).st_ino != os.stat(self._path).st_ino:
                 raise BlockingIOError
         except (BlockingIOError, FileNotFoundError):

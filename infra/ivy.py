@@ -1,9 +1,9 @@
-"""Fetching jars with the Ivy that PySpark ships.
+"""Downloads jars with the Ivy that PySpark ships, so that no build tool has to be installed.
 
-Owns Ivy's two input files and its command line, so that no build tool has to be installed. The repository is the one
-that Ivy's own Maven resolver has built in. Two ways to fetch: `exact` asks for listed jars and reads no descriptors
-(one request a jar: 46 jars in 10 s), which is what users run; `transitive` lets Ivy choose (50 s for the same jars) and
-is only for making a new lock file. Keeps nothing: Ivy's cache lives in the caller's temporary folder.
+It uses the default repository of Ivy's Maven resolver. An `exact` request fetches the listed jars without reading their
+POMs (one request per jar: 46 jars in 10 s), and is what users run. A transitive request lets Ivy resolve dependencies
+(50 s for the same jars), and is used only to create a new lock file. Ivy's cache is in the caller's temporary
+directory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Coordinate:
 
     @classmethod
     def parse(cls, text: str) -> Coordinate:
-        """From `group:name:version`."""
+        """Parse `group:name:version`."""
         org, name, rev = text.split(":")
         return cls(org, name, rev)
 
@@ -40,10 +40,10 @@ class Coordinate:
 
 @dataclass(frozen=True)
 class Request:
-    """What Ivy is to fetch: roots with what they need, or, if `exact`, these and no others.
+    """The artifacts to fetch: `roots` with their dependencies, or only `roots` if `exact` is set.
 
-    `overrides` force a version wherever an artifact is needed; `exclude_orgs` and `exclude_names` (`group:name`) leave
-    artifacts out.
+    `overrides` force the version of a dependency. `exclude_orgs` and `exclude_names` (`group:name`) leave artifacts
+    out.
     """
 
     roots: tuple[Coordinate, ...]
@@ -54,9 +54,9 @@ class Request:
 
 
 def fetch(request: Request, *, into: Path, work: Path, java: JavaHome) -> dict[Coordinate, Path]:
-    """Fetches into `into` and returns the files by coordinate; raises JarsUnavailable with the end of Ivy's log.
+    """Download into `into`, and return the files by coordinate. Raises `JarsUnavailable` with the end of Ivy's log.
 
-    `work` is a folder of the caller that holds Ivy's own files and may be deleted afterwards.
+    `work` is a scratch directory for Ivy's own files, which the caller may delete afterwards.
     """
     log = _retrieve(_settings(request), _module(request), ("jar", "bundle"), into / RETRIEVE_PATTERN, work, java)
     files = {Coordinate(*file.stem.split("__")): file for file in into.glob("*__*__*.jar")}
@@ -84,7 +84,7 @@ def fetch_archive(artifact: Coordinate, classifier: str, *, work: Path, java: Ja
 
 
 def _retrieve(settings: str, module: str, types: tuple[str, ...], pattern: Path, work: Path, java: JavaHome) -> Path:
-    """Runs Ivy with these two files' contents, and returns its log."""
+    """Run Ivy with this settings XML and module XML, and return the path of its log."""
     settings_file, module_file, log = work / "settings.xml", work / "module.xml", work / "ivy.log"
     settings_file.write_text(settings, encoding="utf-8")
     module_file.write_text(module, encoding="utf-8")
@@ -112,7 +112,7 @@ def ivy_jar() -> Path:
 
 
 def _settings(request: Request) -> str:
-    # The checksums beside the jars are not read where our own digests follow: half the requests.
+    # Skip the repository's checksums, since the caller verifies pinned ones. That halves the requests.
     exact = ' usepoms="false" checksums=""' if request.exact else ""
     return (
         '<ivysettings><settings defaultResolver="r"/>'

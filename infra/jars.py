@@ -1,19 +1,18 @@
-"""The jars of the local stack: which ones, and where they lie on this machine.
+"""The local stack's jars: which ones it needs, and their cache on this machine.
 
-Owns the sets (`kafka`: a broker; `kafka-3.5`: an old one for tests;
-`s3proxy`: an S3 server; `maven`: it resolves scripts' packages and builds
-the Java programs of tests; `connector`: Spark's Kafka connector and Avro module, for PySpark scripts), the lock file
-`jars.lock.json` beside this module, which pins every jar by version and SHA-256, and the cache:
+Jars come in sets: `kafka` (the broker), `kafka-3.5` (an old broker for tests), `s3proxy` (the S3 server), `maven`
+(resolves scripts' packages and builds the tests' Java programs) and `connector` (Spark's Kafka connector and Avro
+module, for PySpark scripts). `jars.lock.json`, next to this module, pins every jar by version and SHA-256. The cache
+is:
 
-    <cache>/jars/<set>-<digest of the set's lock entry>/<name>-<version>.jar ...   manifest.json
+    <cache>/jars/<set>-<hash of the set's lock entry>/<name>-<version>.jar ...   manifest.json
 
-Invariants: a folder of that name is complete, since it is renamed into place when every jar in it has the pinned
-digest; every call checks all digests again (44 MB: some 50 ms, no JVM), keeps the good jars and fetches only the
-missing or changed ones. A download with another content is refused. One file lock per set covers the making, so several
-processes may resolve at once. Survives kill at any moment: what is left is a temporary folder, deleted by the next
-making.
+A set's directory is renamed into place only when all its jars match their checksums. Every call verifies them again
+(about 50 ms for 44 MB, without a JVM) and fetches only missing or changed jars. A download with the wrong checksum is
+rejected. A file lock per set lets several processes resolve concurrently. A crash leaves only a temporary directory,
+which the next download deletes.
 
-`python -m infra.jars` lets Ivy choose anew from the definitions below and writes the lock file.
+`python -m infra.jars` resolves the definitions below again and rewrites the lock file.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ DEFINITIONS = {
         ),
         exact=False,
     ),
-    # Maven's distribution is an archive, which Ivy does not unpack, so these are the parts of it that are used.
+    # Maven's distribution is an archive, which Ivy cannot unpack, so these are the parts of it that are used.
     "maven": Request(
         roots=tuple(
             Coordinate.parse(text)
@@ -74,17 +73,17 @@ DEFINITIONS = {
             Coordinate.parse("org.apache.spark:spark-avro_2.13:4.2.0"),
         ),
         exact=False,
-        # The newest that can be had; reading and writing with this pair works.
+        # The latest version that is available. Reading and writing work with this combination.
         overrides=(Coordinate.parse("org.apache.spark:spark-token-provider-kafka-0-10_2.13:4.0.0"),),
-        # PySpark ships these itself; a second version on the driver's class path would decide by chance.
+        # PySpark ships these. With a second version on the driver's class path, either one might be loaded.
         exclude_orgs=(
             *("org.scala-lang", "org.scala-lang.modules", "org.slf4j", "org.apache.hadoop", "org.lz4", "at.yawk.lz4"),
             *("org.xerial.snappy", "com.github.luben", "com.google.code.findbugs", "org.tukaani"),
         ),
         exclude_names=("org.apache.spark:spark-tags_2.13",),
     ),
-    # All that it loads when it serves a folder: 20 jars, where its descriptors name 152. jackson-annotations is newer
-    # than the one they name, with which it does not start.
+    # Only the 20 jars that S3Proxy loads to serve a directory, of the 152 that its POMs list. It does not start with
+    # the jackson-annotations version that they name, so that one is newer.
     "s3proxy": Request(
         roots=tuple(
             Coordinate.parse(text)
@@ -125,7 +124,7 @@ class Jar:
 
 
 def default_cache() -> Path:
-    """Where this user's downloads lie: `$XDG_CACHE_HOME/rollforward`, by default `~/.cache/rollforward`."""
+    """The user's download cache: `$XDG_CACHE_HOME/rollforward`, by default `~/.cache/rollforward`."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rollforward"
 
 
@@ -137,17 +136,17 @@ def resolve(
     cache: Path | None = None,
     lock_file: Path = LOCK_FILE,
 ) -> list[Path]:
-    """The paths of a set's jars, each with the pinned content, in the order of their names.
+    """The paths of the verified jars of the set `name`, sorted by file name. Downloads any that are missing.
 
-    `name` is one of the sets. Raises JarsUnavailable (network), JarsDamaged (a download differs from the lock file) or
-    InfraError (unknown set).
+    Raises `JarsUnavailable` for a network error, `JarsDamaged` for a wrong checksum, and `InfraError` for an unknown
+    set.
     """
     pinned = read_lock(name, lock_file)
     folder = folder_of(name, pinned, cache or default_cache())
     if not _bad(folder, pinned):
         return [folder / jar.file for jar in pinned]
     with FileLock(folder.parent / f"{name}.lock", timeout_s=ivy.FETCH_TIMEOUT_S):
-        # Another process may have made it while this one waited.
+        # Another process may have downloaded the set while this one waited for the lock.
         if _bad(folder, pinned):
             _make(folder, name, pinned, java, progress or (lambda step, detail: None))
     return [folder / jar.file for jar in pinned]
@@ -164,18 +163,18 @@ def read_lock(name: str, lock_file: Path = LOCK_FILE) -> list[Jar]:
 
 
 def folder_of(name: str, pinned: list[Jar], cache: Path) -> Path:
-    """The folder of a set in the cache; another list of jars has another folder."""
+    """A set's directory in the cache. Its name changes whenever the pinned jars do."""
     text = json.dumps([asdict(jar) for jar in pinned], sort_keys=True)
     return cache / "jars" / f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
 
 def write_lock(java: JavaHome, lock_file: Path = LOCK_FILE) -> None:
-    """Lets Ivy choose the jars of every set from the definitions and pins what it chose."""
+    """Resolve every set's definition with Ivy, and pin the result in the lock file."""
     content = {}
     for name, definition in DEFINITIONS.items():
         with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
             chosen = ivy.fetch(definition, into=Path(first), work=Path(first), java=java)
-            # As `resolve` does: where a descriptor asks for a variant of a jar (a classifier), that has another content.
+            # Fetch again the way `resolve` does: a POM may select a classifier, whose jar has a different checksum.
             request = Request(tuple(sorted(chosen)), exact=True)
             files = ivy.fetch(request, into=Path(second), work=Path(second), java=java)
             content[name] = [asdict(Jar(_file_name(c), str(c), _sha256(path))) for c, path in sorted(files.items())]
@@ -192,7 +191,7 @@ def _sha256(path: Path) -> str:
 
 
 def _bad(folder: Path, pinned: list[Jar]) -> list[Jar]:
-    """The jars of a set that are missing from a folder or have another content there."""
+    """The pinned jars that are missing from a directory or have the wrong checksum."""
     return [jar for jar in pinned if not (folder / jar.file).is_file() or _sha256(folder / jar.file) != jar.sha256]
 
 
@@ -212,10 +211,10 @@ def _make(folder: Path, name: str, pinned: list[Jar], java: JavaHome, progress: 
         files = ivy.fetch(Request(wanted, exact=True), into=fetched, work=work, java=java)
         for jar in bad:
             files[Coordinate.parse(jar.coordinate)].rename(new / jar.file)
-        _refuse_other_content(new, pinned)
+        _require_checksums(new, pinned)
         write_json(new / "manifest.json", {"set": name, "jars": [asdict(jar) for jar in pinned]})
         if folder.exists():
-            # Renamed away, not deleted: a running broker keeps the files it has open.
+            # Move the old set aside. A running broker keeps the files that it has open.
             folder.rename(work / "old")
         new.rename(folder)
         progress("jars", f"{name} is complete: {len(pinned)} jars")
@@ -223,7 +222,7 @@ def _make(folder: Path, name: str, pinned: list[Jar], java: JavaHome, progress: 
         shutil.rmtree(work, ignore_errors=True)
 
 
-def _refuse_other_content(folder: Path, pinned: list[Jar]) -> None:
+def _require_checksums(folder: Path, pinned: list[Jar]) -> None:
     for jar in _bad(folder, pinned):
         raise JarsDamaged(
             "a downloaded jar does not match its pinned checksum",

@@ -1,9 +1,9 @@
-"""Prometheus and Alertmanager of one home, as two processes of our own.
+"""Runs Prometheus and Alertmanager for the local stack.
 
-Owns `<home>/monitoring`: `prometheus.yml` and `alertmanager.yml`, written anew at each start, the ports (`ports.json`,
-kept so that links stay good), and both programs' data. Prometheus finds the drivers by the files in a folder, evaluates
-the rules it is given and sends alerts to Alertmanager, which keeps them in memory: what it knew is gone when it
-restarts, and comes again with Prometheus' next sending, here within RESEND_S. Both may be killed at any time.
+`<home>/monitoring` holds `prometheus.yml` and `alertmanager.yml`, which are rewritten at each start; `ports.json`,
+which keeps the URLs stable; and both programs' data. Prometheus discovers drivers from the files in a directory,
+evaluates the given rules and sends alerts to Alertmanager. Alertmanager keeps alerts in memory, and after a restart
+gets them again within `RESEND_S`. Either may be killed at any time.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ RETENTION = "15d"
 
 @dataclass(frozen=True)
 class Monitored:
-    """What is watched: the folder of the drivers' target files, the rules, and who is told beside those who ask.
+    """What Prometheus scrapes and evaluates, and where alerts go.
 
-    `webhook_url` gets every alert with the token in `webhook_token_file`; empty: nobody. `interval_s` is for scrapes
-    and rules.
+    targets: the directory of the drivers' target files.
+    webhook_url: receives every alert, with the token in `webhook_token_file`. If empty, no notifications are sent.
+    interval_s: the scrape and rule evaluation interval.
     """
 
     targets: Path
@@ -45,7 +46,7 @@ class Monitored:
 
 @dataclass(frozen=True)
 class Monitoring:
-    """Both programs of one folder; `records` and `logs` are folders for one file each."""
+    """Prometheus and Alertmanager with their files in `home`. `records` and `logs` hold process records and logs."""
 
     home: Path
     logs: Path
@@ -57,7 +58,10 @@ class Monitoring:
         return all(tools.find(name, self.cache) for name in (tools.PROMETHEUS, tools.ALERTMANAGER))
 
     def start(self, watched: Monitored, *, on_step: Callable[[str], None] | None = None) -> list[str]:
-        """Starts whichever does not run and returns their names when both answer. Raises ToolMissing, StartFailed."""
+        """Start the programs that are not running, wait until they answer, and return their names.
+
+        Raises `ToolMissing` or `StartFailed`.
+        """
         missing = [name for name in (ALERTMANAGER, PROMETHEUS) if not self._is_alive(name)]
         if not missing:
             return []
@@ -81,20 +85,20 @@ class Monitoring:
         return missing
 
     def stop(self) -> bool:
-        """Stops both; tells whether any was running."""
+        """Stop both programs. Returns whether any was running."""
         stopped = [process.stop(self.record(name), grace_s=STOP_GRACE_S) for name in (PROMETHEUS, ALERTMANAGER)]
         return any(stopped)
 
     def record(self, name: str) -> Path:
-        """Where one of the two is remembered."""
+        """The path of the named program's process record."""
         return self.records / f"{name}.json"
 
     def port(self, name: str) -> int | None:
-        """The port of last time; None if there was none."""
+        """The named program's most recent port, or None if it was never started."""
         return ports.kept(self.home, name)
 
     def url(self, name: str) -> str | None:
-        """The address; None if it was never started."""
+        """The named program's URL, or None if it was never started."""
         port = self.port(name)
         return f"http://{ports.HOST}:{port}" if port else None
 
@@ -103,14 +107,14 @@ class Monitoring:
         return record is not None and process.is_alive(record)
 
     def _choose_ports(self, missing: list[str]) -> None:
-        # Prometheus knows Alertmanager by its port, and links know both.
+        # Keep the previous ports if possible: Prometheus is configured with Alertmanager's, and links contain both.
         chosen = {name: port for name in (PROMETHEUS, ALERTMANAGER) if (port := self.port(name))}
         for name in missing:
             chosen[name] = ports.choose(None, chosen.get(name), component=name, avoid=chosen.values())
         ports.keep(self.home, chosen)
 
     def _write_config(self, watched: Monitored) -> None:
-        # JSON is YAML: nothing has to be quoted by hand.
+        # JSON is valid YAML, and takes care of quoting.
         interval = f"{watched.interval_s}s"
         prometheus = {
             "global": {"scrape_interval": interval, "evaluation_interval": interval},
@@ -121,7 +125,7 @@ class Monitoring:
             "scrape_configs": [
                 {
                     "job_name": "rollforward",
-                    # A figure's own label `pipeline` stays; the target's is for `up`, which no driver says.
+                    # Keep a metric's own `pipeline` label. The target's label is for `up`, which Prometheus generates.
                     "honor_labels": True,
                     "file_sd_configs": [{"files": [str(watched.targets / "*.json")], "refresh_interval": interval}],
                 }
@@ -143,7 +147,7 @@ class Monitoring:
             },
             "receivers": [receiver],
         }
-        # A fetched Alertmanager looks here for them, an installed one where its package has put them.
+        # A downloaded Alertmanager looks for its templates here. An installed one uses its package's path.
         here = self.home / "alertmanager"
         here.unlink(missing_ok=True)
         here.symlink_to(tools.templates(self.cache))
@@ -152,29 +156,29 @@ class Monitoring:
 
     def _spec(self, name: str, program: Path) -> ProcessSpec:
         listen = f"{ports.HOST}:{self.port(name)}"
-        words = [
+        command = [
             str(program),
             f"--web.listen-address={listen}",
             f"--web.external-url=http://{listen}",
             "--log.level=warn",
         ]
         if name == PROMETHEUS:
-            words += [
+            command += [
                 f"--config.file={self.home / 'prometheus.yml'}",
                 f"--storage.tsdb.path={self.home / 'prometheus-data'}",
                 f"--storage.tsdb.retention.time={RETENTION}",
                 f"--rules.alert.resend-delay={RESEND_S}s",
             ]
         else:
-            words += [
+            command += [
                 f"--config.file={self.home / 'alertmanager.yml'}",
                 f"--storage.path={self.home / 'alertmanager-data'}",
-                # No port for others of its kind.
+                # Disable clustering.
                 "--cluster.listen-address=",
             ]
         return ProcessSpec(
             name=name,
-            command=tuple(words),
+            command=tuple(command),
             env={"PATH": "/usr/bin:/bin", "LANG": "C.UTF-8"},
             cwd=self.home,
             log=self.logs / f"{name}.log",

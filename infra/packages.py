@@ -52,7 +52,7 @@ def resolve(
                 listing.parent.mkdir(exist_ok=True)
                 write_json(listing, {"jars": [str(jar) for jar in found]})
     shipped = {re.sub(r"-\d[^/]*$", "", jar.stem) for jar in ivy.ivy_jar().parent.glob("*.jar")}
-    # A repository keeps a jar in <name>/<version>/.
+    # A Maven repository keeps a jar in <name>/<version>/.
     return [jar for jar in found if jar.parent.parent.name not in shipped]
 
 

@@ -1,9 +1,8 @@
-"""TCP ports on the loopback interface.
+"""Chooses, remembers and checks TCP ports on the loopback interface.
 
-Owns the choice of a free port, the file in which a component keeps its own, and the answer to "who has this one". Ports
-are taken below the range from which kernels give out ports for outgoing connections, so that a stack that is down does
-not lose its port to a passing client. A port that was free is not reserved: the component that binds it a moment later
-may still lose a race, and says so.
+Ports are chosen below the kernel's ephemeral range, so that an outgoing connection cannot take the port of a stopped
+stack. A free port is not reserved: the component that binds it a moment later can still lose a race, and then reports
+that.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class Owner:
 def is_free(port: int) -> bool:
     """Whether a server could bind the port on loopback now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As servers do: a connection of an earlier server in TIME_WAIT is no obstacle, a listener is.
+        # As servers do, so that a connection in TIME_WAIT does not count as using the port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
@@ -64,7 +63,7 @@ def free_port(*, avoid: Collection[int] = ()) -> int:
 
 
 def owner(port: int) -> Owner | None:
-    """Who listens on the port; None when nobody does or the system does not tell."""
+    """The process that listens on the port, or None if there is none or it cannot be determined."""
     try:
         connections = psutil.net_connections(kind="tcp")
     except (psutil.Error, OSError):
@@ -80,7 +79,7 @@ def owner(port: int) -> Owner | None:
 
 
 def require_free(port: int, *, component: str) -> None:
-    """Raises PortInUse with the port and, where the system tells, its owner's pid and command."""
+    """Raise `PortInUse` if the port is taken, with the listener's pid and command if they are known."""
     if is_free(port):
         return
     holder = owner(port)
@@ -94,21 +93,21 @@ def require_free(port: int, *, component: str) -> None:
 
 
 def kept(folder: Path, name: str) -> int | None:
-    """The port that a component of the folder had last time; None if it was never started there."""
+    """The port that a component last used, from `ports.json` in `folder`. None if it was never started."""
     port = (read_json(folder / "ports.json") or {}).get(name)
     return port if isinstance(port, int) else None
 
 
 def keep(folder: Path, chosen: Mapping[str, int]) -> None:
-    """Remember the ports by component, so that addresses which people and clients know stay good."""
+    """Save components' ports in `ports.json`, so that their addresses stay the same across restarts."""
     write_json(folder / "ports.json", {**(read_json(folder / "ports.json") or {}), **chosen})
 
 
 def choose(asked: int | None, last: int | None, *, component: str, avoid: Collection[int] = ()) -> int:
-    """The port to listen on: the one asked for, else the one of last time, else a free one that is not in `avoid`.
+    """The port to listen on: `asked` if given, else `last` if it is free, else a free one that is not in `avoid`.
 
-    A killed server holds its port until its last thread has ended, so that of last time is waited for, LAST_WAIT_S at
-    most. Raises PortInUse for one that was asked for and is taken.
+    A killed server holds its port until its last thread has exited, so this waits up to `LAST_WAIT_S` for `last`.
+    Raises `PortInUse` if `asked` is taken.
     """
     if asked is not None:
         require_free(asked, component=component)

@@ -1,26 +1,25 @@
-"""Detached processes that outlive the command that started them, and are found and ended by a later one.
+"""Starts detached processes that outlive their command, and lets a later command find and stop them.
 
-Owns start, identity, liveness and stop. A process leads its own session, reads /dev/null, writes stdout and stderr to
-one log, and has the default signal dispositions whatever the starter ignored (a shell's `&` sets SIGINT to ignore, and
-Dagster copies that to SIGTERM).
+A process leads its own session, reads /dev/null and writes stdout and stderr to one log. Its signal dispositions are
+reset to the defaults, because a shell's `&` ignores SIGINT, and Dagster copies that setting to SIGTERM.
 
-Two independent traces identify it. The record, a JSON file written atomically after the start:
+A process is identified in two independent ways. Its "record" is a JSON file, written atomically after the start:
 
     {"pid": 4711, "boot": "5b1c…", "since_boot_s": 190.02, "create_time": 1795274190.02, "command": ["java", ...],
      "log": "/.../broker.log"}
 
-and the variable ROLLFORWARD_PROCESS in its environment, inherited by its children, which holds the record's path. A
-record speaks of a live process only if pid *and* beginning agree, so neither a stale file nor a reused pid is mistaken
-for it. The beginning is counted from the machine's boot, and told with the boot's id: times of day move when the clock
-is set. Records of earlier builds have `create_time` alone.
+Its "mark" is the environment variable ROLLFORWARD_PROCESS, which holds the record's path and is inherited by its
+children. A record matches a live process only if both pid and start time agree, so a stale file or a reused pid is
+never mistaken for it. The start time is relative to boot and stored with the boot id, because the wall clock can be
+changed. Records of earlier releases have only `create_time`.
 
-`stop` ends what the record names, its process group, and everything that carries the mark: so nothing is left when the
-leader was killed alone, when the starter died before it wrote the record, or when the record cannot be read. A child
-that was itself started by this module carries its own mark and is not touched.
+`stop` ends the recorded process, its process group and every process with its mark. So nothing is left behind if only
+the leader was killed, if the starter died before writing the record, or if the record is unreadable. A child that was
+itself started by this module has its own mark, and is left alone.
 
-A mark that names another path tells what became of the record's folder. If nothing is at that path, or the very same
-file, the folder was moved or is reached in another way, and the process is still the record's. If another file is
-there, this record is a copy of it: the process is not this record's, and `stop` refuses instead of ending it.
+If the mark names a different path than the record's, the directory was moved or copied. If that path is missing or is
+the same file, the process still belongs to this record. If it is another file, this record is a copy, and `stop` raises
+instead of stopping the original's process.
 """
 
 from __future__ import annotations
@@ -41,7 +40,8 @@ from infra.files import read_json, write_json
 
 MARK = "ROLLFORWARD_PROCESS"
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-# The boot time, which psutil adds to creation times, is known to the second; a pid is not reused that fast.
+# psutil computes creation times from the boot time, which has a resolution of one second. A pid is not reused that
+# fast.
 START_TOLERANCE_S = 1.5
 POLL_S = 0.02
 KILL_WAIT_S = 10.0
@@ -51,7 +51,7 @@ DEFAULT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT,
 
 @dataclass(frozen=True)
 class ProcessSpec:
-    """What to start: `env` is the whole environment; `record` is where the process is remembered."""
+    """A process to start. `env` is its complete environment, and `record` is the path for its `ProcessRecord`."""
 
     name: str
     command: tuple[str, ...]
@@ -63,10 +63,12 @@ class ProcessSpec:
 
 @dataclass(frozen=True)
 class ProcessRecord:
-    """A process that was started; `create_time` is in seconds since the epoch, as the clock was at the start.
+    """The identity of a started process.
 
-    `boot` is the id of the machine's boot and `since_boot_s` the beginning in seconds since then; without an id, as in
-    records of earlier builds, `create_time` tells the beginning. `path` is where the record was read, and is not in it.
+    create_time: the start time in seconds since the epoch, by the clock at that time. Used only if `boot` is empty, as
+    in records of earlier releases.
+    boot, since_boot_s: the machine's boot id, and the start time in seconds since that boot.
+    path: the file that the record was read from. It is not stored.
     """
 
     pid: int
@@ -85,9 +87,9 @@ class ProcessRecord:
 
 
 def start(spec: ProcessSpec) -> ProcessRecord:
-    """Starts the process and records it; what an earlier start under the same record left behind is ended first.
+    """Stop anything left from an earlier start with the same record, then start the process and record it.
 
-    Raises InfraError if the program is not there. Returns at once: see `await_ready`.
+    Returns without waiting; see `await_ready`. Raises `InfraError` if the program does not exist.
     """
     if shutil.which(spec.command[0], path=spec.env.get("PATH", os.defpath)) is None:
         raise InfraError(
@@ -100,11 +102,11 @@ def start(spec: ProcessSpec) -> ProcessRecord:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _rotate(spec.log)
     log_flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-    # The shell only changes the folder: exec keeps the pid.
-    words = ["/bin/sh", "-c", 'cd "$1" && shift && exec "$@"', spec.name, str(spec.cwd), *spec.command]
+    # The shell only changes the working directory. `exec` keeps the pid.
+    command = ["/bin/sh", "-c", 'cd "$1" && shift && exec "$@"', spec.name, str(spec.cwd), *spec.command]
     pid = os.posix_spawn(
-        words[0],
-        words,
+        command[0],
+        command,
         {**spec.env, MARK: str(spec.record.resolve())},
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -116,7 +118,7 @@ def start(spec: ProcessSpec) -> ProcessRecord:
         setsigmask=(),
         setsigdef=DEFAULT_SIGNALS,
     )
-    # Not yet reaped by anyone, so it is there even if it has ended already.
+    # The child has not been reaped yet, so it exists even if it has already exited.
     created = psutil.Process(pid).create_time()
     began = _boot(), round(created - psutil.boot_time(), 2)
     record = ProcessRecord(pid, created, spec.command, str(spec.log), *began, str(spec.record))
@@ -125,7 +127,7 @@ def start(spec: ProcessSpec) -> ProcessRecord:
 
 
 def read_record(path: Path) -> ProcessRecord | None:
-    """What was recorded; None when the file is missing or cannot be understood."""
+    """Read a process record. Returns None if the file is missing or invalid."""
     content = read_json(path)
     if not content:
         return None
@@ -144,13 +146,13 @@ def read_record(path: Path) -> ProcessRecord | None:
 
 
 def is_alive(record: ProcessRecord) -> bool:
-    """Whether the recorded process runs: same pid, same beginning, not a zombie, and not that of a record this one copies."""
+    """Whether the recorded process is running: same pid and start time, not a zombie, and the record is not a copy."""
     leader = _leader(record)
     return leader is not None and not _is_copied(record.path, leader)
 
 
 def require_own(path: Path) -> None:
-    """Raises `CopiedHome` if the record speaks of a living process that is the one of another record."""
+    """Raise `CopiedHome` if this record is a copy of another one whose process is running."""
     record = read_record(path)
     leader = None if record is None else _leader(record)
     if leader is not None and _is_copied(path, leader):
@@ -164,7 +166,7 @@ def require_own(path: Path) -> None:
 
 
 def await_ready(spec: ProcessSpec, record: ProcessRecord, probe: Callable[[], bool], *, timeout_s: float) -> None:
-    """Returns when the probe answers true; raises StartFailed with the log's last lines when the process ends or time is up."""
+    """Wait until `probe` returns true. Raises `StartFailed`, with the log's end, on timeout or if the process exits."""
     began = time.monotonic()
     while not probe():
         waited = time.monotonic() - began
@@ -184,7 +186,7 @@ def await_ready(spec: ProcessSpec, record: ProcessRecord, probe: Callable[[], bo
 def start_and_await(
     spec: ProcessSpec, probe: Callable[[], bool], *, timeout_s: float, grace_s: float = 10.0
 ) -> ProcessRecord:
-    """`start` and `await_ready`: a process that does not get ready is ended, with up to `grace_s` for its own end."""
+    """`start` and `await_ready`. A process that does not become ready is stopped, with `grace_s` to exit by itself."""
     record = start(spec)
     try:
         await_ready(spec, record, probe, timeout_s=timeout_s)
@@ -195,10 +197,10 @@ def start_and_await(
 
 
 def stop(path: Path, *, grace_s: float = 10.0) -> bool:
-    """Ends the process behind a record and all it started: SIGTERM, up to `grace_s`, SIGKILL. Tells whether anything was running.
+    """Stop a recorded process and its descendants: SIGTERM, then SIGKILL after `grace_s`. Deletes the record.
 
-    The record is deleted. Raises StopFailed if something survives SIGKILL, and `CopiedHome`, with nothing done, for
-    another record's process.
+    Returns whether anything was running. Raises `StopFailed` if a process survives SIGKILL, and `CopiedHome`, without
+    stopping anything, if the record is a copy.
     """
     require_own(path)
     record = read_record(path)
@@ -208,7 +210,7 @@ def stop(path: Path, *, grace_s: float = 10.0) -> bool:
         _terminate(record, victims)
         _await_gone(victims, grace_s)
         deadline = time.monotonic() + KILL_WAIT_S
-        # Asked again, as one of them may have started another meanwhile.
+        # Search again, because one of them may have started another process meanwhile.
         while left := _victims(marks, record) | {victim for victim in victims if _runs(victim)}:
             for process in left:
                 with contextlib.suppress(psutil.NoSuchProcess):
@@ -242,7 +244,7 @@ def _is_same(process: psutil.Process, record: ProcessRecord) -> bool:
 
 
 def _boot() -> str:
-    """The id of the machine's boot; empty on a system without one, where creation times do not move."""
+    """The machine's boot id. Empty on systems that have none, where creation times do not shift with the clock."""
     try:
         return BOOT_ID.read_text().strip()
     except (OSError, ValueError):
@@ -250,23 +252,23 @@ def _boot() -> str:
 
 
 def _is_copied(path: Path | str, leader: psutil.Process) -> bool:
-    """Whether the leader was started under a record that is still there and is another file than this."""
+    """Whether the process was started with a different record file that still exists."""
     mark = _mark(leader)
     try:
         return mark is not None and not os.path.samefile(mark, path)
     except OSError:
-        # One of the two is gone: moved, or deleted by hand.
+        # One of the two files was moved or deleted.
         return False
 
 
 def _marks(path: Path, record: ProcessRecord | None) -> set[str]:
-    """What the processes of this record may carry: its path, and that of the start if it was moved since."""
+    """The marks that this record's processes may have: its path, and its original path if it was moved."""
     leader = _leader(record) if record else None
     return {str(path.resolve()), *filter(None, [_mark(leader) if leader else None])}
 
 
 def _runs(process: psutil.Process) -> bool:
-    """Whether a process still does something; reaps it when it is a dead child of ours."""
+    """Whether a process is running and not a zombie. Reaps it if it is a dead child of this process."""
     try:
         if not process.is_running():
             return False
@@ -287,7 +289,7 @@ def _victims(marks: Set[str], record: ProcessRecord | None) -> set[psutil.Proces
         with contextlib.suppress(psutil.Error):
             found.update(leader.children(recursive=True))
     found.update(process for process in psutil.process_iter() if _mark(process) in marks)
-    # A child started by this module has a mark, and an owner, of its own; so has whoever calls this.
+    # Leave out the calling process, and children that this module started with a mark of their own.
     ours = {None, *marks}
     return {process for process in found if process.pid != os.getpid() and _runs(process) and _mark(process) in ours}
 
@@ -301,7 +303,7 @@ def _mark(process: psutil.Process) -> str | None:
 
 
 def _terminate(record: ProcessRecord | None, victims: Iterable[psutil.Process]) -> None:
-    """One SIGTERM for each: by group where the leader lives, since it may start another child at this moment."""
+    """Send each process one SIGTERM. If the leader is alive its whole group is signalled, to include new children."""
     leader = _leader(record) if record else None
     signalled = None
     if leader is not None:
@@ -316,13 +318,13 @@ def _terminate(record: ProcessRecord | None, victims: Iterable[psutil.Process]) 
 
 def _await_gone(processes: Iterable[psutil.Process], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
-    # Every one is asked each time, since asking reaps.
+    # Check every process each time, without short-circuiting, because the check reaps zombies.
     while [process for process in processes if _runs(process)] and time.monotonic() < deadline:
         time.sleep(POLL_S)
 
 
 def _inheritable_fds() -> list[int]:
-    """Open files that a child would inherit beside the standard ones: a pipe among them would never end for who waits on it."""
+    """The descriptors above 2 that a child would inherit. An inherited pipe would keep its reader from seeing EOF."""
     found = []
     for name in os.listdir("/dev/fd"):
         with contextlib.suppress(OSError, ValueError):
@@ -332,7 +334,7 @@ def _inheritable_fds() -> list[int]:
 
 
 def _rotate(log: Path) -> None:
-    """Keeps one older log, so that a stack that is started daily does not fill the disk."""
+    """Rotate a large log, keeping one old file, so that repeated starts do not fill the disk."""
     with contextlib.suppress(FileNotFoundError):
         if log.stat().st_size > LOG_BYTES_MAX:
             log.replace(log.with_name(log.name + ".1"))

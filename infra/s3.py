@@ -1,10 +1,11 @@
-"""An S3 server of one node: S3Proxy over a local folder, on loopback.
+"""A local S3 server: S3Proxy over a directory, on loopback.
 
-Owns `<home>/s3`, which is ours alone to read: `s3proxy.conf` and `logback.xml`, written anew at each start;
-`credentials`, made once, in the format of AWS's own credentials file, so that every AWS client can be pointed at it;
-`ports.json`, which keeps the address; `data/`, a folder per bucket, with the bucket `rollforward` in it from the
-beginning. Objects survive kill -9 of the server; a put that it cuts off leaves a key of its own with a random end,
-never the object's, so readers must not believe a listing.
+`<home>/s3` is readable only by its owner. It holds `s3proxy.conf` and `logback.xml`, which are rewritten at each start;
+`credentials`, created once in the format of an AWS credentials file; `ports.json`, which keeps the address stable; and
+`data/`, with one directory per bucket, starting with `rollforward`.
+
+Objects survive kill -9 of the server. An interrupted put leaves a key with a random suffix, never a partial object
+under its real key, so a listing may contain such leftovers.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ BUCKET = "rollforward"
 START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 1.0
 STOP_GRACE_S = 5.0
-# A signed put of one piece is held in memory as a whole; clients send large objects in parts of 8 to 16 MB.
+# A signed single-part put is held in memory as a whole. Clients send large objects in parts of 8 to 16 MB.
 JVM_OPTIONS = ("-Xmx256m", "-XX:+UseSerialGC", "-Xshare:auto", "-XX:TieredStopAtLevel=1")
 
-# Without this it logs at DEBUG, which takes nine tenths of its speed.
+# Without this S3Proxy logs at DEBUG level, which makes it ten times slower.
 LOGBACK = """\
 <configuration>
   <appender name="out" class="ch.qos.logback.core.ConsoleAppender">
@@ -43,7 +44,7 @@ LOGBACK = """\
 
 @dataclass(frozen=True)
 class S3Server:
-    """The S3 server of one folder; `record` and `log` are where its process is remembered and writes."""
+    """The S3 server with its files in `home`. `record` is its process record (`infra.process`), `log` its log file."""
 
     home: Path
     log: Path
@@ -52,11 +53,11 @@ class S3Server:
     def start(
         self, java: JavaHome, jars: list[Path], *, port: int | None = None, on_step: Callable[[str], None] | None = None
     ) -> ProcessRecord:
-        """Starts the server and returns when it answers.
+        """Start the server and wait until it answers.
 
-        `port` is the one to listen on; by default the folder's own of last time if it is free, else a free one. Raises
-        PortInUse for a given port that is taken, StartFailed with the log's end when the server ends or does not answer
-        within two minutes.
+        `port` defaults to the previous one if that is free, and otherwise to any free port. Raises `PortInUse` if a
+        given port is taken, and `StartFailed` with the end of the log if the server exits or does not answer within two
+        minutes.
         """
         process.stop(self.record, grace_s=STOP_GRACE_S)
         chosen = ports.choose(port, self.port, component="s3")
@@ -84,22 +85,22 @@ class S3Server:
         return process.start_and_await(spec, lambda: answers(chosen), timeout_s=START_TIMEOUT_S, grace_s=STOP_GRACE_S)
 
     def stop(self) -> bool:
-        """Stops the server; tells whether it was running."""
+        """Stop the server. Returns whether it was running."""
         return process.stop(self.record, grace_s=STOP_GRACE_S)
 
     @property
     def port(self) -> int | None:
-        """The port of last time; None for a folder that was never started."""
+        """The most recent port, or None if the server was never started."""
         return ports.kept(self.home, "s3")
 
     @property
     def endpoint(self) -> str | None:
-        """What clients take as endpoint URL; None for a folder that was never started."""
+        """The endpoint URL for clients, or None if the server was never started."""
         return f"http://{ports.HOST}:{self.port}" if self.port else None
 
     @property
     def credentials_file(self) -> Path:
-        """Key and secret as AWS clients read them."""
+        """The path of the AWS credentials file with the server's access key."""
         return self.home / "credentials"
 
     def _write_config(self, port: int) -> None:
@@ -122,7 +123,7 @@ class S3Server:
         ports.keep(self.home, {"s3": port})
 
     def _credentials(self) -> tuple[str, str]:
-        """The server's only key and its secret, made the first time."""
+        """The server's only access key id and its secret, generated on first use."""
         parser = configparser.ConfigParser()
         parser.read(self.credentials_file, encoding="utf-8")
         if not parser.has_option("default", "aws_secret_access_key"):
@@ -137,7 +138,7 @@ class S3Server:
 
 
 def answers(port: int) -> bool:
-    """Whether an HTTP server on loopback answers anything to a request without a signature."""
+    """Whether an HTTP server on loopback answers an unsigned request without a server error."""
     connection = http.client.HTTPConnection(ports.HOST, port, timeout=PROBE_TIMEOUT_S)
     try:
         connection.request("GET", "/")

@@ -33,7 +33,7 @@ JVM_OPTIONS = ("-Xmx256m", "-XX:+UseSerialGC", "-Xshare:auto", "-XX:TieredStopAt
 
 @dataclass(frozen=True)
 class SchemaRegistryServer:
-    """The registry of one folder; `record` and `log` belong to its process."""
+    """The registry with its files in `home`. `record` is its process record (`infra.process`), `log` its log file."""
 
     home: Path
     log: Path
@@ -73,7 +73,7 @@ class SchemaRegistryServer:
 
     @property
     def url(self) -> str | None:
-        """What clients take as the registry's URL; None if it was never started."""
+        """The registry's URL for clients, or None if it was never started."""
         return f"http://{ports.HOST}:{self.port}{API}" if self.port else None
 
 

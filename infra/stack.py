@@ -1,19 +1,21 @@
-"""The local stack as one thing: up, status, down.
+"""The local stack as a whole: up, status and down.
 
-Owns the layout of a home and which processes belong to it:
+The layout of a data directory ("home"):
 
-    <home>/stack.json     what the last `up` made: java, addresses (atomic; a convenience for people, `down` works without it)
-    <home>/stack.lock     held by `up` and `down`; the kernel frees it with its process
+    <home>/stack.json           the Java and addresses of the last `up`; informational, `down` works without it
+    <home>/stack.lock           held by `up` and `down`; the kernel releases it when its process exits
     <home>/run/<name>.json      one record per process (infra.process)
     <home>/logs/<name>.log      one log per process
     <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/  <home>/schema-registry/  <home>/api/
-                          the components' own folders
+                                the components' own directories
 
-Invariants: two commands never change one home at the same time; `up` starts what is missing or dead and touches nothing
-that runs; when a component fails, what this call started is stopped again; after `down` no process of the stack is
-left, whatever the files say. Survives kill -9 of any process, of the command itself, and files cut short.
-`down(wipe=True)` deletes a home that was empty at the first `up`; otherwise only the entries above and the metastore's
-database, which would miss its log, so that a home given by mistake loses nothing else. What is left is named.
+Two commands never change one home at the same time. `up` starts what is missing or dead, and leaves running components
+alone. If a component fails, those that the same call started are stopped again. After `down` no process of the stack is
+left, whatever the files say. All this holds after kill -9 of any process or of the command, and with truncated files.
+
+`down(wipe=True)` deletes the whole home if it was empty at the first `up`. Otherwise it deletes only the entries above
+and the metastore's database, which is useless without its Kafka log, and reports what is left. So a directory that was
+given by mistake loses nothing else.
 """
 
 from __future__ import annotations
@@ -43,20 +45,20 @@ DAGSTER = "dagster"
 MONITORING = "monitoring"
 SCHEMA_REGISTRY = NAME
 COMPONENTS = (KAFKA, S3, DAGSTER)
-# Started only when they are asked for.
+# Started only on request.
 OPTIONAL = (MONITORING, SCHEMA_REGISTRY, API)
 PROCESSES = (KAFKA, S3, DAEMON, WEBSERVER)
 MONITORS = (PROMETHEUS, ALERTMANAGER)
 LOCK_TIMEOUT_S = 300.0
-# Present in homes that `up` found empty, which `down(wipe=True)` may delete as a whole.
+# Marks a home that `up` found empty, which `down(wipe=True)` may delete entirely.
 MADE_BY_UP = ".made-by-up"
-# A database without the topics that it speaks of would refuse every statement.
+# Wiped with Kafka, because without its topics the metastore's database would reject every statement.
 DATABASE = "metastore.db"
 ENTRIES = (
     *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, API, "stack.lock"),
     *(DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm"),
 )
-# Of what a wipe leaves, so many are named.
+# How many of the entries that a wipe leaves are listed by name.
 LEFT_NAMED = 10
 
 Progress = Callable[[str, str], None]
@@ -65,7 +67,10 @@ State = Literal["running", "stopped", "dead"]
 
 @dataclass(frozen=True)
 class ComponentStatus:
-    """One process: `dead` was started and ended without `down`; `stopped` was not started or was stopped in order."""
+    """One process's status.
+
+    `dead` means it exited without `down`; `stopped` means never started, or stopped cleanly.
+    """
 
     name: str
     state: State
@@ -77,9 +82,9 @@ class ComponentStatus:
 
 @dataclass(frozen=True)
 class StackStatus:
-    """The stack at one moment; addresses are None while their server does not run.
+    """The stack's current status. An address is None while its server is not running.
 
-    `started` names what the `up` that returned this has started.
+    In the result of `up`, `started` names the processes that this call started.
     """
 
     home: str
@@ -95,7 +100,6 @@ class StackStatus:
     api_url: str | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """As plain dicts, lists, strings and numbers."""
         return {
             **asdict(self),
             "components": [asdict(component) for component in self.components],
@@ -108,7 +112,7 @@ class StackStatus:
 
 
 class Stack:
-    """The local stack of one home folder. `cache` holds what is shared between homes: jars, and Java's folder of links."""
+    """The local stack of one data directory. `cache` holds what all stacks share: jars and the Java wrapper."""
 
     def __init__(self, home: Path, *, cache: Path | None = None) -> None:
         self.home = home.absolute()
@@ -138,42 +142,43 @@ class Stack:
         monitored: Monitored | None = None,
         api_command: Sequence[str] = (),
     ) -> StackStatus:
-        """Starts what is missing or dead of the named components and returns when they answer.
+        """Start the named components that are missing or dead, and wait until they answer. Raises `InfraError`.
 
-        They are `kafka`, `s3`, `dagster` and, not by default, `schema-registry`, `monitoring`, which needs `monitored`,
-        and `api`, which needs `api_command` and gets the same environment as Dagster.
-        `dagster` needs `dagster_module` and `dagster_yaml`. `env` is added to the environment of the Dagster processes,
-        which also holds JAVA_HOME, PYSPARK_PYTHON, ROLLFORWARD_HOME and, with a broker, ROLLFORWARD_BOOTSTRAP_SERVERS.
-        A port given for a component that already runs is not looked at. Waits up to five minutes for another `up` or
-        `down` of this home. Raises InfraError.
+        The default components are `kafka`, `s3` and `dagster`, which needs `dagster_module` and `dagster_yaml`. The
+        optional ones are `schema-registry`, `monitoring`, which needs `monitored`, and `api`, which needs
+        `api_command`.
+
+        `env` is added to the environment of Dagster and the API, which also has JAVA_HOME, PYSPARK_PYTHON,
+        ROLLFORWARD_HOME and, with a broker, ROLLFORWARD_BOOTSTRAP_SERVERS. A port given for a running component is
+        ignored. Waits up to five minutes for another `up` or `down` of this home.
         """
         wanted = _checked(components, dagster_module, dagster_yaml)
-        tell = on_progress or (lambda step, detail: None)
+        report = on_progress or (lambda step, detail: None)
         with self._lock():
             self.require_own()
             if self._is_ours():
                 (self.home / MADE_BY_UP).touch()
-                _close(self.home)
+                _make_private(self.home)
             started: list[str] = []
             try:
                 java = find_java(self.cache)
-                tell("java", f"{java.version} from {java.origin} in {java.home}")
+                report("java", f"{java.version} from {java.origin} in {java.home}")
                 if KAFKA in wanted:
-                    started += self._up_kafka(java, kafka_port, tell)
+                    started += self._up_kafka(java, kafka_port, report)
                 if S3 in wanted:
-                    started += self._up_s3(java, s3_port, tell)
+                    started += self._up_s3(java, s3_port, report)
                 if SCHEMA_REGISTRY in wanted:
-                    started += self._up_schema_registry(java, tell)
+                    started += self._up_schema_registry(java, report)
                 if MONITORING in wanted and monitored is not None:
-                    started += self._up_monitoring(monitored, tell)
+                    started += self._up_monitoring(monitored, report)
                 if API in wanted and api_command:
-                    started += self._up_api(api_command, {**self._env(java), **(env or {})}, tell)
+                    started += self._up_api(api_command, {**self._env(java), **(env or {})}, report)
                 if DAGSTER in wanted and dagster_module and dagster_yaml:
                     full_env = {**self._env(java), **(env or {})}
-                    started += self._up_dagster(dagster_module, dagster_yaml, full_env, dagster_port, tell)
+                    started += self._up_dagster(dagster_module, dagster_yaml, full_env, dagster_port, report)
             except BaseException:
                 for name in reversed(started):
-                    tell(name, "stopping, because another component failed")
+                    report(name, "stopping, because another component failed")
                     process.stop(self._record(name))
                 raise
             status = self._status(java_home=str(java.home), started=tuple(started))
@@ -181,35 +186,35 @@ class Stack:
             return status
 
     def status(self) -> StackStatus:
-        """What runs now; takes no lock and starts nothing."""
+        """The current status. Takes no lock and starts nothing."""
         saved = read_json(self.home / "stack.json") or {}
         java_home = saved.get("java_home")
         return self._status(java_home=java_home if isinstance(java_home, str) else None)
 
     def down(self, *, wipe: bool = False, on_progress: Progress | None = None) -> StackStatus:
-        """Stops every process of the stack; with `wipe` deletes its data too, not the cache. Harmless when nothing runs.
+        """Stop every process of the stack. With `wipe`, also delete its data, but not the cache. Idempotent.
 
-        What a Dagster run started as a plain child ends with it; what was started through infra.process is its
-        starter's to stop.
+        Plain child processes of Dagster runs are stopped too. Those started through `infra.process` must be stopped by
+        the caller.
         """
-        tell = on_progress or (lambda step, detail: None)
+        report = on_progress or (lambda step, detail: None)
         if not self.home.exists():
             return self._status(java_home=None)
         with self._lock():
             self.require_own()
             process.stop(self._record(STORAGE))
-            # Readers of the log go first, the log last.
+            # Stop Kafka's clients first, and Kafka last.
             for name in (DAEMON, WEBSERVER, *self._optional(), S3, KAFKA):
-                tell(name, "stopped" if process.stop(self._record(name)) else "was not running")
+                report(name, "stopped" if process.stop(self._record(name)) else "was not running")
             (self.home / "stack.json").unlink(missing_ok=True)
             if wipe:
                 self._wipe()
                 left = what_is_left(self.home)
-                tell("data", f"left in {self.home}: {left}" if left else f"deleted {self.home}")
+                report("data", f"left in {self.home}: {left}" if left else f"deleted {self.home}")
         return self._status(java_home=None)
 
     def require_own(self) -> None:
-        """Raises CopiedHome while processes run of a home of which this one is a copy: neither may be used in its place."""
+        """Raise `CopiedHome` if this home is a copy of one whose processes are running."""
         for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API):
             process.require_own(self._record(name))
 
@@ -260,7 +265,7 @@ class Stack:
         return [SCHEMA_REGISTRY]
 
     def _optional(self) -> tuple[str, ...]:
-        """The processes that `up` starts only on request; the registry and the API if this home has ever had them."""
+        """The optional processes: the monitoring ones, and the registry and the API if this home has ever run them."""
         had = (name for name in (SCHEMA_REGISTRY, API) if (self.home / name).exists() or self._record(name).exists())
         return (*MONITORS, *had)
 
@@ -282,7 +287,7 @@ class Stack:
     def _env(self, java: JavaHome) -> dict[str, str]:
         env = {
             "JAVA_HOME": str(java.home),
-            # Spark's workers would start whatever python3 is first on PATH.
+            # Otherwise Spark's workers would use the first python3 on PATH.
             "PYSPARK_PYTHON": sys.executable,
             "ROLLFORWARD_HOME": str(self.home),
         }
@@ -296,7 +301,7 @@ class Stack:
             SCHEMA_REGISTRY: self.schema_registry.url,
             API: self.api.url,
         }
-        # What this machine has never run is not missing.
+        # An optional process that was never started is not listed.
         optional = tuple(name for name in self._optional() if self._record(name).exists())
         components = tuple(self._component(name, addresses[name]) for name in (*PROCESSES, *optional))
         running = {component.name: component.address for component in components if component.state == "running"}
@@ -324,16 +329,17 @@ class Stack:
         return ComponentStatus(name, "dead" if path.exists() else "stopped", None, None, None, str(self._log(name)))
 
     def _is_ours(self) -> bool:
-        """Whether the home may be deleted as a whole: `up` found it empty, or would now.
+        """Whether the home may be deleted entirely: `up` found it empty, or it is empty now.
 
-        No other name tells: what commands make in a home before `up`, as `state` or `backups`, others make as well.
+        Other entries prove nothing. Commands may create `state` or `backups` before `up`, but so may unrelated
+        programs.
         """
         names = set(os.listdir(self.home))
         return MADE_BY_UP in names or names <= {"stack.lock"}
 
     def _wipe(self) -> None:
         entries = os.listdir(self.home) if self._is_ours() else ENTRIES
-        for name in sorted(entries, key=_turn):
+        for name in sorted(entries, key=_wipe_order):
             path = self.home / name
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -352,24 +358,24 @@ class Stack:
         return self.home / "logs" / f"{name}.log"
 
 
-def _close(home: Path) -> None:
-    """Nobody else may look into a home of ours: earlier builds let all read it."""
+def _make_private(home: Path) -> None:
+    """Make the home private to its owner. Earlier releases made it world-readable."""
     if home.stat().st_uid == os.getuid():
         home.chmod(0o700)
 
 
 def what_is_left(home: Path) -> str:
-    """What a wipe has left in the home, by name; empty if the home is gone."""
+    """The names of the entries that a wipe has left in the home, or "" if it is gone."""
     names = sorted(os.listdir(home)) if home.exists() else []
     more = [f"{len(names) - LEFT_NAMED} more"] if len(names) > LEFT_NAMED else []
     return ", ".join([*names[:LEFT_NAMED], *more])
 
 
-def _turn(name: str) -> tuple[bool, bool, bool, str]:
-    """When a wipe deletes this entry, so that one that is killed half-way leaves a home that works or is wiped again.
+def _wipe_order(name: str) -> tuple[bool, bool, bool, str]:
+    """The sort key for deleting a home's entries. An interrupted wipe leaves a home that works or can be wiped again.
 
-    First the database, before the log that it speaks of, and in it the file before its WAL. Then the rest, then what says
-    that the rest may be deleted. The lock goes last: until then nobody else may begin.
+    The database goes first, before its WAL and before the Kafka log that it refers to. Then come the other entries,
+    then the marker that allows deleting them. The lock goes last, so that no other command starts meanwhile.
     """
     return not name.startswith(DATABASE), name == "stack.lock", name == MADE_BY_UP, name
 

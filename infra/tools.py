@@ -1,9 +1,9 @@
-"""Programs of the operating system that the stack may use and does not need: Prometheus and Alertmanager.
+"""Finds or downloads the stack's optional programs: Prometheus and Alertmanager.
 
-Looked for on PATH, then in `<cache>/tools/<name>`. `fetch` brings them there on a Debian or Ubuntu machine as any user:
-apt downloads the packages with the sources that the machine is configured with and checks their signatures, and they
-are unpacked, not installed. Nothing of the system changes. A folder of the cache is complete, since it is renamed into
-place; a kill leaves a temporary folder that the next fetch deletes.
+They are looked for on PATH, then in `<cache>/tools/<name>`. On Debian or Ubuntu, `fetch` puts them there without root:
+apt downloads and verifies the packages from the machine's configured sources, and they are unpacked, not installed. A
+cache directory is renamed into place when it is complete, and a crash leaves only a temporary directory that the next
+fetch deletes.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from infra.files import FileLock
 from infra.jars import default_cache
 
 PROMETHEUS, ALERTMANAGER, PROMTOOL = "prometheus", "prometheus-alertmanager", "promtool"
-# The packages and the programs that each brings.
+# The packages, and the programs in each.
 PACKAGES = {PROMETHEUS: (PROMETHEUS, PROMTOOL), ALERTMANAGER: (ALERTMANAGER, "amtool")}
 HINT = "`rollforward up --fetch-monitoring` downloads them for this user; `apt-get install prometheus prometheus-alertmanager` installs them system-wide"
 FETCH_TIMEOUT_S = 300.0
 
-# Of one length, since the program knows where in itself its texts lie. The second is relative to its working folder.
+# `_relocate` patches the first path to the second in the binary, so their lengths must be equal. The second is relative
+# to Alertmanager's working directory.
 TEMPLATES_BUILT_IN = b"/usr/share/prometheus/alertmanager"
 TEMPLATES_HERE = b"./" * 11 + b"alertmanager"
 assert len(TEMPLATES_BUILT_IN) == len(TEMPLATES_HERE)
@@ -34,11 +35,11 @@ Progress = Callable[[str, str], None]
 
 
 class ToolMissing(InfraError):
-    """A program is not on this machine: install it, or go on without."""
+    """A program is not installed. Install it, or continue without it."""
 
 
 def find(name: str, cache: Path) -> Path | None:
-    """The program's path; None where it is not."""
+    """The program's path, or None if it is neither on PATH nor in the cache."""
     on_path = shutil.which(name)
     if on_path is not None:
         return Path(on_path)
@@ -49,7 +50,7 @@ def find(name: str, cache: Path) -> Path | None:
 
 
 def require(name: str, cache: Path) -> Path:
-    """The program's path. Raises ToolMissing with how to get it."""
+    """The program's path. Raises `ToolMissing` with a hint on how to install it."""
     found = find(name, cache)
     if found is None:
         raise ToolMissing("program is not installed", program=name, hint=HINT)
@@ -93,13 +94,13 @@ def unpacked(package: str, cache: Path) -> Path:
 
 
 def _relocate(program: Path) -> None:
-    """Let an unpacked Alertmanager find its templates: the path built into it is one that only root can make."""
+    """Patch an unpacked Alertmanager so that it finds its templates. Only root could create the built-in path."""
     content = program.read_bytes()
     program.write_bytes(content.replace(TEMPLATES_BUILT_IN, TEMPLATES_HERE))
 
 
 def _download(package: str, work: Path) -> None:
-    """By the machine's own package lists; where they are missing or old, by lists of our own."""
+    """Download a package with the system's apt lists, or with freshly fetched private ones if that fails."""
     try:
         _run(["apt-get", "-qq", "download", package], work)
     except ToolMissing:
@@ -121,7 +122,7 @@ def _run(command: list[str], folder: Path) -> None:
 
 
 def templates(cache: Path) -> Path:
-    """Where a fetched Alertmanager's templates lie."""
+    """The directory of a downloaded Alertmanager's templates."""
     return _folder(cache, ALERTMANAGER) / "usr/share/prometheus/alertmanager"
 
 

@@ -1,14 +1,14 @@
-"""Dagster's webserver behind a gate: `python -m infra.webserver` takes the words of `python -m dagster_webserver`.
+"""Dagster's webserver with protection against cross-site requests. Takes the arguments of `dagster_webserver`.
 
-The webserver asks nobody who he is, and executes any GraphQL that it gets. That it listens on loopback keeps other
-machines out, and not the pages of other sites in a browser on this one. The gate refuses what only those send:
+The webserver has no authentication, and executes any GraphQL that it receives. Listening on loopback keeps other
+machines out, but not other sites' pages in a local browser. So the `Gate` middleware rejects:
 
-    a Host that is not this machine's       a name of theirs that was made to lead here (DNS rebinding)
-    an Origin that is not the Host          forms and scripts of theirs, also those that open a websocket
-    GraphQL by GET                          images and links of theirs, which have no Origin
+    a Host that is not this machine's       DNS rebinding
+    an Origin that is not the Host          other sites' forms and scripts, including websockets
+    GraphQL by GET                          other sites' images and links, which send no Origin
 
-Behind a proxy under a name of its own: ROLLFORWARD_DAGSTER_HOSTS has that name, several with commas between. Programs of
-this machine are not kept out: they send what they like.
+Behind a proxy with its own host name, add that name to the comma-separated ROLLFORWARD_DAGSTER_HOSTS. Local programs
+are not kept out, because they can send any headers.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ GRAPHQL = "/graphql"
 
 
 class Gate:
-    """Lets through what a person's own page sends, and programs; see above. `hosts` are names beside those of loopback."""
+    """ASGI middleware that rejects cross-site requests. `hosts` are the allowed names in addition to loopback."""
 
     def __init__(self, app: ASGIApp, hosts: Iterable[str] = ()) -> None:
         self._app = app
-        # With a port, as in a browser's line, it is the same name.
+        # A host may be given with a port, as in a browser's address bar. The bare name is then allowed too.
         named = {host.strip().lower() for host in hosts if host.strip()}
         self._hosts = {*LOOPBACK, *named, *(name for host in named if (name := _name(f"//{host}")))}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request, or one websocket."""
+        """Handle one HTTP request or websocket."""
         reason = self._refused(scope) if scope["type"] in ("http", "websocket") else None
         answer: ASGIApp = self._app
         if reason is not None:
@@ -57,13 +57,13 @@ class Gate:
             return f"unknown Host header; hint: add the host to {HOSTS} before `rollforward up`"
         if origin is not None and method != "GET" and not self._is_own(origin.lower(), host):
             return f"request is from another site's page; hint: a proxy must forward the Host header, and the host must be in {HOSTS}"
-        # With text/html the answer is a page to write GraphQL in, whatever the query.
+        # For text/html Dagster returns its GraphQL editor page, and does not execute the query.
         if method == "GET" and scope["path"] == GRAPHQL and "text/html" not in headers.get("accept", ""):
             return "GraphQL is not executed by GET; hint: use POST"
         return None
 
     def _is_own(self, origin: str, host: str) -> bool:
-        # A proxy in front may speak to us under another name than people do to it.
+        # A reverse proxy may send a different Host than the one that the browser used.
         return origin.partition("://")[2] == host or _name(origin) in self._hosts - set(LOOPBACK)
 
 
@@ -75,7 +75,7 @@ def _name(url: str) -> str | None:
 
 
 def main() -> None:
-    """Dagster's own command, with the gate around the application that it makes."""
+    """Run Dagster's webserver command, with `Gate` added to its application."""
     cli: Any = import_module("dagster_webserver.cli")
     make = cli.create_app_from_workspace_process_context
 
