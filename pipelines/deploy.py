@@ -11,8 +11,9 @@ from functools import cached_property
 from pathlib import Path
 
 from pipelines import names
-from pipelines.formats.registry import register_result_schemas
-from pipelines.plan import Query
+from pipelines.formats.registry import register_result_schemas, result_key_codec, result_value_codec
+from pipelines.plan import Query, Source
+from pipelines.plan.conventions import Conventions
 from pipelines.plan.flow import result_query
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
@@ -190,6 +191,22 @@ class KafkaWorld:
             prepare_sink(plan, self._settings)
         return sinks
 
+    def register_schemas(self, query: Query) -> None:
+        """Register the schemas of the query's results. Raises `InvalidConfig` if the registry rejects one."""
+        register_result_schemas(query)
+
+    def partitions_of(self, topic: str) -> int:
+        """The topic's number of partitions; 0 if there is no such topic."""
+        found = self._admin.describe([topic]).get(topic)
+        return 0 if found is None else found.partitions
+
+    def conventions_of(self, query: Query, target: Source) -> Conventions:
+        """How an INSERT INTO query has to write its target. Raises `InvalidInput` if it cannot."""
+        # It imports Arrow, which most commands do not need.
+        from pipelines.loading.target import conventions_in
+
+        return conventions_in(target, result_key_codec(query), result_value_codec(query), self._config, is_table=False)
+
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
         found = self._admin.describe([topic]).get(topic)
@@ -205,7 +222,7 @@ class KafkaWorld:
         batches = names.batches_topic(pipeline, stage.name)
         self._require_unused([changelog, batches], pipeline)
         if (result := result_query(stage)) is not None:
-            register_result_schemas(result)
+            self.register_schemas(result)
         if isinstance(stage.definition, Query):
             stage = stage_of(resolved(stage.definition, self._admin))
         stage = started(stage, self._admin)

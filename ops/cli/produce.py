@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,9 +16,10 @@ from ops.cli.output import answer, counted, note, progress, say
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from pipelines.loading.files import DataFile
     from pipelines.plan import Source
     from pipelines.settings import Settings
-    from pipelines.sql.types import SqlType
+    from pipelines.sql.planner.catalog import Relation
 
 _CONVERT = "load another topic, and convert it with INSERT INTO ... SELECT"
 
@@ -56,12 +58,15 @@ def produce(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Load a CSV, JSON Lines or Parquet file into a topic, one JSON record per row.
+    """Load a CSV, JSON Lines or Parquet file into a topic, one record per row.
 
-    The whole file is checked first and then written in one transaction, so a load that fails leaves no rows.
+    Records are JSON, unless a stream or table declares other formats for the topic. The whole file is checked first
+    and then written in one transaction, so a load that fails leaves no rows.
     """
     from pipelines.loading.files import Options, read_file
     from pipelines.loading.load import create_stream, load, records_of
+    from pipelines.loading.names import column_named, same_letters
+    from pipelines.loading.target import declared_conventions
     from pipelines.sql.names import TOPIC_NAME
 
     delimiter = "\t" if delimiter in ("tab", "\\t") else delimiter
@@ -73,8 +78,10 @@ def produce(
         raise typer.BadParameter("a topic's name has only letters, digits, '.', '_' and '-'; it comes before FILE")
     data = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
     readers = [] if print_stream else _readers(topic, settings_of_here())
-    texts = frozenset(each.name.upper() for source in readers for each in source.columns if each.type == "string")
-    read = read_file(data, Options(form, encoding, delimiter, decimal, skip_lines, text or (), texts))
+    columns = [each for reader in readers for each in reader.source.columns]
+    texts = frozenset(each.name.upper() for each in columns if each.type == "string")
+    declared = [each.field for each in columns if not (each.key and key and not same_letters(key, each.field))]
+    read = read_file(data, Options(form, encoding, delimiter, decimal, skip_lines, text or (), texts, declared))
     for notice in read.notices:
         note(notice)
     if print_stream:
@@ -87,9 +94,17 @@ def produce(
     settings = settings_of_here()
     with progress(f"Loading {file.name}") as tell:
         tell("encoding", counted(read.count, "row"))
-        records = records_of(read, *_key(readers, key))
+        target = _target(read, topic, readers, key, settings)
+        is_table = any(each.kind == "TABLE" for each in readers)
+        conventions = declared_conventions(target, settings.kafka_config(), is_table=is_table)
+        records = records_of(read, target, column_named(key, read.names) if key and read.count else None, conventions)
         created = load(
-            records, topic, settings, partitions=partitions, sent=lambda n: tell("sent", f"{n:,} of {read.count:,}")
+            records,
+            topic,
+            settings,
+            partitions=partitions,
+            partitioner=conventions.partitioner,
+            sent=lambda n: tell("sent", f"{n:,} of {read.count:,}"),
         )
     if json:
         answer({"topic": topic, "records": read.count, "format": read.format, "created": created})
@@ -97,25 +112,31 @@ def produce(
         say(f"Loaded {counted(read.count, 'record')} into {'new ' * created}topic {topic}.")
 
 
-def _key(readers: list[Source], given: str | None) -> tuple[str | None, SqlType | None]:
-    """The key column and its type, as the topic's streams and tables declare them."""
-    from pipelines.sql.types import parse_type
+def _target(read: DataFile, topic: str, readers: list[Relation], key: str | None, settings: Settings) -> Source:
+    """The columns and formats to write, as the topic's streams and tables declare them."""
+    from pipelines.loading.load import undeclared
+    from pipelines.loading.target import require_no_schema
 
-    keyed = [source for source in readers if any(each.key for each in source.columns)]
-    keys = [each for source in keyed for each in source.columns if each.key]
-    if not keys:
-        return given, None
-    if any(source.key_format != "kafka" or source.window_type for source in keyed) or len({k.type for k in keys}) > 1:
+    sources = sorted((each.source for each in readers), key=lambda each: each.value_format != "json")
+    keyed = [source for source in sources if any(each.key for each in source.columns)]
+    if not keyed:
+        kafka, has_registry = settings.kafka_config(), bool(settings.schema_registry_url)
+        require_no_schema(topic, kafka, has_registry=has_registry, keys=key is not None, values=not sources)
+        return undeclared(read, topic, key, next(iter(sources), None))
+    keys = {(source.key_format, *(each.type for each in source.columns if each.key)) for source in keyed}
+    if len(keys) > 1 or any(source.window_type for source in keyed):
+        declared_by = ", ".join(source.name for source in keyed)
         raise InvalidInput(
-            "topic's key is not declared as one column in the KAFKA format",
-            declared_by=", ".join(source.name for source in keyed),
-            hint=_CONVERT,
+            "topic's key has a window, or is declared in two ways", declared_by=declared_by, hint=_CONVERT
         )
-    return given or keys[0].name, parse_type(keys[0].type)
+    if key is not None and sum(each.key for each in keyed[0].columns) > 1:
+        hint = "leave out --key, and give the file a column for each"
+        raise InvalidInput("topic's key has several columns", declared_by=keyed[0].name, hint=hint)
+    return replace(keyed[0], value_format="json") if sources[0].value_format == "json" else keyed[0]
 
 
-def _readers(topic: str, settings: Settings) -> list[Source]:
-    """How the topic is declared. Rejects one that Rollforward writes, or that is read in another format."""
+def _readers(topic: str, settings: Settings) -> list[Relation]:
+    """How the topic is declared. Rejects one that Rollforward writes."""
     from pipelines.metastore.file_relations import WholeCatalogue
     from pipelines.metastore.projection import Snapshot
     from pipelines.metastore.validate import require_writable
@@ -127,11 +148,4 @@ def _readers(topic: str, settings: Settings) -> list[Source]:
     for each in readers:
         if each.query and each.kind == "TABLE":
             raise InvalidInput("a query maintains this topic", topic=topic, query=each.query, hint="load its source")
-    if readers and all(each.source.value_format != "json" for each in readers):
-        raise InvalidInput(
-            "topic is declared with another format than JSON",
-            topic=topic,
-            declared_by=readers[0].name,
-            hint=_CONVERT,
-        )
-    return [each.source for each in readers]
+    return readers

@@ -5,6 +5,7 @@ What defines or drops is one command of the metastore's log; everything else onl
 
 from __future__ import annotations
 
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from pipelines.console.select import Selects
 from pipelines.console.values import insertable, record_of
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats import schemas
+from pipelines.loading.target import declared_conventions, partitions_for
 from pipelines.metastore.decide import droppable, query_pipeline
 from pipelines.metastore.embedded import execute, refresh, want
 from pipelines.metastore.file_relations import WholeCatalogue
@@ -24,6 +26,7 @@ from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
+from pipelines.plan.conventions import Conventions
 from pipelines.plan.flow import Flow, flow_of
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.table_stages import in_stages
@@ -34,15 +37,19 @@ from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, invalid_input, locate, reject
 from pipelines.sql.names import Name
 from pipelines.sql.parser import tree as t
-from pipelines.sql.planner.catalog import require
+from pipelines.sql.planner.catalog import Relation, require
 from pipelines.sql.planner.defaults import with_defaults
 from pipelines.sql.planner.named_types import with_types
 from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.planner.session_settings import apply_setting
+from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+
+# How long INSERT statements share one look at their topic.
+_CONVENTIONS_S = 10.0
 
 
 class MetastoreExecutor:
@@ -65,6 +72,7 @@ class MetastoreExecutor:
         self._end = end
         self._spark = spark
         self._selects = Selects(settings, registry, spark)
+        self._inserted: tuple[Relation, Conventions, float] | None = None
 
     @contextmanager
     def _catalogue(self, kind: type[SnapshotCatalogue] = SnapshotCatalogue) -> Iterator[SnapshotCatalogue]:
@@ -209,18 +217,28 @@ class MetastoreExecutor:
         with self._catalogue(WholeCatalogue) as catalogue:
             relation = insertable(statement, catalogue)
             require_writable(relation.source.topic, catalogue.snapshot)
-        key, value, time_ms = record_of(statement, relation)
-        producer = TransactionalProducer(self._settings.kafka_config(), f"rollforward-insert-{uuid.uuid4()}")
+        kafka, topic, conventions = self._settings.kafka_config(), relation.source.topic, self._conventions(relation)
+        key, value, time_ms = record_of(statement, relation, conventions)
+        (partition,) = partitions_for([key], topic, conventions.partitioner, Admin(kafka))
+        producer = TransactionalProducer(kafka, f"rollforward-insert-{uuid.uuid4()}")
         try:
             producer.init()
             producer.begin()
-            producer.produce(relation.source.topic, key=key, value=value, timestamp_ms=time_ms)
+            producer.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms)
             producer.flush()
             producer.commit()
         finally:
             # Nobody else has its id: what is left open would keep the topic's readers until it times out.
             producer.close(abort_within_s=ABORT_S)
-        return Result(f"wrote one record to topic {relation.source.topic}")
+        return Result(f"wrote one record to topic {topic}")
+
+    def _conventions(self, relation: Relation) -> Conventions:
+        last = self._inserted
+        if last is None or last[0] != relation or last[2] < time.monotonic():
+            kafka, is_table = self._settings.kafka_config(), relation.kind == t.TABLE
+            found = declared_conventions(relation.source, kafka, is_table=is_table)
+            last = self._inserted = relation, found, time.monotonic() + _CONVENTIONS_S
+        return last[1]
 
     # Looking.
 

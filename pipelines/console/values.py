@@ -12,6 +12,7 @@ from typing import Any
 
 from pipelines.console.written import key_bytes, value_bytes
 from pipelines.plan import Column
+from pipelines.plan.conventions import Conventions
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.names import ROWTIME
@@ -81,7 +82,9 @@ def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
     return relation
 
 
-def record_of(statement: InsertValues, relation: Relation) -> tuple[bytes | None, bytes | None, int]:
+def record_of(
+    statement: InsertValues, relation: Relation, conventions: Conventions | None = None
+) -> tuple[bytes | None, bytes | None, int]:
     """Key, value and time in ms of the record. Refuses unknown columns and values that are not of a column's type."""
     columns = {column.name: column for column in relation.source.columns}
     names = [name.text for name in statement.columns] if statement.columns else list(columns)
@@ -114,8 +117,11 @@ def record_of(statement: InsertValues, relation: Relation) -> tuple[bytes | None
             f"primary key {', '.join(missing)} is missing or NULL",
             "give every key column a value",
         )
-    source = relation.source
-    return key_bytes(source, given), value_bytes(source, given), int(time.time() * 1000) if time_ms is None else time_ms
+    try:
+        key, value = (of(relation.source, given, conventions) for of in (key_bytes, value_bytes))
+    except ValueError as error:
+        raise reject(Code.INSERT_MISMATCH, statement.at, str(error), "change the value") from None
+    return key, value, int(time.time() * 1000) if time_ms is None else time_ms
 
 
 def coerced(node: Node, column: Column) -> Any:

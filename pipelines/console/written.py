@@ -1,6 +1,7 @@
 """The key and value of a single record, in the formats of a source.
 
-`given` has values by column name as JSON would: times are numbers, and bytes are base64.
+`given` has values by column name as JSON would: times are numbers, and bytes are base64. Both functions raise
+ValueError for a value that the format or the topic's schema cannot hold.
 """
 
 from __future__ import annotations
@@ -9,20 +10,21 @@ from collections.abc import Mapping
 from typing import Any
 
 from pipelines.formats.base import Codec
-from pipelines.formats.registry import key_codec, value_codec
+from pipelines.formats.registry import conforming, key_codec, value_codec
 from pipelines.formats.row_decoder import fitted
 from pipelines.plan import Source
+from pipelines.plan.conventions import Conventions
 
 
-def key_bytes(source: Source, given: Mapping[str, Any]) -> bytes | None:
+def key_bytes(source: Source, given: Mapping[str, Any], conventions: Conventions | None = None) -> bytes | None:
     """The key; None if there is no key column, or all of them are null."""
-    codec = key_codec(source)
+    codec = conforming(key_codec(source), conventions)
     return _serialized(codec, given) if any(given.get(each.name) is not None for each in codec.layout.columns) else None
 
 
-def value_bytes(source: Source, given: Mapping[str, Any]) -> bytes | None:
+def value_bytes(source: Source, given: Mapping[str, Any], conventions: Conventions | None = None) -> bytes | None:
     """The value; None for an unwrapped value that is null."""
-    return _serialized(value_codec(source), given)
+    return _serialized(conforming(value_codec(source), conventions), given)
 
 
 def _serialized(codec: Codec, given: Mapping[str, Any]) -> bytes | None:

@@ -61,6 +61,10 @@ class Codec:
         """The type of what a registered schema describes, with names in upper case. Raises ValueError."""
         raise NotImplementedError
 
+    def own_schema(self) -> Schema:
+        """The schema of what `write` returns, if the format has a `schema_type`."""
+        raise NotImplementedError
+
     def read(self, raw: bytes) -> Row:
         """Decode one record. Raises ValueError or ArithmeticError if it is bad; any other error fails the batch."""
         raise NotImplementedError
@@ -148,6 +152,7 @@ class Format:
     wraps: bool = True
     unwraps: bool = True
     takes_delimiter: bool = False
+    takes_nullable: bool = False
     bytes_keys: bool = True
     needs_type: Callable[[str], bool] = bool
     plain_names: bool = False

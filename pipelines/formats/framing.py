@@ -94,10 +94,6 @@ class FramedCodec(BlockWriter):
         super().__init__(layout)
         self._readers: dict[Schema, BodyReader | str] = {}
 
-    def own_schema(self) -> Schema:
-        """The schema of what `write` returns."""
-        raise NotImplementedError
-
     def body_reader(self, schema: Schema) -> BodyReader:
         """Raises ValueError if the schema cannot be used."""
         raise NotImplementedError

@@ -19,6 +19,7 @@ class Layout:
     base64: BYTES in a text format are base64. Early plans wrote them raw in keys.
     version1: accept only what release 0.1.0 accepted, as the retry of a batch that it planned must.
     used: the names of the columns that are needed, or None for all. A codec may return nulls for the others.
+    schema_name, nullable: as in `Source`.
     """
 
     columns: tuple[Column, ...]
@@ -29,6 +30,8 @@ class Layout:
     base64: bool = True
     version1: bool = False
     used: frozenset[str] | None = None
+    schema_name: str = ""
+    nullable: str = ""
 
     def uses(self, column: Column) -> bool:
         """Whether the column's values are needed."""

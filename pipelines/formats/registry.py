@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from pipelines.formats.base import Codec, Format, Layout
 from pipelines.plan import Column, Query, Source
+from pipelines.plan.conventions import Conventions
 from pipelines.plan.types import SqlType
 from statestore.errors import InvalidConfig
 
@@ -27,14 +30,15 @@ def key_codec(source: Source, *, version1: bool = False) -> Codec:
     columns = tuple(column for column in source.columns if column.key)
     form = format_named(source.key_format)
     wrapped = len(columns) > 1 or not form.unwraps
-    return form.codec_class(Layout(columns, True, source.topic, wrapped, source.key_delimiter, version1=version1))
+    layout = Layout(columns, True, source.topic, wrapped, source.key_delimiter, version1=version1)
+    return form.codec_class(_with_options(layout, source))
 
 
 def value_codec(source: Source, *, version1: bool = False, used: frozenset[str] | None = None) -> Codec:
     """The codec of a source's values."""
     columns = tuple(column for column in source.columns if not column.key)
     layout = Layout(columns, False, source.topic, source.wrapped, source.value_delimiter, version1=version1, used=used)
-    return format_named(source.value_format).codec_class(layout)
+    return format_named(source.value_format).codec_class(_with_options(layout, source))
 
 
 def result_key_codec(query: Query) -> Codec:
@@ -42,14 +46,32 @@ def result_key_codec(query: Query) -> Codec:
     columns = tuple(Column(key.name, key.name, key.type, key=True) for key in query.group_by)
     form = format_named(query.key_format if columns else "none")
     wrapped = len(columns) > 1 or not form.unwraps
-    return form.codec_class(Layout(columns, True, query.output_topic, wrapped, query.key_delimiter, query.base64_keys))
+    layout = Layout(columns, True, query.output_topic, wrapped, query.key_delimiter, query.base64_keys)
+    return conforming(form.codec_class(_with_options(layout, query)), query.conventions)
 
 
 def result_value_codec(query: Query) -> Codec:
     """The codec of a query's result values."""
     columns = tuple(Column(output.name, output.name, output.type) for output in query.outputs)
     layout = Layout(columns, False, query.output_topic, query.wrapped, query.value_delimiter)
-    return format_named(query.value_format).codec_class(layout)
+    return conforming(format_named(query.value_format).codec_class(_with_options(layout, query)), query.conventions)
+
+
+def _with_options(layout: Layout, of: Source | Query) -> Layout:
+    if layout.key:
+        return replace(layout, schema_name=of.key_schema_name, nullable=of.key_nullable)
+    return replace(layout, schema_name=of.value_schema_name, nullable=of.value_nullable)
+
+
+def conforming(own: Codec, conventions: Conventions | None) -> Codec:
+    """The codec that writes the same columns by a topic's conventions."""
+    given = conventions or Conventions()
+    header, template = (given.key_header, given.key_template) if own.layout.key else (given.value_header, "")
+    if not header and not template:
+        return own
+    from pipelines.formats.foreign.codec import ForeignCodec
+
+    return ForeignCodec(own, bytes.fromhex(header), template)
 
 
 def register_result_schemas(query: Query) -> None:
@@ -109,6 +131,7 @@ register(
         "pipelines.formats.protobuf.codec:ProtobufCodec",
         _other_than_protobuf,
         unwraps=False,
+        takes_nullable=True,
         plain_names=True,
         schema_type="PROTOBUF",
     )
@@ -119,6 +142,7 @@ register(
         "pipelines.formats.protobuf.codec:BareProtobufCodec",
         _other_than_protobuf,
         unwraps=False,
+        takes_nullable=True,
         plain_names=True,
     )
 )

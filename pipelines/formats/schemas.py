@@ -35,6 +35,8 @@ class Schemas(Protocol):
 
     def latest(self, subject: str) -> Schema | None: ...
 
+    def latest_id(self, subject: str) -> int | None: ...
+
     def register(self, subject: str, schema: Schema) -> int: ...
 
 
@@ -50,6 +52,9 @@ class MemorySchemas:
 
     def latest(self, subject: str) -> Schema | None:
         return self._latest.get(subject)
+
+    def latest_id(self, subject: str) -> int | None:
+        return self._ids[self._latest[subject]] if subject in self._latest else None
 
     def register(self, subject: str, schema: Schema) -> int:
         self._latest[subject] = schema

@@ -19,6 +19,7 @@ from pipelines.formats.json.row_writer import dump
 from pipelines.formats.row_decoder import exact_json
 from pipelines.loading.csv_file import read_csv
 from pipelines.loading.csv_types import typed_columns
+from pipelines.loading.names import column_named, notices_of, renamed
 from pipelines.sql.types import SqlType, parse_type
 from statestore.errors import InvalidInput
 
@@ -39,7 +40,7 @@ _CHUNK_ROWS = 10_000
 class Options:
     """What the user said about the file. What is None is detected.
 
-    `texts` must be columns of the file. `declared_texts` are names in upper case, which it need not have.
+    `texts` must be columns of the file. It need not have the `declared` ones, nor `declared_texts`, which are in upper case.
     """
 
     format: str | None = None
@@ -49,6 +50,7 @@ class Options:
     skip_lines: int = 0
     texts: Sequence[str] = ()
     declared_texts: frozenset[str] = frozenset()
+    declared: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,7 @@ class DataFile:
 
     format: str
     count: int
+    names: Sequence[str]
     rows: Callable[[], Iterator[tuple[dict[str, Any], bytes]]]
     columns: Callable[[], dict[str, SqlType]]
     notices: Sequence[str] = ()
@@ -66,27 +69,27 @@ def read_file(data: bytes, options: Options) -> DataFile:
     """Raises `InvalidInput`. The format is told from the content, not from a name."""
     if options.format == PARQUET or (options.format is None and data.startswith(b"PAR1")):
         try:
-            return _of_table(PARQUET, parquet.read_table(pa.BufferReader(data)), {})
+            table, notices = _with_declared_names(parquet.read_table(pa.BufferReader(data)), options.declared)
+            return _of_table(PARQUET, table, {}, notices)
         except (pa.ArrowException, OSError) as error:
             raise InvalidInput("cannot read the Parquet file", reason=str(error)[:200]) from None
     if data.startswith(_ARCHIVES):
         raise InvalidInput("file is a spreadsheet or is compressed", hint="save it as CSV, or unpack it")
     text = _text(data, options.encoding)
     if options.format == JSONL or (options.format is None and text.lstrip()[:1] in ("{", "[")):
-        return _of_json(text)
+        return _of_json(text, options.declared)
     cells, delimiter = read_csv(text, options.delimiter, options.skip_lines)
     _require_distinct(cells.column_names)
+    cells, notices = _with_declared_names(cells, options.declared)
     texts = [column_named(name, cells.column_names) for name in options.texts]
     texts += [name for name in cells.column_names if name.upper() in options.declared_texts]
-    return _of_table(CSV, *typed_columns(cells, delimiter, options.decimal, texts))
+    table, times, of_types = typed_columns(cells, delimiter, options.decimal, texts)
+    return _of_table(CSV, table, times, [*notices, *of_types])
 
 
-def column_named(name: str, names: Sequence[str]) -> str:
-    """The column that the user means, in any case. Raises `InvalidInput`."""
-    for each in (*(each for each in names if each == name), *names):
-        if each.upper() == name.upper():
-            return each
-    raise InvalidInput("file has no such column", column=name, columns=", ".join(names))
+def _with_declared_names(table: pa.Table, declared: Sequence[str]) -> tuple[pa.Table, list[str]]:
+    names = renamed(table.column_names, declared)
+    return table.rename_columns(names), notices_of(table.column_names, names, declared)
 
 
 def _text(data: bytes, encoding: str | None) -> str:
@@ -121,7 +124,9 @@ def _of_table(form: str, table: pa.Table, times: dict[str, str], notices: Sequen
         for chunk in plain.to_batches(_CHUNK_ROWS):
             yield from ((row, dump(row).encode()) for row in chunk.to_pylist(maps_as_pydicts="lossy"))
 
-    return DataFile(form, len(table), rows, lambda: types | {n: parse_type(t) for n, t in times.items()}, notices)
+    return DataFile(
+        form, len(table), list(types), rows, lambda: types | {n: parse_type(t) for n, t in times.items()}, notices
+    )
 
 
 def _sql_type(kind: pa.DataType, column: str) -> SqlType:
@@ -184,18 +189,19 @@ def _in_ms(kind: pa.DataType) -> pa.DataType:
     return pa.date32() if is_.is_date(kind) else pa.time32("ms") if is_.is_time(kind) else kind
 
 
-def _of_json(text: str) -> DataFile:
+def _of_json(text: str, declared: Sequence[str]) -> DataFile:
     """Lines are sent as they are written. A file that is one JSON array gives a line for each of its objects."""
     if text.lstrip().startswith("["):
         lines = [(number, dump(each)) for number, each in enumerate(_json(text, 1), 1)]
     else:
         # A JSON string cannot hold these two characters, but it can hold others at which `splitlines` splits.
         lines = list(enumerate(map(str.strip, io.StringIO(text, newline=None)), 1))
-    objects = []
-    for number, line in lines:
-        if line and not isinstance(_json(line, number), dict):
+    objects, fields = [], dict[str, None]()
+    for number, line in (each for each in lines if each[1]):
+        if not isinstance(row := _json(line, number), dict):
             raise InvalidInput("a row is not a JSON object", row=number, text=line[:80])
-        objects += [line.encode(errors="backslashreplace")] if line else []
+        objects.append(line.encode(errors="backslashreplace"))
+        fields |= dict.fromkeys(row)
 
     def columns() -> dict[str, SqlType]:
         if not objects:
@@ -208,7 +214,11 @@ def _of_json(text: str) -> DataFile:
             raise InvalidInput("the rows have no common schema", reason=str(error)[:200], hint=hint) from None
         return {each.name: _sql_type(each.type, each.name) for each in schema}
 
-    return DataFile(JSONL, len(objects), lambda: ((exact_json(each), each) for each in objects), columns)
+    names = list(fields)
+    notices = notices_of(names, names, declared)
+    return DataFile(
+        JSONL, len(objects), names, lambda: ((exact_json(each), each) for each in objects), columns, notices
+    )
 
 
 def _json(text: str, line: int) -> Any:

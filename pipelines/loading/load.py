@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import islice
+from typing import Any
 
-from pipelines.formats import kafka as kafka_format
-from pipelines.formats.row_decoder import fitted
-from pipelines.loading.files import DataFile, column_named
+import pyarrow as pa
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.base import Codec, Layout
+from pipelines.formats.encode import KeyEncoder, ValueEncoder
+from pipelines.formats.registry import conforming, key_codec, value_codec
+from pipelines.formats.row_decoder import row_of
+from pipelines.loading.files import DataFile
+from pipelines.loading.names import column_named
+from pipelines.loading.target import partitions_for
+from pipelines.plan import Column, Source
+from pipelines.plan.conventions import Conventions
 from pipelines.settings import Settings
 from pipelines.sql.names import NAME, RESERVED
 from pipelines.sql.types import SqlType
@@ -18,28 +29,63 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ABORT_S, TransactionalProducer
 from statestore.log.changelog_topic import EVENT_TIMES
 
-Records = list[tuple[bytes | None, bytes]]
+Records = list[tuple[bytes | None, bytes | None]]
 _KEY_KINDS = ("string", "int", "bigint", "double")
-_REPORT_ROWS = 50_000
+_CHUNK_ROWS, _REPORT_ROWS = 10_000, 50_000
 # A broker's default `transaction.max.timeout.ms`.
 _TRANSACTION_MS_MAX = 900_000
 
 
-def records_of(file: DataFile, key: str | None, declared: SqlType | None = None) -> Records:
-    """Keys in the KAFKA format and values in JSON. `declared` is the type that keys are read as. Raises `InvalidInput`."""
+def undeclared(file: DataFile, topic: str, key: str | None, values: Source | None = None) -> Source:
+    """How to write a topic whose key, or all of which, nobody has declared: the key in KAFKA, and values in JSON."""
+    found = values or Source("", topic, "json", ())
     if key is None:
-        return [(None, value) for _, value in file.rows()]
-    kind = declared or _key_column(file, key)[1]
+        return found
+    name, kind = _key_column(file, key)
+    return replace(found, key_format="kafka", columns=(Column(name, name, kind.spark, key=True), *found.columns))
+
+
+def records_of(
+    file: DataFile, target: Source, key: str | None = None, conventions: Conventions | None = None
+) -> Records:
+    """`key` is the file's column for the only key column, if they differ. Raises `InvalidInput`.
+
+    A JSON value is the row as the file has it, with any columns that are not declared.
+    """
+    keys, values = (conforming(codec, conventions) for codec in (key_codec(target), value_codec(target)))
+    key_names = [key] if key else [column.field for column in keys.layout.columns]
+    value_names = [column.field for column in values.layout.columns]
     records: Records = []
-    for row, value in file.rows():
-        given = next((each for name, each in row.items() if name.upper() == key.upper()), None)
-        try:
-            records.append((None if given is None else kafka_format.encode(fitted(given, kind), kind.kind), value))
-        except (ValueError, ArithmeticError) as error:
-            raise InvalidInput(f"a key is not a {kind.sql}", column=key, row=len(records) + 1, reason=error) from None
-    if records and all(each is None for each, _ in records):
-        raise InvalidInput("no row has a value in the key column", column=key, hint="add the column to the file")
+    rest = file.rows()
+    while chunk := list(islice(rest, _CHUNK_ROWS)):
+        rows, texts = zip(*chunk, strict=True)
+        is_json = target.value_format == "json" and target.wrapped
+        records += zip(
+            _encoded(rows, key_names, keys, len(records)) if key_names else [None] * len(rows),
+            texts if is_json else _encoded(rows, value_names, values, len(records)),
+            strict=True,
+        )
+    if key_names and records and all(each is None for each, _ in records):
+        column = ", ".join(key_names)
+        raise InvalidInput("no row has a value in the key column", column=column, hint="add the column to the file")
     return records
+
+
+def _encoded(rows: Sequence[dict[str, Any]], names: list[str], codec: Codec, before: int) -> list[bytes | None]:
+    """The keys or values of rows that follow `before` others."""
+    layout = Layout(tuple(Column(name, name, "") for name in names))
+    try:
+        fitted = zip(*(row_of(row, layout, codec.types) for row in rows), strict=True)
+        columns = [pa.array(each, arrow_type(kind.spark)) for each, kind in zip(fitted, codec.types, strict=True)]
+        if not codec.layout.key:
+            return list(ValueEncoder(codec).encode(columns).to_pylist()) if columns else [None] * len(rows)
+        encoder = KeyEncoder(codec, null_parts=True)
+        return list(encoder.output(encoder.stored(columns)).to_pylist())
+    except (ValueError, ArithmeticError) as error:
+        if half := len(rows) // 2:
+            return _encoded(rows[:half], names, codec, before) + _encoded(rows[half:], names, codec, before + half)
+        side = "key" if codec.layout.key else "value"
+        raise InvalidInput(f"a row does not fit the topic's {side}", row=before + 1, reason=error) from None
 
 
 def _key_column(file: DataFile, key: str) -> tuple[str, SqlType]:
@@ -74,13 +120,22 @@ def _type(kind: SqlType) -> str:
     return f"{kind.kind.upper()}<{', '.join(inner)}>" if kind.is_nested else kind.sql
 
 
-def load(records: Records, topic: str, settings: Settings, *, partitions: int, sent: Callable[[int], None]) -> bool:
+def load(
+    records: Records,
+    topic: str,
+    settings: Settings,
+    *,
+    partitions: int,
+    sent: Callable[[int], None],
+    partitioner: str = "",
+) -> bool:
     """Write all records or none. Creates the topic with `partitions` if it is missing, and returns whether it was."""
     kafka = settings.kafka_config()
     admin = Admin(kafka)
     is_new = not admin.describe([topic])
     if is_new:
         admin.create(topic, partitions=partitions, settings=EVENT_TIMES, replication=settings.replication_factor)
+    places = partitions_for([key for key, _ in records], topic, partitioner, admin)
     # Readers wait this long if the process is killed, so it grows with the file: a millisecond per record.
     timeout_ms = max(kafka.transaction_timeout_ms, min(_TRANSACTION_MS_MAX, 60_000 + len(records)))
     producer = TransactionalProducer(
@@ -90,8 +145,8 @@ def load(records: Records, topic: str, settings: Settings, *, partitions: int, s
         producer.init()
         producer.begin()
         for start in range(0, len(records), _REPORT_ROWS):
-            for key, value in records[start : start + _REPORT_ROWS]:
-                producer.produce(topic, key=key, value=value)
+            for at, (key, value) in enumerate(records[start : start + _REPORT_ROWS], start):
+                producer.produce(topic, key=key, value=value, partition=places[at])
             producer.flush()
             sent(min(len(records), start + _REPORT_ROWS))
         producer.commit()

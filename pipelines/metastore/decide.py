@@ -391,7 +391,7 @@ def _require_upgrade(old: Relation, new: Relation, statement: t.CreateSource | t
 
 def _encoding(source: Source) -> Source:
     """How records are written: queries go on with what they were planned with. Which time is a row's, they alone see."""
-    return replace(source, columns=(), timestamp=None, timestamp_format=None)
+    return replace(source, columns=(), timestamp=None, timestamp_format=None, partitioner="")
 
 
 def query_pipeline(statement: t.CreateAs) -> str:

@@ -21,10 +21,10 @@ from pipelines.deploy import (
     deployed_queries,
     output_settings,
 )
+from pipelines.metastore.results import plans_to_deploy
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
 from pipelines.plan.editions import editions_of
-from pipelines.plan.table_stages import in_stages
 from pipelines.registry import PipelineDefinition
 from pipelines.resolve import is_deployed_as, result_settings
 from pipelines.settings import Settings
@@ -156,7 +156,7 @@ class _Look:
                 hint="it keeps running with its deployed plan; to change it, deploy corrected SQL under another name",
             )
             return
-        plans = in_stages((*parsed.plans, *parsed.sinks), row.name, [deployed.stage for deployed in queries])
+        plans = plans_to_deploy(parsed, [deployed.stage for deployed in queries])
         now = {plan.name: plan for plan in plans}
         for deployed in queries:
             found = now.get(deployed.stage.name)

@@ -12,11 +12,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.plan import Query, same_plan
 from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
-from pipelines.plan.table_stages import in_stages
 from pipelines.resolve import resolved_as
 from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
@@ -52,7 +52,9 @@ def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage
     return [change for change in changes if change.change != REMOVED or change.query in running]
 
 
-def sql_changes(pipeline: str, body: Body, sql: str, default_tasks: int) -> tuple[Pipeline, list[QueryChange]]:
+def sql_changes(
+    pipeline: str, body: Body, sql: str, default_tasks: int, topics: ResultTopics | None = None
+) -> tuple[Pipeline, list[QueryChange]]:
     """The new statements, and what they do to each query. Raises `SqlError`."""
     stored = {stage.name: stage for stage in _stages(all_entries(body))}
     # State cannot move between tasks, so the `tasks` setting of today does not apply.
@@ -65,7 +67,7 @@ def sql_changes(pipeline: str, body: Body, sql: str, default_tasks: int) -> tupl
             old, new = stored.get(again.name), _as_deployed(again, stored)
             if old is not None and _is_same_query(new, old):
                 stored[old.name] = new
-    plans = in_stages((*parsed.plans, *parsed.sinks), pipeline, list(stored.values()))
+    plans = plans_to_deploy(parsed, list(stored.values()), topics)
     wanted = [_as_deployed(plan, stored) for plan in plans]
     return parsed, stage_changes(body, wanted, stored=list(stored.values()))
 

@@ -47,6 +47,15 @@ def created(relation: Relation) -> CreateSource:
     for name, delimiter in (("KEY_DELIMITER", source.key_delimiter), ("VALUE_DELIMITER", source.value_delimiter)):
         if delimiter != ",":
             given[name] = _DELIMITERS.get(delimiter, delimiter)
+    options = {
+        "VALUE_SCHEMA_FULL_NAME": source.value_schema_name,
+        "VALUE_PROTOBUF_NULLABLE_REPRESENTATION": source.value_nullable,
+        "PARTITIONER": source.partitioner,
+    }
+    if given.keys() & {"KEY_FORMAT", "FORMAT"}:
+        options["KEY_SCHEMA_FULL_NAME"] = source.key_schema_name
+        options["KEY_PROTOBUF_NULLABLE_REPRESENTATION"] = source.key_nullable
+    given |= {name: value for name, value in options.items() if value}
     if not source.wrapped:
         given["WRAP_SINGLE_VALUE"] = "false"
     if source.timestamp is not None:

@@ -34,14 +34,14 @@ from pipelines.metastore.replacement import (
     stored_editions,
     with_changes,
 )
+from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
 from pipelines.plan.flow import result_query
 from pipelines.plan.layouts import with_layouts_of
-from pipelines.plan.replacement import ADDED
+from pipelines.plan.replacement import ADDED, CHANGED
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
-from pipelines.plan.table_stages import in_stages
 from pipelines.resolve import is_deployed_as
 from pipelines.schedules import schedule_of, with_schedule
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
@@ -65,7 +65,7 @@ class Definitions(Protocol):
         """Their names."""
 
 
-class World(Protocol):
+class World(ResultTopics, Protocol):
     """What a definition needs outside of the metastore. Everything is safe to do twice.
 
     `replaces_queries` is whether CREATE OR REPLACE … AS may discard a query's state, because no query has run.
@@ -84,6 +84,9 @@ class World(Protocol):
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
         """Create or check the tables of external sinks, and give the sinks to deploy. Raises `InvalidConfig`."""
+
+    def register_schemas(self, query: Query) -> None:
+        """Register the schemas of the query's results. Raises `InvalidConfig` if the registry rejects one."""
 
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
@@ -151,7 +154,7 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
         return _replaced(statement, existing, snapshot, world)
     if existing is not None:
         deployed = planned_stages(existing)
-        if _same(in_stages((*parsed.plans, *parsed.sinks), pipeline, deployed), deployed):
+        if _same(plans_to_deploy(parsed, deployed), deployed):
             return Accepted(()) if statement.backfill is None else _schedule(statement, snapshot)
         hint = "use --replace to keep its state, or " if existing["sql"] else "it is a PySpark script; "
         raise InvalidInput(
@@ -177,7 +180,7 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
         world.remove(left["topics"], left["groups"])
     origin = snapshot.get(PIPELINE, statement.origin) if statement.origin else None
     originals = [] if origin is None else planned_stages(origin)
-    plans = in_stages((*parsed.plans, *parsed.sinks), parsed.name, originals)
+    plans = plans_to_deploy(parsed, originals, world)
     if originals:
         plans = _as_copies(plans, originals)
     body = {
@@ -207,7 +210,7 @@ def _as_copies(plans: Sequence[Query | Stage], originals: Sequence[Stage]) -> li
 
 def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, world: World) -> Accepted:
     pipeline = statement.pipeline
-    parsed, changes = sql_changes(pipeline, old, statement.text, world.default_tasks)
+    parsed, changes = sql_changes(pipeline, old, statement.text, world.default_tasks, world)
     added = [stage.output for change in changes if change.change == ADDED for stage in change.stages]
     results = [output.topic for output in added if output.topic and not output.internal]
     for topic in results:
@@ -219,10 +222,12 @@ def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, 
     schedule = statement.backfill or schedule_of(desired)
     if schedule is not None:
         schedule.select(parsed.queries)
+    require_compatible(pipeline, changes)
     if parsed.sinks:
-        require_compatible(pipeline, changes)
         _require_free_sinks(parsed, snapshot)
         world.prepare_sinks(parsed.sinks)
+    for query in filter(None, (result_query(change.stages[-1]) for change in changes if change.change == CHANGED)):
+        world.register_schemas(query)
     body = with_changes(pipeline, old, changes, partial(world.create_topics, pipeline))
     found = (
         []

@@ -14,9 +14,12 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
+from pipelines.plan.conventions import Conventions
 from pipelines.plan.expressions import Expression, tree_from_json, tree_to_json
 
 PLAN_VERSION = 2
+# How Protobuf tells a NULL number, string or boolean from its default: by field presence, or by a wrapper message.
+OPTIONAL, WRAPPER = "optional", "wrapper"
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,9 @@ class Source:
 
     `headers` are further columns, read from a record's headers. One of type `bytes` is the last header named `field`;
     an array holds them all.
+
+    A `schema_name` is the full name of the schema's record or message, and `nullable` is `OPTIONAL` or `WRAPPER`. INSERT
+    uses `partitioner` in place of the one that it would detect. All are empty unless the statement gives them.
     """
 
     name: str
@@ -64,6 +70,11 @@ class Source:
     window_type: str = ""
     window_ms: int = 0
     headers: tuple[Column, ...] = ()
+    key_schema_name: str = ""
+    value_schema_name: str = ""
+    key_nullable: str = ""
+    value_nullable: str = ""
+    partitioner: str = ""
 
 
 @dataclass(frozen=True)
@@ -188,6 +199,12 @@ class Query:
     `changes_topic` is set at deploy if a stage before this one reads the source; see `plan/table_stages.py`.
 
     `edition` is that of the rules by which the query is planned; see `plan/editions.py`.
+
+    The schema names and `nullable` options are as in `Source`. `conventions` are set at the deploy of INSERT INTO.
+
+    `written_fields` is a struct of every Protobuf value field that a version has written, if this one lacks some.
+
+    `computes_key`: the key has several columns and is not copied from a record's, so it is a key even if all are NULL.
     """
 
     name: str
@@ -223,6 +240,13 @@ class Query:
     layouts: tuple[tuple[Aggregate, ...], ...] = ()
     changes_topic: str = ""
     edition: int = 0
+    key_schema_name: str = ""
+    value_schema_name: str = ""
+    key_nullable: str = ""
+    value_nullable: str = ""
+    conventions: Conventions | None = None
+    written_fields: str = ""
+    computes_key: bool = False
 
     @property
     def stateless(self) -> bool:
@@ -244,6 +268,7 @@ class Query:
         return self.name
 
 
+SCHEMA_OPTIONS = ("key_schema_name", "value_schema_name", "key_nullable", "value_nullable")
 # Fields that came later: a plan that does not use them keeps the text, and so the hash, that it had before.
 _LATER_QUERY = (
     "window",
@@ -267,8 +292,14 @@ _LATER_QUERY = (
     "layouts",
     "changes_topic",
     "edition",
+    *SCHEMA_OPTIONS,
+    "conventions",
+    "written_fields",
+    "computes_key",
 )
 _LATER_AGGREGATE = ("most", "nulls", "slot")
+# A stage's input spells out all fields of its source but these.
+_LATER_INPUT = (*SCHEMA_OPTIONS, "partitioner")
 _LATER_SOURCE = (
     "key_format",
     "key_delimiter",
@@ -280,6 +311,7 @@ _LATER_SOURCE = (
     "window_type",
     "window_ms",
     "headers",
+    *_LATER_INPUT,
 )
 
 
@@ -335,7 +367,7 @@ def query_from_json(text: str) -> Query:
     if version not in (1, PLAN_VERSION):
         raise ValueError(f"plan has format version {version}, but this Rollforward version reads 1 to {PLAN_VERSION}")
     _convert_expressions(found, lambda each: each if isinstance(each, str) else Expression(tree_from_json(each)))
-    window = found.pop("window", None)
+    window, conventions = found.pop("window", None), found.pop("conventions", None)
     return Query(
         source=source_from_fields(found.pop("source")),
         group_by=tuple(GroupKey(**g) for g in found.pop("group_by")),
@@ -345,8 +377,14 @@ def query_from_json(text: str) -> Query:
         tables=tuple(Output(**table) for table in found.pop("tables", ())),
         start_offsets=tuple(found.pop("start_offsets", ())),
         window=None if window is None else Window(**window),
+        conventions=None if conventions is None else Conventions(**conventions),
         **found,
     )
+
+
+def source_to_fields(source: Source) -> dict[str, Any]:
+    """A source as a stage's input stores it."""
+    return _used(asdict(source), Source, _LATER_INPUT)
 
 
 def source_from_fields(fields: dict[str, Any]) -> Source:

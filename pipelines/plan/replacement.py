@@ -7,11 +7,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipelines.plan import layouts
-from pipelines.plan.flow import flow_of
+from pipelines.plan.flow import flow_of, result_query
 from pipelines.plan.migration import migration_of
-from pipelines.plan.query import Query
+from pipelines.plan.query import WRAPPER, Query
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage
+from pipelines.plan.written_records import conflicts
 
 UNCHANGED, CHANGED, ADDED, REMOVED, INCOMPATIBLE = "unchanged", "changed", "added", "removed", "incompatible"
 # What stored rows or the result topic's readers depend on, in the words of the statement.
@@ -19,7 +20,9 @@ _OF_SQL: dict[str, Callable[[Query], object]] = {
     "GROUP BY": lambda query: () if query.stateless else query.group_by,
     "window": lambda query: (query.window, query.keeps_window),
     "kind of source (stream or table)": lambda query: query.changelog,
-    "source key": lambda query: query.changelog and (query.source.key_format, query.source.key_delimiter),
+    "source key": lambda query: (
+        query.changelog and (query.source.key_format, query.source.key_delimiter, query.source.key_nullable == WRAPPER)
+    ),
     "key format": lambda query: (query.key_format, query.key_delimiter, query.base64_keys),
     "value format": lambda query: (query.value_format, query.value_delimiter, query.wrapped),
 }
@@ -88,7 +91,20 @@ def is_same_script(old: Stage, new: Stage) -> bool:
 def compare(deployed: Mapping[str, Sequence[Stage]], wanted: Mapping[str, Sequence[Stage]]) -> list[QueryChange]:
     """The change of every query: the wanted ones in their order, then those that go."""
     changes = [_change(name, deployed.get(name), stages) for name, stages in wanted.items()]
+    writers = [query for stages in deployed.values() for query in map(result_query, stages) if query is not None]
+    changes = [_keeping_records(change, writers) for change in changes]
     return changes + [QueryChange(name, REMOVED, tuple(old)) for name, old in deployed.items() if name not in wanted]
+
+
+def _keeping_records(change: QueryChange, writers: Sequence[Query]) -> QueryChange:
+    """The change, rejected if it gives another meaning to what a deployed or retired query wrote to its result topic."""
+    new = result_query(change.stages[-1]) if change.change in (CHANGED, ADDED) else None
+    if new is None:
+        return change
+    # An INSERT INTO of edition 0 may have written its target's columns in another order.
+    earlier = (old for old in writers if old.name == new.name or old.edition or not old.sql.startswith("INSERT"))
+    found = [each for old in earlier if old.output_topic == new.output_topic for each in conflicts(old, new)]
+    return QueryChange(change.query, INCOMPATIBLE, change.stages, f"changed: {found[0]}") if found else change
 
 
 def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> QueryChange:

@@ -11,7 +11,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from pipelines.plan.query import Query, Source, query_from_json, query_to_json, source_from_fields
+from pipelines.plan.query import Query, Source, query_from_json, query_to_json, source_from_fields, source_to_fields
 
 STAGE_VERSION = 2
 # The kind of a stage whose definition is a `Query`.
@@ -102,7 +102,8 @@ class Stage:
         """The canonical JSON of the plan. A SQL query keeps its own text, and so its hash."""
         if isinstance(self.definition, Query):
             return query_to_json(self.definition)
-        return _canonical({"version": STAGE_VERSION, "stage": asdict(self)})
+        inputs = [{**asdict(each), "source": each.source and source_to_fields(each.source)} for each in self.inputs]
+        return _canonical({"version": STAGE_VERSION, "stage": {**asdict(self), "inputs": inputs}})
 
     @property
     def fingerprint(self) -> str:

@@ -14,7 +14,8 @@ from pipelines.metastore.decide import decide
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
-from pipelines.plan import EVERY_RECORD, Query
+from pipelines.plan import EVERY_RECORD, Query, Source
+from pipelines.plan.conventions import Conventions
 from pipelines.plan.flow import flow_of, stages_of
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql import Code, Parsed, SqlError
@@ -79,6 +80,17 @@ class EveryTopic:
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
         """A test writes no external sink."""
         return ()
+
+    def register_schemas(self, query: Query) -> None:
+        """They are registered when the first result is written."""
+
+    def partitions_of(self, topic: str) -> int:
+        """A result topic gets those of its plan."""
+        return 0
+
+    def conventions_of(self, query: Query, target: Source) -> Conventions:
+        """There are no other producers."""
+        return Conventions()
 
     def topic_id(self, topic: str) -> str:
         """Its name will do."""

@@ -76,13 +76,21 @@ class SchemaRegistry:
 
     def latest(self, subject: str) -> Schema | None:
         """The subject's newest schema; None if there is no such subject."""
+        found = self._latest_version(subject)
+        return None if found is None else self._resolved(found.schema)
 
+    def latest_id(self, subject: str) -> int | None:
+        """The id of that schema."""
+        found = self._latest_version(subject)
+        return None if found is None else int(found.schema_id)
+
+    def _latest_version(self, subject: str) -> Any:
         def newest(client: Any) -> Any:
             client.clear_latest_caches()
-            return client.get_latest_version(subject).schema
+            return client.get_latest_version(subject)
 
         try:
-            return self._resolved(self._call(newest))
+            return self._call(newest)
         except _NotFound:
             return None
 

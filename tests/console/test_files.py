@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from pipelines.formats.registry import value_codec
 from pipelines.loading.files import Options, read_file
-from pipelines.loading.load import create_stream, records_of
+from pipelines.loading.load import create_stream, records_of, undeclared
 from pipelines.sql import parse_statement
 from pipelines.sql.planner.create_source import define
 from statestore.errors import InvalidInput
@@ -25,7 +25,7 @@ def rows_of(data, **options):
     """What the printed stream reads from the records."""
     file = read_file(data.encode() if isinstance(data, str) else data, Options(**options))
     source = define(parse_statement(create_stream(file, "my-topic", None)).statement).source
-    return [value_codec(source).read(value) for _, value in records_of(file, None)]
+    return [value_codec(source).read(value) for _, value in records_of(file, undeclared(file, "t", None))]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_numbers_keep_their_digits():
 def test_json_lines_are_sent_as_written_and_an_array_is_split():
     lines = ['{"a": 1.10, "select": {"x y": [1]}}', '{"a": 2}']
     file = read_file("\r\n\r\n".join(lines).encode("utf-16"), Options())
-    assert lines == [value.decode() for _, value in records_of(file, None)]
+    assert lines == [value.decode() for _, value in records_of(file, undeclared(file, "t", None))]
     assert [[1.1, {"x y": [1]}], [2.0, None]] == rows_of(json.dumps([json.loads(each) for each in lines], indent=2))
 
 

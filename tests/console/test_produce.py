@@ -2,6 +2,9 @@
 
 import json
 
+from typer.testing import CliRunner
+
+from ops.cli.main import app
 from statestore.kafka.admin import Admin
 
 QUERIES = """
@@ -48,3 +51,17 @@ def test_a_declared_stream_decides_the_key_and_what_stays_text(desk, tmp_path):
     file.write_text("id,version\n7,1.10\n")
     desk.cli("produce", "@", file)
     assert [("7", "1.10")] == desk.rows("SELECT * FROM @;")
+
+
+def test_a_header_matches_its_declared_column_despite_spaces_and_a_missing_one_gets_a_warning(desk, tmp_path):
+    with_ = "WITH (kafka_topic='@', value_format='json', partitions=1)"
+    desk.result(f"CREATE STREAM @ (dock_id STRING KEY, street_name STRING, bikes INT) {with_};")
+    file = tmp_path / "docks"
+    file.write_text("Dock ID,Street-Name,Bicycles\n7,1.10,3\n")
+    said = " ".join(CliRunner().invoke(app, ["produce", desk.name, str(file), "--key", "Dock ID"]).output.split())
+    assert "'Dock ID' is loaded as dock_id" in said
+    assert "no column for bikes, which will be NULL. No declared column reads 'Bicycles'" in said
+    file.write_text('{"dock_id": "8", "Street Name": "Elm", "bikes": 1}')
+    said = " ".join(CliRunner().invoke(app, ["produce", desk.name, str(file)]).output.split())
+    assert "no column for street_name" in said
+    assert [("7", "1.10", None), ("8", None, 1)] == desk.rows("SELECT * FROM @;")

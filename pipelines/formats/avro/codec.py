@@ -31,7 +31,7 @@ class AvroCodec(FramedCodec):
     """See the head of this module."""
 
     def own_schema(self) -> Schema:
-        return schema_of(self.root)
+        return schema_of(self.root, self.layout.schema_name)
 
     def body_reader(self, schema: Schema) -> _Reader:
         return _Reader(parsed(schema), self.layout, self.types)

@@ -123,17 +123,19 @@ def _prepared(schema: Any) -> Any:
     return found | ({"logicalType": f"{_OURS}{found['logicalType']}"} if "logicalType" in found else {})
 
 
-def schema_of(root: SqlType) -> Schema:
+def schema_of(root: SqlType, name: str = "") -> Schema:
     """The schema that results are written with. Every field, element and map value may be null."""
-    return Schema(AVRO, json.dumps(_written(root, count()), separators=(",", ":")))
+    return Schema(AVRO, json.dumps(_written(root, name or _RECORD, count()), separators=(",", ":")))
 
 
-def _written(type_: SqlType, numbers: Iterator[int]) -> Any:
+def _written(type_: SqlType, record: str, numbers: Iterator[int]) -> Any:
     if type_.kind == "struct":
         number = next(numbers)
         pairs = zip(type_.names, type_.inner, strict=True)
-        fields = [{"name": name, "type": ["null", _written(inner, numbers)], "default": None} for name, inner in pairs]
-        namespace, _, name = _RECORD.rpartition(".")
+        fields = [
+            {"name": n, "type": ["null", _written(inner, record, numbers)], "default": None} for n, inner in pairs
+        ]
+        namespace, _, name = record.rpartition(".")
         return {
             "type": "record",
             "name": f"{name}_{number}" if number else name,
@@ -141,7 +143,7 @@ def _written(type_: SqlType, numbers: Iterator[int]) -> Any:
             "fields": fields,
         }
     if type_.is_nested:
-        inner = ["null", _written(type_.inner[-1], numbers)]
+        inner = ["null", _written(type_.inner[-1], record, numbers)]
         return {"type": "array", "items": inner} if type_.kind == "array" else {"type": "map", "values": inner}
     if type_.kind == "decimal":
         return {"type": "bytes", "logicalType": "decimal", "precision": type_.precision, "scale": type_.scale}

@@ -59,7 +59,11 @@ class JsonSchemaCodec(JsonCodec):
 
     @cached_property
     def _schema(self) -> Schema:
-        document = {"$schema": "http://json-schema.org/draft-07/schema#", **_schema_of(self.root)}
+        return self.own_schema()
+
+    def own_schema(self) -> Schema:
+        title = {"title": self.layout.schema_name} if self.layout.schema_name else {}
+        document = {"$schema": "http://json-schema.org/draft-07/schema#", **title, **_schema_of(self.root)}
         return Schema(JSON, json.dumps(document, separators=(",", ":")))
 
     @property

@@ -19,6 +19,7 @@ from pipelines.formats.framing import BlockWriter, FramedCodec, bodies_of, merge
 from pipelines.formats.protobuf.reader import MessageReader
 from pipelines.formats.protobuf.schema import file_of, message_at, schema_of, type_of
 from pipelines.formats.protobuf.writer import messages
+from pipelines.plan.query import OPTIONAL, WRAPPER
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import Schema
 
@@ -34,7 +35,7 @@ class ProtobufCodec(FramedCodec):
     """The PROTOBUF format."""
 
     def own_schema(self) -> Schema:
-        return schema_of(self.root, optional=True)
+        return schema_of(self.root, self.layout.nullable or OPTIONAL, self.layout.schema_name)
 
     def body_reader(self, schema: Schema) -> _Reader:
         return _Reader(schema, self.layout, self.types)
@@ -46,7 +47,7 @@ class ProtobufCodec(FramedCodec):
         return super().read_stored(_FIRST + body)
 
     def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        return messages(columns, self.types)
+        return messages(columns, self.types, wrappers=self.layout.nullable == WRAPPER)
 
     @classmethod
     def type_of(cls, schema: Schema) -> SqlType:
@@ -58,7 +59,7 @@ class BareProtobufCodec(BlockWriter):
 
     @cached_property
     def _reader(self) -> MessageReader:
-        message = message_at(*file_of(schema_of(self.root, optional=False)), (0,))
+        message = message_at(*file_of(schema_of(self.root, self.layout.nullable)), (0,))
         return MessageReader(message, self.layout, self.types)
 
     def read(self, raw: bytes) -> Row:
@@ -68,7 +69,7 @@ class BareProtobufCodec(BlockWriter):
         return self._reader.read_block(raws)
 
     def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        return messages(columns, self.types)
+        return messages(columns, self.types, wrappers=self.layout.nullable == WRAPPER)
 
 
 class _Reader:
@@ -102,15 +103,20 @@ class _Reader:
 
     def _message(self, raw: bytes) -> tuple[MessageReader, int]:
         """The reader of the record's message type, and the size of its indexes."""
-        count, at = _zigzag(raw, 0)
-        found = []
-        for _ in range(count):
-            index, at = _zigzag(raw, at)
-            found.append(index)
-        indexes = tuple(found) or (0,)
+        indexes, at = message_indexes(raw)
         if indexes not in self._readers:
             self._readers[indexes] = MessageReader(message_at(*self._file, indexes), self._layout, self._types)
         return self._readers[indexes], at
+
+
+def message_indexes(raw: bytes) -> tuple[tuple[int, ...], int]:
+    """The indexes that follow a schema id, and their size. Raises ValueError."""
+    count, at = _zigzag(raw, 0)
+    found = []
+    for _ in range(count):
+        index, at = _zigzag(raw, at)
+        found.append(index)
+    return tuple(found) or (0,), at
 
 
 def _zigzag(raw: bytes, at: int) -> tuple[int, int]:

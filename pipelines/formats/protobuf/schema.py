@@ -13,6 +13,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.message import DecodeError
 
 from pipelines.plan import types as t
+from pipelines.plan.query import OPTIONAL, WRAPPER
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import PROTOBUF, Schema, load_confluent_protos
 
@@ -203,10 +204,12 @@ def _meta(options: Any) -> Any:
     return options.Extensions[descriptor_pool.Default().FindExtensionByName("confluent.field_meta")]
 
 
-def schema_of(root: SqlType, *, optional: bool) -> Schema:
-    """The schema that results are written with. Fields are numbered from 1; `optional` scalars can be null."""
-    built_in, file = _built_in(), File(name="default", syntax="proto3")
-    _describe(file.message_type.add(name="ConnectDefault1"), ".ConnectDefault1", root, file, optional)
+def schema_of(root: SqlType, nullable: str, name: str = "") -> Schema:
+    """The schema that results are written with. Fields are numbered from 1. Without `nullable`, no scalar is null."""
+    name = name or "ConnectDefault1"
+    package, _, own_name = name.rpartition(".")
+    built_in, file = _built_in(), File(name="default", syntax="proto3", package=package or None)
+    _describe(file.message_type.add(name=own_name), f".{name}", root, file, nullable)
     # Confluent's registry has its own types built in, but others need them as references.
     references = tuple((name, _serialized(built_in[name])) for name in file.dependency if name.startswith("confluent/"))
     return Schema(PROTOBUF, _serialized(file).text, references)
@@ -216,7 +219,7 @@ def _serialized(file: Any) -> Schema:
     return Schema(PROTOBUF, base64.b64encode(file.SerializeToString(deterministic=True)).decode())
 
 
-def _describe(message: Any, path: str, struct: SqlType, file: Any, optional: bool) -> None:
+def _describe(message: Any, path: str, struct: SqlType, file: Any, nullable: str) -> None:
     for number, (name, type_) in enumerate(zip(struct.names, struct.inner, strict=True), 1):
         repeated = type_.kind in ("array", "map")
         field = message.field.add(
@@ -236,7 +239,7 @@ def _describe(message: Any, path: str, struct: SqlType, file: Any, optional: boo
         if element.kind == "struct":
             nested = message.nested_type.add(name=f"Field{number}Struct")
             field.type_name = f"{path}.{nested.name}"
-            _describe(nested, field.type_name, element, file, optional)
+            _describe(nested, field.type_name, element, file, nullable)
         elif element.kind in MESSAGES:
             field.type_name = f".{MESSAGES[element.kind]}"
             imports = [descriptor_pool.Default().FindMessageTypeByName(MESSAGES[element.kind]).file.name]
@@ -244,6 +247,9 @@ def _describe(message: Any, path: str, struct: SqlType, file: Any, optional: boo
                 _meta(field.options).params.update(precision=str(element.precision), scale=str(element.scale))
                 imports.append(_META_FILE)
             file.dependency.extend([each for each in imports if each not in file.dependency])
-        elif optional and not repeated:
+        elif nullable == WRAPPER:
+            field.type, field.type_name = Field.TYPE_MESSAGE, f".google.protobuf.{_WRITTEN[element.kind].title()}Value"
+            file.dependency.extend([_WRAPPERS_FILE] * (_WRAPPERS_FILE not in file.dependency))
+        elif nullable == OPTIONAL and not repeated:
             field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
             message.oneof_decl.add(name=f"_{name}")

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from pipelines.formats.time_pattern import for_spark
 from pipelines.plan import Column, Source
+from pipelines.plan.conventions import PARTITIONERS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.limits import check_columns
@@ -13,11 +14,12 @@ from pipelines.sql.names import column_name
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import STREAM, ColumnDef, CreateSource
 from pipelines.sql.planner.catalog import Relation
-from pipelines.sql.planner.formats import Formats, checked, read_formats
+from pipelines.sql.planner.formats import Formats, checked, read_formats, schema_options
 from pipelines.sql.planner.properties import (
     SOURCE_PROPERTIES,
     Properties,
     check_properties,
+    one_of,
     read_partitions,
     read_replicas,
     read_retention,
@@ -91,6 +93,8 @@ def define(statement: CreateSource) -> Relation:
         window_type=window_type,
         window_ms=window_ms,
         headers=headers,
+        partitioner=one_of(properties, "PARTITIONER", PARTITIONERS),
+        **schema_options(formats),
     )
     return Relation(
         source.name, statement.kind, source, formats.key, print_tree(statement), read_only=statement.read_only

@@ -5,17 +5,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import Column, Source
+from pipelines.plan.query import OPTIONAL, SCHEMA_OPTIONS, WRAPPER
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
-from pipelines.sql.planner.properties import Given, Properties, read_format, text_property
+from pipelines.sql.planner.properties import Given, Properties, one_of, read_format, text_property
 from pipelines.sql.types import SqlType, parse_type
 
 # What WRAP_SINGLE_VALUE is where a session's setting says it: bare, if there is one column and the format has the choice.
 BARE_IF_SINGLE = "single"
 _PLAIN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_SCHEMA_NAMES, _NULLABLE = ("SCHEMA_FULL_NAME", "AVRO_SCHEMA_FULL_NAME"), "PROTOBUF_NULLABLE_REPRESENTATION"
+# The properties, after KEY_ or VALUE_, that only some formats take, and the attribute of `Format` that says so.
+_TAKEN_IF = {"DELIMITER": "takes_delimiter", _NULLABLE: "takes_nullable", **dict.fromkeys(_SCHEMA_NAMES, "schema_type")}
 _DELIMITERS = {"SPACE": " ", "TAB": "\t"}
 
 
@@ -28,11 +33,21 @@ class Formats:
     key_delimiter: str = ","
     value_delimiter: str = ","
     wrapped: bool = True
+    key_schema_name: str = ""
+    value_schema_name: str = ""
+    key_nullable: str = ""
+    value_nullable: str = ""
 
 
 def formats_of(source: Source) -> Formats:
-    """Those of a source."""
-    return Formats(source.key_format, source.value_format, source.key_delimiter, source.value_delimiter)
+    """What a query's result inherits from a source."""
+    formats = Formats(source.key_format, source.value_format, source.key_delimiter, source.value_delimiter)
+    return replace(formats, key_nullable=source.key_nullable, value_nullable=source.value_nullable)
+
+
+def schema_options(of: Formats | Source) -> dict[str, Any]:
+    """The fields of a `Source` or `Query` that shape the schemas of its keys and values."""
+    return {name: getattr(of, name) for name in SCHEMA_OPTIONS}
 
 
 def read_formats(properties: Properties, inherited: Formats) -> Formats:
@@ -52,7 +67,24 @@ def read_formats(properties: Properties, inherited: Formats) -> Formats:
         _delimiter(properties, "KEY_DELIMITER", inherited.key_delimiter if key is None else ","),
         _delimiter(properties, "VALUE_DELIMITER", inherited.value_delimiter if value is None else ","),
         _wrapped(properties.get("WRAP_SINGLE_VALUE")),
+        _schema_name(properties, "KEY"),
+        _schema_name(properties, "VALUE"),
+        one_of(properties, f"KEY_{_NULLABLE}", (OPTIONAL, WRAPPER)) or ("" if key else inherited.key_nullable),
+        one_of(properties, f"VALUE_{_NULLABLE}", (OPTIONAL, WRAPPER)) or ("" if value else inherited.value_nullable),
     )
+
+
+def _schema_name(properties: Properties, side: str) -> str:
+    """The two properties mean the same."""
+    given = [name for name in (f"{side}_{each}" for each in _SCHEMA_NAMES) if name in properties]
+    if len(given) > 1:
+        message = f"{given[0]} cannot be combined with {given[1]}"
+        raise reject(Code.CONFLICTING_PROPERTIES, properties[given[1]].at, message, "remove one")
+    found = text_property(properties, given[0]) if given else None
+    if found is not None and not all(map(_PLAIN_NAME.fullmatch, found[0].split("."))):
+        hint = "write names of letters, digits and _, with dots between them, such as 'shop.Order'"
+        raise reject(Code.INVALID_PROPERTY, found[1], f"'{found[0][:50]}' is not the full name of a schema", hint)
+    return "" if found is None else found[0]
 
 
 def checked(
@@ -77,15 +109,8 @@ def checked(
         if given is not None:
             _check("none", keys, given.value_at, "key")
         formats = replace(formats, key="kafka")
-    for side in ("key", "value"):
-        form = getattr(formats, side)
-        if (delimiter := properties.get(f"{side.upper()}_DELIMITER")) is not None and not FORMATS[form].takes_delimiter:
-            raise reject(
-                Code.CONFLICTING_PROPERTIES,
-                delimiter.at,
-                f"{side.upper()}_DELIMITER applies only to DELIMITED, not {form.upper()}",
-                "remove it, or change the format",
-            )
+    _check_options(properties, "KEY", formats.key)
+    _check_options(properties, "VALUE", formats.value)
     _check(formats.key, keys, at, "key")
     _check(formats.value, values, at, "value")
     wrapping = properties.get("WRAP_SINGLE_VALUE")
@@ -95,6 +120,14 @@ def checked(
     elif wrapping is not None:
         _check_wrapping(formats, values, wrapping)
     return formats
+
+
+def _check_options(properties: Properties, side: str, form: str) -> None:
+    for option, attribute in _TAKEN_IF.items():
+        if (given := properties.get(f"{side}_{option}")) is not None and not getattr(FORMATS[form], attribute):
+            takers = " or ".join(name.upper() for name, each in FORMATS.items() if getattr(each, attribute))
+            message = f"{side}_{option} applies only to {takers}, not {form.upper()}"
+            raise reject(Code.CONFLICTING_PROPERTIES, given.at, message, "remove it, or change the format")
 
 
 def _check_wrapping(formats: Formats, values: Sequence[Column], wrapping: Given) -> None:

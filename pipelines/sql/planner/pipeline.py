@@ -44,6 +44,9 @@ class Pipeline:
     """Streams and queries that are deployed together, in the order of the text.
 
     `queries` are those of one `Query`. `plans` has them and the stages of all flows, each after what it reads.
+
+    targets: by query, the stream of each INSERT INTO that no query of the file creates.
+    unsized: the queries whose statements leave out the number of partitions.
     """
 
     name: str
@@ -52,6 +55,8 @@ class Pipeline:
     relations: tuple[Relation, ...] = field(default=(), compare=False)
     sinks: tuple[Stage, ...] = ()
     plans: tuple[Query | Stage, ...] = field(default=(), compare=False)
+    targets: dict[str, Source] = field(default_factory=dict, compare=False)
+    unsized: frozenset[str] = field(default=frozenset(), compare=False)
 
     @property
     def results(self) -> dict[str, str]:
@@ -112,6 +117,8 @@ class _Reader:
         self.places: list[int] = []
         self.plans: list[Query | Stage] = []
         self.sinks: list[tuple[Stage, int]] = []
+        self.targets: dict[str, Source] = {}
+        self.unsized: set[str] = set()
         self.types: dict[str, str] = {}
         self.settings: dict[str, str] = {}
 
@@ -135,6 +142,8 @@ class _Reader:
             plans=tuple(self.plans),
             relations=relations,
             sinks=tuple(stage for stage, _ in self.sinks),
+            targets=self.targets,
+            unsized=frozenset(self.unsized),
         )
 
     def _statement(self, cursor: Cursor) -> None:
@@ -149,6 +158,8 @@ class _Reader:
                 statement, self.relations, name=f"insert_{number}", tasks=self.default_tasks, editions=self.editions
             )
             self._query(planned, statement.name.at)
+            if not planned.relation.query:
+                self.targets[planned.query.name] = planned.relation.source
             return
         if isinstance(statement, CreateType):
             self._type(statement)
@@ -200,6 +211,8 @@ class _Reader:
         self._check_topic(planned.query, name.at)
         self._query(planned, name.at)
         self.relations.add(planned.relation)
+        if not planned.is_sized:
+            self.unsized.add(query_name)
         if sink := plan_sink(statement, query_name, planned.relation):
             self.sinks.append((sink, name.at))
 

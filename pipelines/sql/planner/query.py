@@ -30,7 +30,7 @@ from pipelines.sql.planner.flow import (
     read_flow_options,
     require_applied,
 )
-from pipelines.sql.planner.formats import checked, formats_of, read_formats
+from pipelines.sql.planner.formats import checked, formats_of, read_formats, schema_options
 from pipelines.sql.planner.group_by import Computation, plan_table
 from pipelines.sql.planner.projection import plan_projection
 from pipelines.sql.planner.properties import (
@@ -48,6 +48,7 @@ from pipelines.sql.planner.properties import (
     read_topic,
     text_property,
 )
+from pipelines.sql.planner.ranking import row_numbers
 from pipelines.sql.types import STRING, SqlType, common, parse_type
 from statestore.spaces.base import OWN_SPACES
 
@@ -56,12 +57,13 @@ from statestore.spaces.base import OWN_SPACES
 class Planned:
     """A query and the relation that it fills, which for INSERT INTO is the one it was before.
 
-    If the query needs a `flow`, `query` is only its last step.
+    If the query needs a `flow`, `query` is only its last step. `is_sized`: the statement has PARTITIONS.
     """
 
     query: Query
     relation: Relation
     flow: Flow | None = None
+    is_sized: bool = False
 
 
 @planning_budget()
@@ -118,6 +120,8 @@ def plan_create(
         output_replicas=read_replicas(properties),
         output_retention_ms=_retention(properties, statement.kind, computed, kept_type),
         edition=options.edition,
+        computes_key=_computes_key(statement.query, computed, options),
+        **schema_options(formats),
     )
     check_plan(query, statement.query.at)
     window = computed.window
@@ -125,17 +129,34 @@ def plan_create(
         statement.name.text,
         query.output_topic,
         formats.value,
-        computed.columns,
+        _keys_as_written(computed) if options.edition else computed.columns,
         formats.key,
         formats.key_delimiter,
         formats.value_delimiter,
         formats.wrapped,
         window_type=window.kind if window is not None else kept_type,
         window_ms=window.size_ms if window is not None else kept_ms,
+        **schema_options(formats),
     )
     windowed = bool(result.window_type)
     relation = Relation(result.name, statement.kind, result, formats.key, query.sql, name, windowed=windowed)
-    return Planned(query, relation, None if rows is None else Flow(query, rows, options.mechanism))
+    flow = None if rows is None else Flow(query, rows, options.mechanism)
+    return Planned(query, relation, flow, is_sized="PARTITIONS" in properties)
+
+
+def _keys_as_written(computed: Computation) -> tuple[Column, ...]:
+    """The result's columns, with the key's in the order of its bytes, which may differ from that of SELECT."""
+    order = {key.name: at for at, key in enumerate(computed.keys)}
+    return tuple(sorted(computed.columns, key=lambda column: order.get(column.name, len(order))))
+
+
+def _computes_key(select: Select, computed: Computation, options: FlowOptions) -> bool:
+    """See `Query.computes_key`."""
+    while select.partition_by is None and not row_numbers(select):
+        if select.joins or select.group_by is not None or select.source.query is None:
+            return False
+        select = select.source.query
+    return bool(options.edition) and len(computed.keys) > 1
 
 
 def _retention(properties: Properties, kind: str, computed: Computation, kept_window: str) -> int | None:
@@ -196,6 +217,8 @@ def plan_insert(
     require_applied(properties, rows)
     _require_same(computed.columns, target, statement)
     sink = target.source
+    if options.edition:
+        computed = _in_order_of(sink, computed)
     if (sink.window_type, sink.window_ms) != _kept_window(statement.query, relation.source, rows):
         raise reject(
             Code.INSERT_MISMATCH,
@@ -227,9 +250,20 @@ def plan_insert(
         base64_keys=_in_base64(target.key_format, computed),
         from_latest=read_from_latest(properties),
         edition=options.edition,
+        computes_key=_computes_key(statement.query, computed, options),
+        **schema_options(sink),
     )
     check_plan(query, statement.query.at)
     return Planned(query, target, None if rows is None else Flow(query, rows, options.mechanism))
+
+
+def _in_order_of(target: Source, computed: Computation) -> Computation:
+    """The keys and outputs in the order of the target's columns, by which some formats go."""
+    names = [column.name for column in target.columns]
+    keys = tuple(sorted(computed.keys, key=lambda each: names.index(each.name)))
+    return replace(
+        computed, keys=keys, outputs=tuple(sorted(computed.outputs, key=lambda each: names.index(each.name)))
+    )
 
 
 def _in_base64(key_format: str, computed: Computation) -> bool:

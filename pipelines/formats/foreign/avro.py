@@ -1,0 +1,178 @@
+"""Writes columns with a registered Avro schema."""
+
+from __future__ import annotations
+
+import io
+import json
+from contextlib import suppress
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+import fastavro
+from fastavro.schema import SchemaParseException
+
+from pipelines.formats.foreign import fields
+from pipelines.formats.foreign.fields import Convert, Mismatch, Write
+from pipelines.plan.types import SqlType
+from statestore.kafka.schema_registry import Schema
+
+_BITS = {"int": 31, "long": 63}
+_UNITS = (("millis", "", 1), ("micros", "Micro", 1_000), ("nanos", "Nano", 1_000_000))
+# The SQL kind and the ticks per millisecond, by logical type or by Kafka Connect's name.
+_TIMES = {
+    **{f"{kind}-{unit}": (kind, ticks) for kind in ("timestamp", "time") for unit, _, ticks in _UNITS},
+    **{f"local-timestamp-{unit}": ("timestamp", ticks) for unit, _, ticks in _UNITS},
+    **{
+        f"io.debezium.time.{prefix}{kind.title()}": (kind, ticks)
+        for kind in ("timestamp", "time")
+        for _, prefix, ticks in _UNITS
+    },
+    **{f"org.apache.kafka.connect.data.{kind.title()}": (kind, 1) for kind in ("timestamp", "date", "time")},
+    "date": ("date", 1),
+    "io.debezium.time.Date": ("date", 1),
+}
+_VARIABLE_DECIMAL = "io.debezium.data.VariableScaleDecimal"
+# In a union, a column goes to the branch that loses nothing before any other.
+_PREFERRED = {"int": "int", "bigint": "long", "double": "double", "string": "string"}
+
+
+def writer(schema: Schema, root: SqlType, lone: str) -> Write:
+    """`lone` names the only column, if it stands alone; it may then be a record's field. Raises `Mismatch`."""
+    named: dict[str, Any] = {}
+    try:
+        for each in (*schema.imported().values(), schema):
+            parsed = fastavro.parse_schema(json.loads(each.text), named, _ignore_default_error=True)
+    except (SchemaParseException, KeyError, TypeError, ValueError) as error:
+        raise Mismatch(f"it is not a valid Avro schema: {error}") from error
+    compiler = _Compiler(named)
+    names = [field["name"] for field in compiler.resolved(parsed).get("fields", ())]
+    wraps = bool(lone) and not root.is_nested and fields.spelling(lone, names) is not None
+    convert = compiler.of(
+        parsed, SqlType("struct", inner=(root,), names=(lone,)) if wraps else root, lone * (not wraps)
+    )
+
+    def write(value: Any) -> bytes:
+        stream = io.BytesIO()
+        fastavro.schemaless_writer(stream, parsed, convert({lone: value} if wraps else value))
+        return stream.getvalue()
+
+    return write
+
+
+class _Compiler:
+    """Makes the conversions from SQL values to what fastavro writes."""
+
+    def __init__(self, named: dict[str, Any]) -> None:
+        self._named = named
+
+    def resolved(self, schema: Any) -> dict[str, Any]:
+        if isinstance(schema, list):
+            return {"type": "union"}
+        found: dict[str, Any] = self._named.get(schema, {"type": schema}) if isinstance(schema, str) else schema
+        return found
+
+    def of(self, schema: Any, type_: SqlType, path: str) -> Convert:
+        if isinstance(schema, list):
+            return self._union([self.resolved(each) for each in schema], type_, path)
+        part = self.resolved(schema)
+        convert = self._nested(part, type_, path) if type_.is_nested else _scalar(part, type_, path)
+        if convert is None:
+            raise fields.mismatch(path, type_, part.get("logicalType") or part.get("connect.name") or part["type"])
+        return fields.not_null(convert, path)
+
+    def _union(self, branches: list[dict[str, Any]], type_: SqlType, path: str) -> Convert:
+        others = [each for each in branches if each["type"] != "null"]
+        choices, problems = [], []
+        for branch in sorted(others, key=lambda each: each["type"] != _PREFERRED.get(type_.kind)):
+            try:
+                choices.append((branch.get("name", branch["type"]), self.of(branch, type_, path)))
+            except Mismatch as problem:
+                problems.append(problem)
+        if not choices:
+            raise problems[0] if len(problems) == 1 else fields.mismatch(path, type_, "a union of other types")
+        if len(choices) > 1 and type_.kind == "struct":
+            raise Mismatch(f"{path} fits several records of a union")
+
+        def convert(value: Any) -> Any:
+            if value is None and len(others) < len(branches):
+                return None
+            for name, choice in choices[:-1]:
+                with suppress(ValueError):
+                    return name, choice(value)
+            return choices[-1][0], choices[-1][1](value)
+
+        return convert
+
+    def _nested(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:
+        match type_.kind, part["type"]:
+            case "struct", "record":
+                return self._record(part, type_, path)
+            case "array", "array":
+                item = self.of(part["items"], type_.inner[0], f"an element of {path}")
+                return lambda value: [item(each) for each in value]
+            case "map", "map":
+                item = self.of(part["values"], type_.inner[1], f"a value of {path}")
+                return lambda value: {key: item(each) for key, each in value}
+            case "map", "array":
+                # Kafka Connect and ksqlDB write a map as an array of records.
+                entry = self.of(part["items"], SqlType("struct", inner=type_.inner, names=("key", "value")), path)
+                return lambda value: [entry({"key": key, "value": each}) for key, each in value]
+        return None
+
+    def _record(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert:
+        columns = fields.matched(type_, (field["name"] for field in part["fields"]), path)
+        converts, nulls = [], {}
+        for field in part["fields"]:
+            if field["name"] in columns:
+                name, inner = columns[field["name"]]
+                converts.append((field["name"], name, self.of(field["type"], inner, fields.child(path, name))))
+            elif "default" not in field:
+                if not (isinstance(field["type"], list) and "null" in field["type"]):
+                    raise Mismatch(f"the schema requires {fields.child(path, field['name'])}, which is not declared")
+                nulls[field["name"]] = None
+            elif isinstance(field["default"], str) and self._is_binary(field["type"]):
+                # A default gives each byte as one character.
+                nulls[field["name"]] = field["default"].encode("latin-1")  # type: ignore[assignment]
+        return lambda value: nulls | {field: convert(value[name]) for field, name, convert in converts}
+
+    def _is_binary(self, schema: Any) -> bool:
+        return self.resolved(schema[0] if isinstance(schema, list) else schema)["type"] in ("bytes", "fixed")
+
+
+def _scalar(part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:
+    kind, written = type_.kind, part["type"]
+    if written in _BITS and (type_.is_integer or type_.is_time):
+        mark = part.get("logicalType") or part.get("connect.name")
+        its_kind, ticks = _TIMES.get(mark, (None if mark else kind, 1)) if type_.is_time else (kind, 1)
+        return fields.within(-(2 ** _BITS[written]), 2 ** _BITS[written], path, ticks) if its_kind == kind else None
+    if kind == "decimal":
+        return _decimal(part, type_, path)
+    if written == "string" and type_.is_time:
+        return partial(fields.iso_text, kind=kind)
+    if written == "enum" and kind == "string":
+        return fields.one_of(part["symbols"], path)
+    if written in ("float", "double") and type_.is_number:
+        return float
+    is_same = kind == ("bytes" if written == "fixed" else written)
+    return (lambda value: value) if is_same else None
+
+
+def _decimal(part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:
+    if part.get("name") == _VARIABLE_DECIMAL:
+        scale = type_.scale
+        return lambda value: {"scale": scale, "value": fields.twos_complement(fields.unscaled(value, scale, path))}
+    if part["type"] == "string":
+        return lambda value: f"{value:f}"
+    if part["type"] in ("float", "double"):
+        return float
+    if part.get("logicalType") != "decimal":
+        return None
+
+    def convert(value: Decimal) -> bytes:
+        digits = fields.unscaled(value, part.get("scale", 0), path)
+        if "precision" in part and abs(digits) >= 10 ** part["precision"]:
+            raise ValueError(f"{path} is {value:f}, but the topic's schema has the precision {part['precision']}")
+        return fields.twos_complement(digits).rjust(part.get("size", 0), b"\xff" if digits < 0 else b"\0")
+
+    return convert

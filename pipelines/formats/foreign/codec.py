@@ -1,0 +1,93 @@
+"""The codec that writes a key or value by a topic's `Conventions`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+import pyarrow as pa
+
+from pipelines.formats import schemas
+from pipelines.formats.base import Codec, Row
+from pipelines.formats.foreign import json_keys
+from pipelines.formats.foreign.fields import Mismatch, Write
+from pipelines.formats.framing import HEADER_SIZE, schema_id
+from statestore.errors import InvalidConfig
+from statestore.kafka.schema_registry import AVRO, PROTOBUF, Schema
+
+
+class ForeignCodec(Codec):
+    """Reads as `own` does. It registers no schema: `header` names the one to write with, unless `template` is given.
+
+    Writing raises ValueError for a value that the schema does not allow.
+    """
+
+    def __init__(self, own: Codec, header: bytes, template: str = "") -> None:
+        super().__init__(own.layout)
+        self._own, self._header, self._template = own, header, template
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._own, self._header, self._template)
+
+    def read(self, raw: bytes) -> Row:
+        return self._own.read(raw)
+
+    def header(self) -> bytes:
+        return self._header or self._own.header()
+
+    def write(self, row: Row) -> bytes | None:
+        if self.writer is None:
+            return self._own.write(row)
+        value = dict(zip(self.root.names, row, strict=True)) if self.layout.wrapped else row[0]
+        return None if value is None else self.writer(value)
+
+    def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
+        return self._own.write_block(columns) if self.writer is None else super().write_block(columns)
+
+    @cached_property
+    def writer(self) -> Write | None:
+        """None if `own` writes the same bytes, which it does much faster. Raises `Mismatch`."""
+        if self._template:
+            return json_keys.writer(self._template, self.root)
+        if self.is_own_schema:
+            return None
+        schema, lone = self._schema, "" if self.layout.wrapped else self.layout.columns[0].field
+        # Each of these imports a large library.
+        if schema.type == PROTOBUF:
+            from pipelines.formats.foreign import protobuf
+
+            return protobuf.writer(protobuf.message_of(schema, self._header), self.root)
+        if schema.type == AVRO:
+            from pipelines.formats.foreign import avro
+
+            return avro.writer(schema, self.root, lone)
+        from pipelines.formats.foreign import json_schema
+
+        return json_schema.writer(schema, self.root, lone)
+
+    @property
+    def is_own_schema(self) -> bool:
+        """Whether the header's schema is the one that follows from the columns. Raises `Mismatch`."""
+        own = self._own.own_schema()
+        if self._schema.type != own.type:
+            raise Mismatch(f"the schema is of type {self._schema.type}, not {own.type}")
+        return _shape(self._schema, self._header) == _shape(own, bytes(HEADER_SIZE + 1))
+
+    @cached_property
+    def _schema(self) -> Schema:
+        its_id = schema_id(self._header)
+        if (found := schemas.current().by_id(its_id)) is None:
+            hint = "restore it, or deploy the query again under another name"
+            raise InvalidConfig("the Schema Registry no longer has the topic's schema", id=its_id, hint=hint)
+        return found
+
+
+def _shape(schema: Schema, header: bytes) -> object:
+    if schema.type == PROTOBUF:
+        from pipelines.formats.foreign import protobuf
+
+        return protobuf.shape(protobuf.message_of(schema, header))
+    # Avro writes no names, so their case does not matter.
+    return json.loads(schema.text.lower() if schema.type == AVRO else schema.text)

@@ -1,0 +1,108 @@
+"""What the writers of all schema types share: matching columns to fields, and converting single values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+
+from pipelines.plan.types import SqlType
+
+# From a value of a `Row` to what a serializer takes. Raises ValueError for a value that the schema does not allow.
+Convert = Callable[[Any], Any]
+# Encodes a whole key or value, without its header.
+Write = Callable[[Any], bytes]
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Mismatch(Exception):
+    """The columns cannot be written with a schema, whatever their values."""
+
+
+def mismatch(path: str, type_: SqlType, found: str) -> Mismatch:
+    """The error for a column whose field has another type."""
+    return Mismatch(f"{path or 'the record'} is {type_.sql}, but {found} in the schema")
+
+
+def child(path: str, name: str) -> str:
+    """How errors name a field."""
+    return f"{path}->{name}" if path else name
+
+
+def spelling(name: str, fields: Iterable[str]) -> str | None:
+    """The field that a column reads: the one of its name, in any case."""
+    alike = [each for each in fields if each.upper() == name.upper()]
+    return name if name in alike else next(iter(alike), None)
+
+
+def matched(struct: SqlType, fields: Iterable[str], path: str) -> dict[str, tuple[str, SqlType]]:
+    """The name and type of each column, by its field. Raises `Mismatch` for a column without a field."""
+    found, known = {}, list(fields)
+    for name, type_ in zip(struct.names, struct.inner, strict=True):
+        if (field := spelling(name, known)) is None:
+            raise Mismatch(f"the schema has no field for {child(path, name)}")
+        found[field] = name, type_
+    return found
+
+
+def not_null(convert: Convert, path: str) -> Convert:
+    """The conversion for a place that cannot hold NULL."""
+
+    def checked(value: Any) -> Any:
+        if value is None:
+            raise ValueError(f"{path} is NULL, which the topic's schema does not allow")
+        return convert(value)
+
+    return checked
+
+
+def within(low: int, high: int, path: str, factor: int = 1) -> Convert:
+    """The conversion to an integer field that holds `low` up to `high`, exclusive."""
+
+    def checked(value: int) -> int:
+        if not low <= value * factor < high:
+            raise ValueError(f"{path} is {value}, which is out of range for the topic's schema")
+        return value * factor
+
+    return checked
+
+
+def one_of(symbols: Iterable[str], path: str) -> Convert:
+    """The conversion to an enum."""
+    known = frozenset(symbols)
+
+    def checked(value: str) -> str:
+        if value not in known:
+            raise ValueError(f"{path} is {value[:50]!r}, which is not a symbol of its enum in the topic's schema")
+        return value
+
+    return checked
+
+
+def unscaled(value: Decimal, scale: int, path: str) -> int:
+    """The decimal's digits at this scale. Raises ValueError if some would be lost."""
+    numerator, denominator = value.as_integer_ratio()
+    digits, rest = divmod(numerator * 10**scale, denominator)
+    if rest:
+        raise ValueError(f"{path} is {value:f}, but the topic's schema has the scale {scale}")
+    return int(digits)
+
+
+def twos_complement(number: int) -> bytes:
+    """The shortest big-endian form, as Java's BigInteger writes it."""
+    return number.to_bytes((number if number >= 0 else ~number).bit_length() // 8 + 1, "big", signed=True)
+
+
+def moment(value: int, kind: str) -> datetime:
+    """A TIMESTAMP, a DATE at midnight, or a TIME on the first day of 1970. Raises ValueError outside years 1 to 9999."""
+    try:
+        return _EPOCH + (timedelta(days=value) if kind == "date" else timedelta(milliseconds=value))
+    except OverflowError:
+        raise ValueError(f"{value} is out of range for a {kind.upper()}") from None
+
+
+def iso_text(value: int, kind: str) -> str:
+    """A TIMESTAMP, DATE or TIME in ISO 8601."""
+    day, _, clock = moment(value, kind).isoformat(timespec="milliseconds").removesuffix("+00:00").partition("T")
+    return {"timestamp": f"{day}T{clock}Z", "date": day, "time": clock}[kind]

@@ -1,0 +1,71 @@
+"""Looks at a topic that others write, to write into it as they do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from pipelines.formats import schemas
+from pipelines.formats.base import Codec
+from pipelines.formats.foreign.detect import Sampled, conventions_of
+from pipelines.formats.foreign.partitioners import partitions_of
+from pipelines.formats.framing import HEADER_SIZE
+from pipelines.formats.registry import format_named, key_codec, value_codec
+from pipelines.plan import Source
+from pipelines.plan.conventions import Conventions
+from statestore.config import KafkaConfig
+from statestore.errors import InvalidInput
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+
+_PARTITIONS_MAX, _OFFSETS, _RECORDS_MAX = 16, 100, 200
+
+
+def newest_records(topic: str, kafka: KafkaConfig) -> tuple[list[Sampled], int]:
+    """Some of the last records, newest first, and the number of partitions. A missing topic has none of either."""
+    admin = Admin(kafka)
+    if (found := admin.describe([topic]).get(topic)) is None:
+        return [], 0
+    begins, ends = (each(topic, partitions=found.partitions) for each in (admin.begins, admin.stable_ends))
+    filled = [number for number in range(found.partitions) if begins[number] < ends[number]]
+    records = []
+    for number in filled[:: -(-len(filled) // _PARTITIONS_MAX) or 1]:
+        start = max(begins[number], ends[number] - _OFFSETS)
+        for block in BlockReader(kafka).read(topic, number, start=start, end=ends[number]):
+            columns = (each.to_pylist() for each in (block.times, block.offsets, block.keys, block.values))
+            records += [(time, offset, Sampled(number, *raw)) for time, offset, *raw in zip(*columns, strict=True)]
+    records.sort(key=lambda each: each[:2], reverse=True)
+    return [record for _, _, record in records[:_RECORDS_MAX]], found.partitions
+
+
+def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
+    """`conventions_of` the topic as it is now."""
+    matters = keys.layout.columns or format_named(target.value_format).schema_type
+    records, partitions = newest_records(target.topic, kafka) if matters else ([], 0)
+    return conventions_of(target, keys, values, records, partitions, is_table=is_table)
+
+
+def declared_conventions(target: Source, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
+    """`conventions_in` for records that are made of the declared columns."""
+    return conventions_in(target, key_codec(target), value_codec(target), kafka, is_table=is_table)
+
+
+def require_no_schema(topic: str, kafka: KafkaConfig, *, has_registry: bool, keys: bool, values: bool) -> None:
+    """Reject a topic whose `keys` or `values` have a schema, though they would be written without one."""
+    sides = [is_key for is_key, is_written in ((True, keys), (False, values)) if is_written]
+    subjects = (schemas.subject_of(topic, key=is_key) for is_key in sides if has_registry)
+    is_registered = any(schemas.current().latest_id(subject) is not None for subject in subjects)
+    newest = [each.value for each in newest_records(topic, kafka)[0] if each.value] if values else []
+    # No JSON starts with a zero byte, but the key of an integer does.
+    if is_registered or (newest and all(len(each) >= HEADER_SIZE and not each[0] for each in newest)):
+        hint = "declare its columns and formats with CREATE STREAM or CREATE TABLE, and load the file again"
+        raise InvalidInput("topic has a registered schema that no stream or table declares", topic=topic, hint=hint)
+
+
+def partitions_for(keys: Sequence[bytes | None], topic: str, partitioner: str, admin: Admin) -> list[int]:
+    """The partition of each key; -1 where the client's own choice is right."""
+    found = admin.describe([topic]).get(topic) if partitioner else None
+    if found is None:
+        return [-1] * len(keys)
+    return list(partitions_of(pa.array(keys, pa.binary()), partitioner, found.partitions).fill_null(-1).to_pylist())

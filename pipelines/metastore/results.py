@@ -1,0 +1,62 @@
+"""Completes newly parsed plans with what depends on their result topics: its partitions, and how others write it.
+
+A query that is deployed already keeps what was found at its first deployment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Protocol
+
+from pipelines.plan import Query, Source
+from pipelines.plan.conventions import MURMUR2, Conventions
+from pipelines.plan.flow import flow_of, result_query, stages_of
+from pipelines.plan.replacement import by_query
+from pipelines.plan.stage import Stage, stage_of
+from pipelines.plan.table_stages import in_stages
+from pipelines.plan.written_records import with_written_fields
+from pipelines.sql import Pipeline
+
+
+class ResultTopics(Protocol):
+    """The result topics as they are now."""
+
+    def partitions_of(self, topic: str) -> int:
+        """The topic's number of partitions; 0 if there is no such topic."""
+
+    def conventions_of(self, query: Query, target: Source) -> Conventions:
+        """How an INSERT INTO query has to write its target. Raises `InvalidInput` if it cannot."""
+
+
+def plans_to_deploy(
+    parsed: Pipeline, deployed: Sequence[Stage] = (), topics: ResultTopics | None = None
+) -> list[Query | Stage]:
+    """All stages, those of sinks included. Without `topics`, nothing is looked up."""
+    earlier = {query.name: query for query in map(result_query, deployed) if query is not None}
+    plans: list[Query | Stage] = []
+    for name, (*_, last) in by_query(map(stage_of, parsed.plans)).items():
+        flow = flow_of(last)
+        planned = last.definition if flow is None else flow.query
+        assert isinstance(planned, Query)
+        query = _completed(planned, earlier.get(name), parsed, topics)
+        plans += [query] if flow is None else stages_of(replace(flow, query=query), parsed.name)
+    return in_stages((*plans, *parsed.sinks), parsed.name, deployed)
+
+
+def _completed(query: Query, old: Query | None, parsed: Pipeline, topics: ResultTopics | None) -> Query:
+    if query.name in parsed.unsized and query.output_partitions:
+        found = old.output_partitions if old else topics.partitions_of(query.output_topic) if topics else 0
+        query = replace(query, output_partitions=found or query.output_partitions)
+    if (target := parsed.targets.get(query.name)) is not None and query.edition:
+        conventions = (old and old.conventions) or Conventions()
+        if topics is not None and (old is None or _columns(old) != _columns(query)):
+            conventions = topics.conventions_of(query, target)
+        if target.partitioner:
+            conventions = replace(conventions, partitioner="" if target.partitioner == MURMUR2 else target.partitioner)
+        query = replace(query, conventions=None if conventions == Conventions() else conventions)
+    return query if old is None else with_written_fields(old, query)
+
+
+def _columns(query: Query) -> list[tuple[str, str]]:
+    return [(each.name, each.type) for part in (query.group_by, query.outputs) for each in part]
