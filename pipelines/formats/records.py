@@ -12,6 +12,7 @@ from typing import Protocol
 import pyarrow as pa
 
 from statestore.columnar.columns import Headers
+from statestore.columnar.headers import from_pairs
 
 
 class Records(Protocol):
@@ -49,6 +50,11 @@ class Records(Protocol):
         """Each record's headers; None if no record has any."""
         ...
 
+    @property
+    def header_lists(self) -> pa.ListArray | None:
+        """The same as a column; see `statestore.columnar.headers`."""
+        ...
+
 
 @dataclass(frozen=True)
 class GivenRecords:
@@ -63,6 +69,10 @@ class GivenRecords:
 
     def __len__(self) -> int:
         return len(self.offsets)
+
+    @property
+    def header_lists(self) -> pa.ListArray | None:
+        return from_pairs(self.record_headers) if self.record_headers and any(self.record_headers) else None
 
 
 def partitions(records: Records) -> pa.Int32Array:

@@ -51,10 +51,7 @@ class TopicTail:
             for number in behind:
                 start = self._next[number]
                 self._next[number] = end = min(ends[number], start + _TURN_OFFSETS)
-                if self._headers:
-                    yield from self._reader.read_once(self._topic, number, start=start, end=end, headers=True)
-                else:
-                    yield from self._reader.read(self._topic, number, start=start, end=end)
+                yield from self._reader.read(self._topic, number, start=start, end=end, headers=self._headers)
 
     def follow(self) -> Iterator[Records | None]:
         """Records without end. None marks a pause, in which the caller can check that it is still wanted."""

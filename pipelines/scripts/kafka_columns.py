@@ -35,10 +35,8 @@ SINK = {
 
 
 def _headers(records: Records) -> pa.Array:
-    found = records.record_headers
-    return (
-        pa.nulls(len(records), HEADERS) if found is None else pa.array([list(each) or None for each in found], HEADERS)
-    )
+    found = records.header_lists
+    return pa.nulls(len(records), HEADERS) if found is None else found
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,10 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.records import GivenRecords, Records
+from pipelines.formats.records import Records
 from pipelines.sources.archive import Archive, Piece, read_piece
+from statestore.columnar.columns import Headers
+from statestore.columnar.headers import from_parts, has_any, to_pairs, to_parts
 from statestore.config import ObjectsConfig
 from statestore.errors import Unrecoverable
 from statestore.log.batch_log import Range
@@ -43,7 +45,27 @@ class ArchivedPart:
         wanted = table.filter(pc.and_(pc.greater_equal(offset, self.range.start), pc.less(offset, self.range.end)))
         for batch in wanted.combine_chunks().to_batches(max_chunksize=_BLOCK):
             keys, values, offsets, times = (batch.column(name) for name in ("key", "value", "offset", "timestamp_ms"))
-            yield GivenRecords(self.range.partition, keys, values, offsets, times)
+            headers = from_parts(*to_parts(batch.column("headers"))) if has_any(batch.column("headers")) else None
+            yield _ArchivedRecords(self.range.partition, keys, values, offsets, times, headers)
+
+
+@dataclass(frozen=True)
+class _ArchivedRecords:
+    """`Records` whose headers stay a column unless a query reads them."""
+
+    partition: int
+    keys: pa.BinaryArray
+    values: pa.BinaryArray
+    offsets: pa.Int64Array
+    times: pa.Int64Array
+    header_lists: pa.ListArray | None
+
+    def __len__(self) -> int:
+        return len(self.offsets)
+
+    @property
+    def record_headers(self) -> list[Headers] | None:
+        return None if self.header_lists is None else to_pairs(self.header_lists)
 
 
 def archived_part(config: ObjectsConfig, archive: Archive, wanted: Range) -> ArchivedPart:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Protocol
 
 from pipelines.formats.records import GivenRecords, Records
@@ -40,8 +39,7 @@ class KafkaPart:
 
     def records(self) -> Iterator[Records]:
         wanted, reader = self.range, BlockReader(self.kafka)
-        read = partial(reader.read_once, headers=True) if self.headers else reader.read
-        yield from read(wanted.topic, wanted.partition, start=wanted.start, end=wanted.end)
+        yield from reader.read(wanted.topic, wanted.partition, start=wanted.start, end=wanted.end, headers=self.headers)
 
 
 @dataclass(frozen=True)

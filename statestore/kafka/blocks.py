@@ -20,12 +20,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import cached_property
-from itertools import chain
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from statestore.columnar.columns import Headers
+from statestore.columnar.headers import HEADERS, to_pairs
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.kafka.connection import (
@@ -39,6 +40,7 @@ from statestore.kafka.connection import (
 )
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
+from statestore.layouts.timestamped import header_time
 
 # Larger blocks decode no faster, and their columns no longer fit the CPU cache.
 BLOCK_RECORDS = 10_000
@@ -53,10 +55,12 @@ _idle: dict[str, list[Consumer]] = {}
 class Block:
     """Consecutive committed records of one partition, as columns.
 
-    `keys` and `values` are null where a record has none. Offsets ascend, but may have gaps.
+    `keys` and `values` are null where a record has none. Offsets ascend, but may have gaps. With `exact_times`, the
+    timestamp header of a changelog record takes precedence over the record's timestamp.
     """
 
     runs: Sequence[Records]
+    exact_times: bool = False
 
     def __len__(self) -> int:
         return sum(map(len, self.runs))
@@ -73,16 +77,19 @@ class Block:
     @property
     def headers(self) -> Iterator[Headers]:
         """The headers of the records that have any, in record order."""
-        return chain.from_iterable(run.headers for run in self.runs)
+        return filter(None, self.record_headers)
 
-    @property
+    @cached_property
     def record_headers(self) -> list[Headers]:
         """The headers of each record; empty unless they were asked for."""
-        found: list[Headers] = []
-        for run in self.runs:
-            by_row = dict(zip(run.header_rows, run.headers, strict=True))
-            found += [by_row.get(row, ()) for row in range(len(run))]
-        return found
+        return [()] * len(self) if self.header_lists is None else to_pairs(self.header_lists)
+
+    @cached_property
+    def header_lists(self) -> pa.ListArray | None:
+        """The headers as a column; None if no record has any, or if they were not asked for."""
+        if all(run.headers is None for run in self.runs):
+            return None
+        return self._column(lambda run: pa.nulls(len(run), HEADERS) if run.headers is None else run.headers)
 
     @cached_property
     def keys(self) -> pa.BinaryArray:
@@ -99,7 +106,10 @@ class Block:
     @cached_property
     def times(self) -> pa.Int64Array:
         """Each record's timestamp in ms: CreateTime or LogAppendTime, as the topic is configured."""
-        return self._column(lambda run: pa.array(run.times_ms))
+        times = self._column(lambda run: pa.array(run.times_ms))
+        if not self.exact_times or self.header_lists is None:
+            return times
+        return pc.coalesce(pa.array(map(header_time, self.record_headers), pa.int64()), times)
 
     def _column(self, of: Callable[[Records], pa.Array]) -> pa.Array:
         found = [of(run) for run in self.runs]
@@ -112,8 +122,8 @@ class BlockReader:
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
 
-    def read(self, topic: str, partition: int, *, start: int, end: int) -> Iterator[Block]:
-        """Yield the committed records from `start` (inclusive) to `end` (exclusive), without their headers.
+    def read(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
+        """Yield the committed records from `start` (inclusive) to `end` (exclusive), with their `headers` if set.
 
         Raises `OffsetsGone` if some of them were deleted, and `Unavailable` if the log ends before `end` or Kafka sends
         nothing within the request timeout.
@@ -127,6 +137,7 @@ class BlockReader:
             # Records prefetched past the range's end are parsed and then discarded. So the fetch size, in compressed
             # bytes, and the queue are only as large as needed to keep the reader busy.
             consumer = self._consumer({"queued.min.messages": 30_000, "fetch.message.max.bytes": 512 * 1024})
+        consumer.headers = headers
         with ExitStack() as on_error:
             on_error.callback(consumer.close)
             yield from _Range(consumer, self._config, topic, partition, start, end).blocks()
@@ -135,12 +146,13 @@ class BlockReader:
         pool.append(consumer)
 
     def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
-        """Like `read`, for a long range: uses a dedicated consumer with larger fetches, and can return `headers`."""
+        """Like `read`, for a long range: uses a dedicated consumer with larger fetches. `headers` gives exact times."""
         if start >= end:
             return
         consumer = self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)
         try:
-            yield from _Range(consumer, self._config, topic, partition, start, end).blocks()
+            for block in _Range(consumer, self._config, topic, partition, start, end).blocks():
+                yield Block(block.runs, exact_times=headers)
         finally:
             consumer.close()
 

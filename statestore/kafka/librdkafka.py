@@ -11,10 +11,9 @@ binding has loaded, and the compiled loops in `messages.py` copy the data:
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import repeat
 from typing import Any
 
 import confluent_kafka.cimpl as binding
@@ -23,12 +22,12 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from statestore.columnar.buffers import Field, column_of, held
-from statestore.columnar.columns import Headers, Timed
+from statestore.columnar.columns import Headers
+from statestore.columnar.headers import from_parts, has_any, to_pairs, to_parts
 from statestore.columnar.jit import fixed
 from statestore.errors import InvariantBroken
 from statestore.kafka import messages, oauth
 from statestore.kafka.refusals import rejected_setting
-from statestore.layouts.timestamped import header_time
 
 Integers = npt.NDArray[np.int64]
 
@@ -39,6 +38,7 @@ _SHORT = ctypes.PyDLL(binding.__file__)
 _POINTER, _SIZE, _TEXT = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p
 _CONSUMER = 1
 _ERROR_BYTES = 512
+_NO_HEADERS = (np.zeros(0, np.int32), pa.array([], pa.binary()), pa.array([], pa.binary()))
 
 
 def _function(library: ctypes.CDLL, name: str, result: Any, *arguments: Any) -> Any:
@@ -69,7 +69,6 @@ _topic_destroy = _function(_SHORT, "topic_destroy", None, _POINTER)
 _err2str = _function(_SHORT, "err2str", _TEXT, ctypes.c_int)
 _topic_name = _function(_SHORT, "topic_name", _TEXT, _POINTER)
 _message_errstr = _function(_SHORT, "message_errstr", _TEXT, _POINTER)
-_message_headers = _function(_SHORT, "message_headers", ctypes.c_int, _POINTER, _POINTER)
 _Refresh = ctypes.CFUNCTYPE(None, _POINTER, _TEXT, _POINTER)
 _conf_set_refresh = _function(_SHORT, "conf_set_oauthbearer_token_refresh_cb", None, _POINTER, _Refresh)
 _conf_enable_sasl_queue = _function(_SHORT, "conf_enable_sasl_queue", None, _POINTER, ctypes.c_int)
@@ -89,16 +88,6 @@ _set_token = _function(
     _SIZE,
 )
 _set_token_failure = _function(_LIBRARY, "oauthbearer_set_token_failure", ctypes.c_int, _POINTER, _TEXT)
-_header_get_all = _function(
-    _SHORT,
-    "header_get_all",
-    ctypes.c_int,
-    _POINTER,
-    _SIZE,
-    ctypes.POINTER(_TEXT),
-    ctypes.POINTER(_POINTER),
-    ctypes.POINTER(_SIZE),
-)
 
 
 @dataclass(frozen=True)
@@ -117,10 +106,8 @@ class Records:
     """Consecutive records of one partition, as columns.
 
     keys, values: null where a record has none.
-    offsets, times_ms: one per record, with -1 for a missing timestamp. If headers are read, the timestamp header of a
-    changelog record takes precedence.
-    headers: the headers of the records that have any, in record order. Empty unless they were requested.
-    header_rows: the row numbers of those records.
+    offsets, times_ms: one per record, with -1 for a missing timestamp.
+    headers: see `columnar/headers.py`. None if no record has any, or if they were not requested.
     """
 
     topic: str
@@ -129,17 +116,16 @@ class Records:
     values: pa.BinaryArray
     offsets: Integers
     times_ms: Integers
-    headers: tuple[Headers, ...]
-    header_rows: tuple[int, ...] = ()
+    headers: pa.ListArray | None = None
 
     def __len__(self) -> int:
         return len(self.offsets)
 
     @property
     def bytes(self) -> int:
-        """The size of the keys and values, including Arrow's offsets and validity bitmaps."""
+        """The size of the keys, values and headers, including Arrow's offsets and validity bitmaps."""
         size: int = self.keys.nbytes + self.values.nbytes
-        return size
+        return size + (0 if self.headers is None else int(self.headers.nbytes))
 
     def until(self, end: int) -> Records:
         """The records whose offsets are below `end`."""
@@ -153,19 +139,18 @@ class Records:
             self.values.slice(0, count),
             self.offsets[:count],
             self.times_ms[:count],
-            self.headers,
-            self.header_rows,
+            None if self.headers is None else self.headers.slice(0, count),
         )
 
 
 class Consumer:
     """A librdkafka consumer that reads one partition at a time and commits no offsets. Not thread-safe.
 
-    Record headers are read only if `headers` is set.
+    Record headers are read only while `headers` is set.
     """
 
     def __init__(self, settings: Mapping[str, object], *, headers: bool = False) -> None:
-        self._headers = headers
+        self.headers = headers
         plain = oauth.with_provider(settings)
         provider = plain.pop(oauth.CALLBACK, None)
         # Keep a reference: librdkafka calls this callback for as long as the client lives.
@@ -200,7 +185,7 @@ class Consumer:
             return []
         found = self._pointers[:count]
         try:
-            return list(_runs(found, headers=self._headers))
+            return list(_runs(found, headers=self.headers))
         finally:
             messages.give_back(found)
 
@@ -214,7 +199,7 @@ class Consumer:
 
 
 def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0) -> int:
-    """Copy records (columns key, value, time_ms) into a confluent-kafka producer's queue, in order.
+    """Copy records (columns key, value, time_ms, and optionally headers) into a confluent-kafka producer's queue, in order.
 
     Returns how many were queued before the client rejected one. No timestamp may be 0, because the client would replace
     it with the current time.
@@ -222,7 +207,8 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
     partition: -1 partitions by key.
     skip: the number of leading bytes to drop from each value. No value may be shorter.
     """
-    keys, values, times_ms = records.columns
+    keys, values, times_ms, *headers = records.columns
+    ends, names, contents = to_parts(headers[0]) if headers and has_any(headers[0]) else _NO_HEADERS
     times = fixed(times_ms.to_numpy())
     if not times.all():
         raise InvariantBroken("record has the time 0", topic=topic)
@@ -234,18 +220,20 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
     if topic_handle is None:
         return 0
     try:
-        return messages.queue(handle, topic_handle, partition, held(keys), held(values), skip, times)
+        parts = (fixed(ends), held(names), held(contents))
+        return messages.queue(handle, topic_handle, partition, held(keys), held(values), skip, times, parts)
     finally:
         _topic_destroy(topic_handle)
 
 
 def queue_but(
     producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0
-) -> Iterator[Timed]:
+) -> Iterator[tuple[bytes | None, bytes | None, int, Headers]]:
     """`queue` all records, and yield each one that the client rejects before queueing those after it."""
     while len(records := records.slice(queue(producer, topic, records, partition, skip=skip))):
-        key, value, time_ms = (column[0].as_py() for column in records.columns)
-        yield key, None if value is None else value[skip:], time_ms
+        key, value, time_ms = (column[0].as_py() for column in records.columns[:3])
+        headers = to_pairs(records.column(3)[:1])[0] if records.num_columns > 3 else ()
+        yield key, None if value is None else value[skip:], time_ms, headers
         records = records.slice(1)
 
 
@@ -331,22 +319,18 @@ def _lower(word: np.int64) -> int:
     return ctypes.c_int32(int(word) & 0xFFFFFFFF).value
 
 
+def _require_fits(size: int) -> None:
+    if size > np.iinfo(np.int32).max:
+        raise InvariantBroken("the kafka client returned more than 2 GiB in one batch", bytes=size)
+
+
 def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int, *, headers: bool) -> Records:
-    if max(key_bytes, value_bytes) > np.iinfo(np.int32).max:
-        raise InvariantBroken(
-            "the kafka client returned more than 2 GiB in one batch", bytes=max(key_bytes, value_bytes)
-        )
+    _require_fits(max(key_bytes, value_bytes))
     keys, values = _Field.of(len(found), key_bytes), _Field.of(len(found), value_bytes)
     offsets, times_ms = np.empty(len(found), np.int64), np.empty(len(found), np.int64)
     messages.copy(messages.MEMORY, found, keys.place, values.place, offsets, times_ms)
-    by_row = _headers(found.tolist()) if headers else {}
-    for row, row_headers in by_row.items():
-        if (exact_ms := header_time(row_headers)) is not None:
-            times_ms[row] = exact_ms
-    pairs = tuple(by_row.values())
-    return Records(
-        first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, pairs, tuple(by_row)
-    )
+    lists = _headers(found) if headers else None
+    return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, lists)
 
 
 @dataclass(frozen=True)
@@ -369,17 +353,16 @@ class _Field:
         return column_of(self.data, self.ends, self.nulls)
 
 
-def _headers(messages: Sequence[int]) -> dict[int, Headers]:
-    """The headers of the messages that have any, by row number."""
-    held = ctypes.c_void_p()
-    errors = map(_message_headers, messages, repeat(ctypes.byref(held)))
-    return {row: _pairs(held) for row, error in enumerate(errors) if not error}
-
-
-def _pairs(headers: ctypes.c_void_p) -> Headers:
-    name, value, size = ctypes.c_char_p(), ctypes.c_void_p(), ctypes.c_size_t()
-    found: list[tuple[str, bytes | None]] = []
-    while not _header_get_all(headers, len(found), ctypes.byref(name), ctypes.byref(value), ctypes.byref(size)):
-        text = (name.value or b"").decode(errors="replace")
-        found.append((text, None if value.value is None else ctypes.string_at(value.value, size.value)))
-    return tuple(found)
+def _headers(found: Integers) -> pa.ListArray | None:
+    """None if no message has any."""
+    count, name_bytes, value_bytes = messages.header_sizes(found)
+    if not count:
+        return None
+    _require_fits(max(name_bytes, value_bytes))
+    ends, names, values = (
+        np.empty(len(found) + 1, np.int32),
+        _Field.of(count, name_bytes),
+        _Field.of(count, value_bytes),
+    )
+    messages.copy_headers(found, ends, names.place, values.place)
+    return from_parts(ends, names.column(), values.column())

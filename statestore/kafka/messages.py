@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from statestore.columnar.buffers import Field
+from statestore.columnar.buffers import Ends, Field
 from statestore.columnar.jit import compiled, external, fixed, memcpy
 
 Integers = npt.NDArray[np.int64]
@@ -28,7 +28,7 @@ _LOWER = 0xFFFFFFFF
 _WORD = 8
 # The size in words of `rd_kafka_vu_t`, an argument of `rd_kafka_produceva`: a type tag followed by the value.
 _ARGUMENT = 9
-_TOPIC_HANDLE, _TO_PARTITION, _VALUE, _KEY, _FLAGS, _TIMESTAMP = 2, 3, 4, 5, 7, 8
+_TOPIC_HANDLE, _TO_PARTITION, _VALUE, _KEY, _FLAGS, _TIMESTAMP, _HEADERS = 2, 3, 4, 5, 7, 8, 10
 _COPIED = 2
 
 
@@ -58,6 +58,12 @@ def _client(name: str, result: Any, *arguments: Any) -> Any:
 _message_timestamp = _client("message_timestamp", types.int64, types.intp, types.intp)
 _message_destroy = _client("message_destroy", types.void, types.intp)
 _produceva = _client("produceva", types.intp, types.intp, types.intp, types.intp)
+_message_headers = _client("message_headers", types.int32, types.intp, types.intp)
+_header_get_all = _client("header_get_all", types.int32, *[types.intp] * 5)
+_headers_new = _client("headers_new", types.intp, types.intp)
+_header_add = _client("header_add", types.int32, *[types.intp] * 5)
+_headers_destroy = _client("headers_destroy", types.void, types.intp)
+_strlen: Any = types.ExternalFunction("strlen", types.intp(types.intp))
 _error_destroy = _client("error_destroy", types.void, types.intp)
 
 
@@ -115,6 +121,42 @@ def copy(
 
 
 @compiled
+def header_sizes(messages: Integers) -> tuple[int, int, int]:
+    """The number of headers in a run of records, and the total bytes of their names and of their values."""
+    # The results of the client's calls: a message's header list, then a header's name, value and value size.
+    out = np.zeros(4, np.int64)
+    at, count, names, values = np.int64(out.ctypes.data), 0, 0, 0
+    for message in messages:
+        if _message_headers(message, at):
+            continue
+        first = count
+        while not _header_get_all(out[0], count - first, at + _WORD, at + 2 * _WORD, at + 3 * _WORD):
+            names += _strlen(out[1])
+            values += out[3]
+            count += 1
+    return count, names, values
+
+
+@compiled
+def copy_headers(messages: Integers, ends: Ends, names: Field, values: Field) -> None:
+    """Copy a run's headers into columns of the sizes that `header_sizes` gave. `ends` are each record's Arrow offsets."""
+    (name_bytes, name_ends, name_nulls), (value_bytes, value_ends, value_nulls) = names, values
+    out = np.zeros(4, np.int64)
+    at, count = np.int64(out.ctypes.data), 0
+    ends[0] = name_ends[0] = value_ends[0] = 0
+    for row in range(len(messages)):
+        if not _message_headers(messages[row], at):
+            while not _header_get_all(out[0], count - ends[row], at + _WORD, at + 2 * _WORD, at + 3 * _WORD):
+                size = _strlen(out[1])
+                memcpy(name_bytes + name_ends[count], out[1], size)
+                memcpy(value_bytes + value_ends[count], out[2], out[3])
+                name_nulls[count], value_nulls[count] = False, out[2] == 0
+                name_ends[count + 1], value_ends[count + 1] = name_ends[count] + size, value_ends[count] + out[3]
+                count += 1
+        ends[row + 1] = count
+
+
+@compiled
 def give_back(messages: Integers) -> None:
     """Free the messages. Their pointers are invalid afterwards."""
     for message in messages:
@@ -130,16 +172,19 @@ def queue(
     values: Field,
     skip: int,
     times_ms: Integers,
+    headers: tuple[Ends, Field, Field],
 ) -> int:
     """Queue records in a producer, and return how many were queued before it rejected one.
 
     partition: -1 partitions by key.
     keys, values: as in `copy`, except that the first Arrow offset need not be 0.
     skip: the number of leading bytes to drop from each value. No value may be shorter.
+    headers: as in `copy_headers`. Without Arrow offsets, no record has any.
     """
     (key_bytes, key_ends, key_nulls), (value_bytes, value_ends, value_nulls) = keys, values
-    arguments = np.zeros((6, _ARGUMENT), np.int64)
-    arguments[:, 0] = np.array([_TOPIC_HANDLE, _TO_PARTITION, _FLAGS, _KEY, _VALUE, _TIMESTAMP])
+    ends, (name_bytes, name_ends, _), (content_bytes, content_ends, content_nulls) = headers
+    arguments = np.zeros((7, _ARGUMENT), np.int64)
+    arguments[:, 0] = np.array([_TOPIC_HANDLE, _TO_PARTITION, _FLAGS, _KEY, _VALUE, _TIMESTAMP, _HEADERS])
     arguments[0, 1], arguments[1, 1], arguments[2, 1] = topic, partition, _COPIED
     for row in range(len(times_ms)):
         arguments[3, 1] = 0 if key_nulls[row] else key_bytes + key_ends[row]
@@ -147,8 +192,18 @@ def queue(
         arguments[4, 1] = 0 if value_nulls[row] else value_bytes + value_ends[row] + skip
         arguments[4, 2] = 0 if value_nulls[row] else value_ends[row + 1] - value_ends[row] - skip
         arguments[5, 1] = times_ms[row]
-        error = _produceva(producer, arguments.ctypes.data, len(arguments))
+        own = 0
+        if len(ends) and ends[row + 1] > ends[row]:
+            own = _headers_new(ends[row + 1] - ends[row])
+            for n in range(ends[row], ends[row + 1]):
+                name, content = name_bytes + name_ends[n], 0 if content_nulls[n] else content_bytes + content_ends[n]
+                _header_add(own, name, name_ends[n + 1] - name_ends[n], content, content_ends[n + 1] - content_ends[n])
+        arguments[6, 1] = own
+        error = _produceva(producer, arguments.ctypes.data, 7 if own else 6)
         if error:
+            # The client takes over the headers only together with the record.
+            if own:
+                _headers_destroy(own)
             _error_destroy(error)
             return row
     return len(times_ms)
@@ -161,5 +216,7 @@ def ready() -> None:
     written, read = (0, no_ends, no_nulls), (0, fixed(no_ends), fixed(no_nulls))
     run(MEMORY, np.array([nobody.ctypes.data]), 0)
     copy(MEMORY, none, written, written, none, none)
+    header_sizes(none)
+    copy_headers(none, no_ends, written, written)
     give_back(none)
-    queue(0, 0, 0, read, read, 0, fixed(none))
+    queue(0, 0, 0, read, read, 0, fixed(none), (fixed(no_ends), read, read))

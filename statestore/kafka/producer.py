@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -178,7 +178,7 @@ class TransactionalProducer:
         value: bytes | None,
         partition: int = -1,
         timestamp_ms: int | None = None,
-        headers: Headers | None = None,
+        headers: Sequence[tuple[str, bytes | None]] | None = None,
         on_offset: Callable[[int], None] | None = None,
     ) -> None:
         """Queue one record. `on_offset` is called from `flush` with the record's offset.
@@ -191,7 +191,7 @@ class TransactionalProducer:
         if timestamp_ms is not None and timestamp_ms >= 0:
             extra["timestamp"] = sent_time_ms(timestamp_ms)
         if headers:
-            extra["headers"] = headers
+            extra["headers"] = list(headers)
         if on_offset is not None:
 
             def delivered(error: ck.KafkaError | None, message: ck.Message) -> None:
@@ -219,14 +219,17 @@ class TransactionalProducer:
             self._call("produce", _raising(raised))
 
     def produce_many(self, topic: str, records: pa.RecordBatch, *, partition: int = -1, skip: int = 0) -> None:
-        """Queue records of `columns.RECORDS` in their order, without the first `skip` bytes of each value."""
+        """Queue records of `columns.RECORDS` in their order, without the first `skip` bytes of each value.
+
+        A fourth column holds their headers.
+        """
         # Imported late because it loads Numba, which callers that produce single records do not need.
         from statestore.kafka import librdkafka
 
         self._sent_to.add((topic, partition))
-        for key, value, time_ms in librdkafka.queue_but(self._producer, topic, records, partition, skip=skip):
+        for key, value, time_ms, headers in librdkafka.queue_but(self._producer, topic, records, partition, skip=skip):
             # The binding's `produce` waits for room in the queue, or raises the reason for the rejection.
-            self.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms)
+            self.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms, headers=headers)
 
     def flush(self) -> None:
         """Wait until every queued record has been delivered or has failed.

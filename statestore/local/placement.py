@@ -86,11 +86,9 @@ class Placement:
         """Group result records by partition, keeping their order. Partition -1 leaves the choice to the producer."""
         if not self.windowed or not len(outputs):
             return {-1: outputs}
-        keys, values, times = outputs.columns
+        keys = outputs.column(0)
         owners = partitions_of(self.owners(keys), partitions)
-        records = pa.RecordBatch.from_arrays(
-            [pc.binary_slice(keys, 0, -_SEQUENCE), values, times], schema=outputs.schema
-        )
+        records = outputs.set_column(0, outputs.schema.field(0), pc.binary_slice(keys, 0, -_SEQUENCE))
         return {int(each): records.filter(pa.array(owners == each)) for each in np.unique(owners)}
 
     def space(self, key: bytes) -> str:

@@ -12,10 +12,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
+from statestore.columnar.headers import has_any
 from statestore.log.batch_log import Order
 from statestore.server.dead_letter import dead_letter
 from statestore.server.spool import SpillFile, Spool
-from statestore.server.staging import ADDRESSED, EMIT_NOTHING
+from statestore.server.staging import EMIT_NOTHING
 
 _DEAD = pa.schema([("dead", pa.string())])
 # The limit on a task's incomplete attempts. Tasks of a failed Spark job may still be sending while the retry runs.
@@ -37,11 +38,9 @@ class Staged:
     ) -> None:
         self.batch, self.attempt, self.token, self.order = batch, attempt, token, order
         self.file = SpillFile(folder)
-        self.changes, self.expired, self.outputs = (Spool(RECORDS, self.file) for _ in range(3))
-        self.addressed, self.dead = Spool(ADDRESSED, self.file), Spool(_DEAD, self.file)
+        self.changes, self.expired, self.outputs, self.addressed, self.dead = (Spool(self.file) for _ in range(5))
         self.notes: dict[str, int] = {}
         self.rows = 0
-        self.rows_with_headers = 0
         # An attempt arrives in parts, one WRITE stream each. These are the parts that have started and finished.
         self.begun: set[int] = set()
         self.ended: set[int] = set()
@@ -68,8 +67,6 @@ class Staged:
             named = rows.column("topic").is_valid()
             addressed = rows.filter(pc.and_(named, pc.not_equal(rows.column("emit"), EMIT_NOTHING)))
             self.addressed.append(addressed)
-            if len(addressed.column("headers").values):
-                self.rows_with_headers += len(addressed)
             rows = rows.filter(pc.invert(named))
         keys, states, times, emits, values, dead = (rows.column(number) for number in range(6))
         if dead.null_count < len(dead):
@@ -77,15 +74,17 @@ class Staged:
             for text in texts.to_pylist():
                 dead_letter(text)
             self.dead.append(pa.RecordBatch.from_arrays([texts], schema=_DEAD))
-            live = dead.is_null()
-            keys, states, times, emits, values = (c.filter(live) for c in (keys, states, times, emits, values))
+            rows = rows.filter(dead.is_null())
+            keys, states, times, emits, values = rows.columns[:5]
         if states.null_count < len(states):
             changed = states.is_valid()
             self._add_changes(*(c.filter(changed) if states.null_count else c for c in (keys, states, times)))
         results = pc.not_equal(emits, EMIT_NOTHING)
         if results.true_count:
-            columns = [c if results.true_count == len(c) else c.filter(results) for c in (keys, values, times)]
-            self.outputs.append(pa.RecordBatch.from_arrays(columns, schema=RECORDS))
+            records = pa.RecordBatch.from_arrays([keys, values, times], schema=RECORDS)
+            if "headers" in rows.schema.names and has_any(rows.column("headers")):
+                records = records.append_column("headers", rows.column("headers"))
+            self.outputs.append(records if results.true_count == len(records) else records.filter(results))
 
     def _add_changes(self, keys: pa.BinaryArray, states: pa.BinaryArray, times: pa.Int64Array) -> None:
         deleted = pc.equal(pc.binary_length(states), 0)

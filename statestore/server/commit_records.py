@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
+from statestore.columnar.headers import has_any
 from statestore.config import TaskSpec
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -75,13 +76,7 @@ class RecordSender:
     def _addressed(self, rows: pa.RecordBatch) -> None:
         """Queue rows that name their own topic. Rows for the same topic and partition keep their order."""
         topics, partitions = rows.column("topic"), rows.column("partition").fill_null(-1)
-        if len(rows.column("headers").values):
-            for row, partition in zip(rows.to_pylist(), partitions.to_pylist(), strict=True):
-                headers = [(header["key"], header["value"]) for header in row["headers"] or ()]
-                record = {"key": row["key"], "value": row["value"], "timestamp_ms": row["time_ms"]}
-                self._producer.produce(row["topic"], partition=partition, headers=headers, **record)
-            return
-        records = pa.RecordBatch.from_arrays([rows.column(name) for name in RECORDS.names], schema=RECORDS)
+        records = rows.select([*RECORDS.names, "headers"] if has_any(rows.column("headers")) else RECORDS.names)
         for topic in topics.unique():
             of_topic = pc.equal(topics, topic)
             for partition in partitions.filter(of_topic).unique():

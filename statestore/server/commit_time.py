@@ -7,7 +7,7 @@ from statestore.server.attempts import Staged
 # Conservative initial rates. They are corrected by measured transactions.
 _RECORDS_PER_S = 200_000
 _BYTES_PER_S = 20_000_000
-# Dead letters and records with headers are produced one by one.
+# Dead letters are produced one by one.
 _SINGLE_RECORDS_PER_S = 20_000
 # A transaction is planned to take at most this fraction of the timeout.
 _TIMEOUT_FRACTION = 0.5
@@ -42,5 +42,4 @@ class CommitTime:
 
 def _nominal_s(staged: Staged) -> float:
     records, size = sum(spool.rows for spool in staged.spools), sum(spool.bytes for spool in staged.spools)
-    singles = staged.dead.rows + staged.rows_with_headers
-    return records / _RECORDS_PER_S + size / _BYTES_PER_S + singles / _SINGLE_RECORDS_PER_S
+    return records / _RECORDS_PER_S + size / _BYTES_PER_S + staged.dead.rows / _SINGLE_RECORDS_PER_S

@@ -52,11 +52,11 @@ class SpillFile:
 
 
 class Spool:
-    """Non-empty batches of one schema, in the order in which they were appended."""
+    """Non-empty batches, in the order in which they were appended."""
 
-    def __init__(self, schema: pa.Schema, file: SpillFile) -> None:
-        self._schema, self._file = schema, file
-        self._spilled: list[tuple[int, int]] = []
+    def __init__(self, file: SpillFile) -> None:
+        self._file = file
+        self._spilled: list[tuple[int, int, pa.Schema]] = []
         self._held: list[pa.RecordBatch] = []
         self.rows = 0
         self.bytes = 0
@@ -70,12 +70,12 @@ class Spool:
 
     def spill(self) -> None:
         """Move the batches that are in memory to the file."""
-        self._spilled += [self._file.write(rows) for rows in self._held]
+        self._spilled += [(*self._file.write(rows), rows.schema) for rows in self._held]
         self._held = []
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
-        for offset, length in self._spilled:
-            yield self._file.read(offset, length, self._schema)
+        for offset, length, schema in self._spilled:
+            yield self._file.read(offset, length, schema)
         yield from self._held
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import pyarrow as pa
 
+from statestore.columnar.headers import HEADERS as HEADERS
+
 EMIT_NOTHING = 0
 EMIT_VALUE = 1
 EMIT_TOMBSTONE = 2
@@ -25,8 +27,7 @@ SCHEMA = pa.schema(
         ("dead", pa.string()),
     ]
 )
-HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
-# Rows that may name their record's destination. `partition` and `headers` are ignored unless `topic` is set.
+# Rows that may name their record's destination. `partition` is ignored unless `topic` is set.
 ADDRESSED = pa.schema([*SCHEMA, ("topic", pa.string()), ("partition", pa.int32()), ("headers", HEADERS)])
 # The result of range scans. `range` is the index of the requested range.
 SCANNED = pa.schema([("range", pa.int32()), ("key", pa.binary()), ("value", pa.binary())])

@@ -67,7 +67,7 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch], parti
     }
     producer = ck.Producer(settings)
     for batch in records:
-        for key, value, time_ms in queue_but(producer, topic, batch, partition):
+        for key, value, time_ms, _ in queue_but(producer, topic, batch, partition):
             # Records keep their time, however long the broker needs.
             while len(producer) > QUEUED_MAX:
                 producer.poll(0.1)

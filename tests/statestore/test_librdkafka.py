@@ -16,6 +16,7 @@ from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig
 from statestore.kafka import messages
 from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import Block
 from statestore.kafka.connection import LOST_ITS_PLACE, PARTITION_END
 from statestore.kafka.librdkafka import Consumer, Event, Records
 
@@ -98,7 +99,7 @@ def test_columns_are_what_the_binding_gives(kafka: str, topic: str) -> None:
             )
         ]
         assert [row[:4] for row in expected] == list(zip(*columns, strict=True)), f"seed {seed}"
-        assert [row[4] for row in expected if row[4]] == [found for run in runs for found in run.headers]
+        assert [row[4] for row in expected if row[4]] == list(Block(runs).headers)
         for run in runs[:3]:
             for end in (0, int(run.offsets[0]) + 1, int(run.offsets[-1]), COUNT):
                 count = sum(offset < end for offset in run.offsets.tolist())

@@ -9,12 +9,15 @@ import numpy as np
 import pytest
 
 from statestore.columnar.columns import Timed, records_of
+from statestore.columnar.headers import from_pairs
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, RollforwardError
 from statestore.kafka import messages
 from statestore.kafka.admin import Admin
-from statestore.kafka.librdkafka import queue
+from statestore.kafka.blocks import BlockReader
+from statestore.kafka.librdkafka import queue, queue_but
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
+from statestore.kafka.reader import Reader
 from tests.support.transactions import await_ended
 
 FIRST_MS = 1_700_000_000_000
@@ -58,6 +61,24 @@ def all_of(kafka: str, topic: str) -> dict[int, list[Timed]]:
         found[partition].append((message.key(), message.value(), message.timestamp()[1]))
     consumer.close()
     return found
+
+
+@pytest.mark.parametrize("room", ["100000", "7"])
+def test_headers_arrive_with_their_records_also_through_a_full_queue(kafka: str, topic: str, room: str) -> None:
+    kinds = [(), (("a", b"1"),), (("a", None), ("a", b""), ("", b"\x00"), ("ä" * 200, b"\xff" * 300))]
+    headers = [kinds[number % 3] for number in range(len(RECORDS_SENT))]
+    records = records_of(RECORDS_SENT).append_column("headers", from_pairs(headers)).slice(1, 100)
+    config = KafkaConfig(kafka)
+    client = ck.Producer({"bootstrap.servers": kafka, "queue.buffering.max.messages": room})
+    for key, value, time_ms, own in queue_but(client, topic, records, 1):
+        assert 0 == client.flush(30)
+        client.produce(topic, key=key, value=value, partition=1, timestamp=time_ms, headers=list(own))
+    assert 0 == client.flush(30)
+    blocks = list(BlockReader(config).read(topic, 1, start=0, end=100, headers=True))
+    assert headers[1:101] == [each for block in blocks for each in block.record_headers]
+    by_binding = [record.headers for chunk in Reader(config).read(topic, 1, start=0, end=100) for record in chunk]
+    assert headers[1:101] == by_binding
+    assert [None] == [block.header_lists for block in BlockReader(config).read(topic, 1, start=0, end=100)]
 
 
 def test_records_arrive_in_their_order_with_nulls_and_empty_ones_where_they_were(kafka: str, topic: str) -> None:
