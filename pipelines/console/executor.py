@@ -39,6 +39,7 @@ from pipelines.sql.names import Name
 from pipelines.sql.parser import tree as t
 from pipelines.sql.planner.catalog import Relation, require
 from pipelines.sql.planner.defaults import with_defaults
+from pipelines.sql.planner.flow import result_kind
 from pipelines.sql.planner.named_types import with_types
 from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.planner.session_settings import apply_setting
@@ -284,9 +285,9 @@ class MetastoreExecutor:
                 planned = plan_insert(statement, catalogue, name="insertquery", tasks=tasks)
                 return planned.flow or planned.query, "insertquery"
             case t.Query(select=select) if select.emit is not None:
-                kind = t.TABLE if select.group_by is not None else t.STREAM
+                kind = result_kind(select, catalogue)
                 named = t.CreateAs(kind, Name("EXPLAINED", "explained", select.at), None, select)
-                planned = plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks)
+                planned = plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks, transient=True)
                 return planned.flow or planned.query, query_pipeline(named)
         raise reject(
             Code.STATEMENT_NOT_ALLOWED,

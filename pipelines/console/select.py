@@ -8,7 +8,7 @@ from itertools import chain, islice
 from typing import Any
 
 from pipelines.console.pull import Pull, plan_pull
-from pipelines.console.push import Chunk, aggregated, limited, printed
+from pipelines.console.push import Chunk, StatefulPush, limited, printed
 from pipelines.console.result import Result
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.records import Records
@@ -40,22 +40,20 @@ class Selects:
 
     def select(self, select: t.Select, properties: dict[str, str], catalogue: Catalogue) -> Result:
         """A pull query, or with EMIT CHANGES a push query."""
-        if select.joins or select.source.query is not None or row_numbers(select):
-            message = "a pull or push query cannot have a join, a subquery or ROW_NUMBER()"
-            raise reject(
-                Code.UNSUPPORTED_FEATURE, select.at, message, "create a stream or table from it, and query that"
-            )
+        is_flow = bool(select.joins or select.source.query is not None or row_numbers(select))
+        if is_flow and select.emit is None:
+            message = "a pull query cannot have a join, a subquery or ROW_NUMBER()"
+            hint = "add EMIT CHANGES, or create a stream or table from it and query that"
+            raise reject(Code.UNSUPPORTED_FEATURE, select.at, message, hint)
+        select, from_beginning = _with_aliases(select, catalogue), properties.get(OFFSET_RESET) != "latest"
+        if select.emit is not None and (is_flow or select.group_by is not None or select.emit == t.FINAL):
+            push = StatefulPush(select, catalogue, self.spark)
+            chunks = push.follow(self.settings.kafka_config(), from_beginning=from_beginning)
+            return _live(push.names, chunks, select.limit)
         relation = require(catalogue, select.source.name)
-        if select.source.alias is None:
-            select = replace(
-                select, source=replace(select.source, alias=replace(select.source.name, text=relation.source.name))
-            )
         if select.emit is None:
             return self._pull(select, relation, Isolation(properties.get("isolation.level", "read_committed")))
-        if select.emit != t.CHANGES:
-            message = "a push query cannot have EMIT FINAL"
-            raise reject(Code.UNSUPPORTED_FEATURE, select.emit_at, message, "use EMIT CHANGES")
-        return self._push(select, relation, catalogue, from_beginning=properties.get(OFFSET_RESET) != "latest")
+        return self._push(select, relation, from_beginning=from_beginning)
 
     def print(self, statement: t.Print) -> Result:
         """The records of a topic, whatever their format."""
@@ -92,22 +90,31 @@ class Selects:
             records = newest_records(records, source) if relation.kind == t.TABLE else records
         return islice(chain.from_iterable(map(pull.answering(self.spark), RowDecoder(source)(records))), pull.limit)
 
-    def _push(self, select: t.Select, relation: Relation, catalogue: Catalogue, *, from_beginning: bool) -> Result:
+    def _push(self, select: t.Select, relation: Relation, *, from_beginning: bool) -> Result:
         source = relation.source
         tail = TopicTail(
             self.settings.kafka_config(), source.topic, from_beginning=from_beginning, headers=bool(source.headers)
         )
-        if select.group_by is not None:
-            names, step = aggregated(select, catalogue, self.spark)
-        else:
-            pull = plan_pull(select, relation)
-            names, answer = pull.names, pull.answering(self.spark)
-            decode = RowDecoder(source, tombstones=relation.kind == t.TABLE)
+        pull = plan_pull(select, relation)
+        answer, decode = pull.answering(self.spark), RowDecoder(source, tombstones=relation.kind == t.TABLE)
 
-            def step(records: Records) -> Chunk:
-                return [row for rows in decode([records]) for row in answer(rows)]
+        def step(records: Records) -> Chunk:
+            return [row for rows in decode([records]) for row in answer(rows)]
 
-        return _live(names, ([] if records is None else step(records) for records in tail.follow()), select.limit)
+        return _live(pull.names, ([] if records is None else step(records) for records in tail.follow()), select.limit)
+
+
+def _with_aliases(select: t.Select, catalogue: Catalogue) -> t.Select:
+    """The query in which a source without an alias goes by its own name, without that of its pipeline."""
+
+    def named(source: t.From) -> t.From:
+        if source.query is not None:
+            return replace(source, query=_with_aliases(source.query, catalogue))
+        own = replace(source.name, text=require(catalogue, source.name).source.name)
+        return replace(source, alias=source.alias or own)
+
+    joins = tuple(replace(join, source=named(join.source)) for join in select.joins)
+    return replace(select, source=named(select.source), joins=joins)
 
 
 def _live(names: tuple[str, ...], chunks: Iterator[Chunk], limit: int | None) -> Result:

@@ -18,10 +18,10 @@ from pipelines.plan import Source
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
-from statestore.kafka.blocks import BlockReader
+from statestore.kafka.blocks import BLOCK_RECORDS, BlockReader
 
 log = structlog.get_logger()
-_POLL_S = 0.2
+POLL_S = 0.2
 # A long backlog in one partition must not hold up the others.
 _TURN_OFFSETS = 200_000
 
@@ -53,12 +53,26 @@ class TopicTail:
                 self._next[number] = end = min(ends[number], start + _TURN_OFFSETS)
                 yield from self._reader.read(self._topic, number, start=start, end=end, headers=self._headers)
 
+    def partitions_to_end(self) -> list[Iterator[Records]]:
+        """Advance to the current end. Gives the records of each partition that has new ones, to be read side by side."""
+
+        def blocks(number: int, first: int, end: int) -> Iterator[Records]:
+            for start in range(first, end, BLOCK_RECORDS):
+                # Read whole, so that no consumer is held while other partitions are read.
+                until = min(end, start + BLOCK_RECORDS)
+                yield from list(self._reader.read(self._topic, number, start=start, end=until, headers=self._headers))
+
+        count = self._partitions()
+        starts = self._admin.begins(self._topic, partitions=count) | self._next
+        self._next = self._admin.stable_ends(self._topic, partitions=count)
+        return [blocks(number, starts[number], end) for number, end in self._next.items() if starts[number] < end]
+
     def follow(self) -> Iterator[Records | None]:
         """Records without end. None marks a pause, in which the caller can check that it is still wanted."""
         while True:
             yield from self.to_end()
             yield None
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
 
 
 class RowDecoder:

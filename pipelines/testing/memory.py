@@ -36,7 +36,10 @@ _IDLE_BATCHES_MAX = 1_000
 
 @dataclass(frozen=True)
 class Message:
-    """A Kafka record. The partition of a result is None where the producer would choose it."""
+    """A Kafka record. The partition of a result is None where the producer would choose it.
+
+    `offset` is set for a record that was read from Kafka. Any other gets the next one of its partition.
+    """
 
     topic: str
     key: bytes | None
@@ -44,6 +47,7 @@ class Message:
     time_ms: int = 1
     partition: int | None = None
     headers: tuple[tuple[str, bytes | None], ...] = ()
+    offset: int | None = None
 
 
 @dataclass
@@ -93,6 +97,8 @@ class _MemoryAttempt:
 
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
         log = self._log.get((topic, partition), [])
+        if log and log[0].offset is not None:
+            return {each.offset: (each.key, each.value, each.time_ms) for each in log if each.offset is not None}
         return {at: (log[at].key, log[at].value, log[at].time_ms) for at in offsets if at < len(log)}
 
     def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
@@ -220,6 +226,10 @@ class MemoryQuery:
             outputs.append(self.run([], now_ms))
         return outputs
 
+    def forget_input(self) -> None:
+        """Free the records of earlier batches. Dead letters can no longer quote them."""
+        self._log.clear()
+
     def _parts(self, topics: tuple[str, ...], messages: Sequence[Message]) -> tuple[SourcePart, ...]:
         starts: dict[tuple[str, int], int] = {}
         for message in messages:
@@ -239,7 +249,7 @@ def _records(partition: int, start: int, messages: list[Message]) -> GivenRecord
         partition,
         pa.array([each.key for each in messages], pa.binary()),
         pa.array([each.value for each in messages], pa.binary()),
-        pa.array(range(start, start + len(messages)), pa.int64()),
+        pa.array([at if each.offset is None else each.offset for at, each in enumerate(messages, start)], pa.int64()),
         pa.array([each.time_ms for each in messages], pa.int64()),
         [each.headers for each in messages],
     )

@@ -28,12 +28,16 @@ _MECHANISMS = tuple(each.value for each in TransactionalMechanism)
 
 @dataclass(frozen=True)
 class FlowOptions:
-    """The WITH properties that only flows have, and the query's edition."""
+    """The WITH properties that only flows have, and the query's edition.
+
+    transient: it is a push query, which need not select its key.
+    """
 
     ttl_ms: int | None = None
     history_ms: int = DAY_MS
     mechanism: str = ""
     edition: int = EDITION
+    transient: bool = False
 
 
 def read_flow_options(properties: Properties, edition: int) -> FlowOptions:
@@ -86,6 +90,13 @@ def needs_flow(select: Select, catalogue: Catalogue, options: FlowOptions) -> bo
     return is_session or regroups or select.emit == FINAL or options.ttl_ms is not None
 
 
+def result_kind(select: Select, catalogue: Catalogue) -> str:
+    """Whether the query yields a stream or a table."""
+    if select.group_by is not None:
+        return TABLE
+    return FlowPlanner(catalogue, FlowOptions(transient=True), "the query").rows_read(select).kind
+
+
 class FlowPlanner:
     """`target` is what errors call the result."""
 
@@ -101,10 +112,14 @@ class FlowPlanner:
             rows = self._grouped(select, alias, rows, self.target)
             select, alias = Select((AllColumns(None),), select.source, at=select.at), ""
         compiler = RowExpressions(rows.source, alias)
-        computed = plan_projection(select, compiler, target=self.target)
+        computed = plan_projection(select, compiler, target=self.target, transient=self.options.transient)
         if compiler.places:
             rows.with_places(select.at)
         return computed, rows
+
+    def rows_read(self, select: Select) -> Rows:
+        """The rows of the query's FROM clause."""
+        return self._from(select, None)[2]
 
     def _from(self, select: Select, outer: Select | None) -> tuple[Select, str, Rows]:
         """The rows after joins and ranking, the rest of the query, and the name by which it may call them."""
@@ -114,7 +129,12 @@ class FlowPlanner:
         elif select.joins:
             target = self.target if outer is None else None
             rest, rows = plan_joins(
-                select, sides, retention_ms=self.options.history_ms, target=target, edition=self.options.edition
+                select,
+                sides,
+                retention_ms=self.options.history_ms,
+                target=target,
+                edition=self.options.edition,
+                needs_key=not self.options.transient,
             )
         else:
             return select, sides[0][0].text, sides[0][1]

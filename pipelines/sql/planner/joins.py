@@ -101,9 +101,15 @@ class _Side:
 
 
 def plan_joins(
-    select: Select, sides: Sequence[tuple[Name, Rows]], *, retention_ms: int, target: str | None, edition: int
+    select: Select,
+    sides: Sequence[tuple[Name, Rows]],
+    *,
+    retention_ms: int,
+    target: str | None,
+    edition: int,
+    needs_key: bool,
 ) -> tuple[Select, Rows]:
-    """The query over the joined rows, and those rows. `target` names the result, which must then select its key."""
+    """The query over the joined rows, and those rows. `target` names the result; a subquery has none."""
     timed = [select.joins[0].within, *(join.within for join in select.joins)]
     scope = Scope([(name, rows.read_as(STREAM) if t else rows) for (name, rows), t in zip(sides, timed, strict=True)])
     aliases, rest = list(scope.sides), scope.resolved_select(select)
@@ -125,7 +131,8 @@ def plan_joins(
     if rest.group_by is None and rest.partition_by is None:
         if target is not None and edition:
             left = _keyed_as_written(left, rest, scope)
-        rest = _with_key(rest, left.keys, scope, any(each == AllColumns(None) for each in select.items), target)
+        has_star = any(each == AllColumns(None) for each in select.items)
+        rest = _with_key(rest, left.keys, scope, has_star, target if needs_key else None)
     first = sides[0][1].source
     window = (first.window_type, first.window_ms) if len(left.keys) < len(left.parts) else ("", 0)
     columns = [*(part.column for part in left.keys), *(each for each in left.columns if each.name in scope.origins)]

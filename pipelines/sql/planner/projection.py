@@ -6,6 +6,7 @@ from pipelines.plan import Column, GroupKey, Output
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
+from pipelines.sql.expressions.trees import TRUE
 from pipelines.sql.functions.registry import Value, column_value
 from pipelines.sql.functions.table import TableCalls, table_calls
 from pipelines.sql.limits import check_columns
@@ -18,11 +19,17 @@ from pipelines.sql.planner.group_by import Computation, expanded, key_twice, key
 from pipelines.sql.quoting import quote
 from pipelines.sql.types import parse_type
 
+# The prefix of a push query's columns that it does not show. `sql/names.py` reserves it.
+UNSELECTED = "__u_"
+
 
 def plan_projection(
-    select: Select, rows: RowExpressions, *, target: str = "", is_subquery: bool = False
+    select: Select, rows: RowExpressions, *, target: str = "", is_subquery: bool = False, transient: bool = False
 ) -> Computation:
-    """The plan of a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result."""
+    """The plan of a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result.
+
+    A `transient` result keeps the order of its items, and gets `UNSELECTED` columns for what its records would lack.
+    """
     if select.having is not None:
         raise reject(Code.GROUP_BY_REQUIRED, select.tail_at, "HAVING needs GROUP BY", "use WHERE to filter rows")
     if select.window is not None:
@@ -58,6 +65,13 @@ def plan_projection(
         else:
             outputs.append(Output(name, value.text))
         columns.append(Column(name, name, value.type.spark, key=value.text in texts))
+    if transient:
+        for number, key in enumerate(key for key, _ in wanted if key.text not in found):
+            found[key.text] = GroupKey(name := f"{UNSELECTED}{number}", key.text, key.type.spark)
+            columns.append(Column(name, name, key.type.spark, key=True))
+        if not outputs:
+            outputs.append(Output(UNSELECTED, TRUE))
+            columns.append(Column(UNSELECTED, UNSELECTED, "boolean"))
     _require_keys(wanted, found, select, target)
     if not outputs and not is_subquery:
         raise reject(
@@ -67,7 +81,7 @@ def plan_projection(
             "select another column, or copy the key with AS_VALUE(key)",
         )
     keys = tuple(found[key.text] for key, _ in wanted)
-    ordered = sorted(columns, key=lambda column: not column.key)
+    ordered = columns if transient else sorted(columns, key=lambda column: not column.key)
     return Computation(
         where, keys, tuple(at for _, at in wanted), (), None, tuple(outputs), tuple(ordered), tables=rows.tables.arrays
     )

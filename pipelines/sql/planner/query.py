@@ -68,12 +68,21 @@ class Planned:
 
 @planning_budget()
 def plan_create(
-    statement: CreateAs, catalogue: Catalogue, *, topic: str, tasks: int, editions: Editions = NONE_DEPLOYED
+    statement: CreateAs,
+    catalogue: Catalogue,
+    *,
+    topic: str,
+    tasks: int,
+    editions: Editions = NONE_DEPLOYED,
+    transient: bool = False,
 ) -> Planned:
-    """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table."""
+    """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table.
+
+    `transient` is as in `FlowOptions`.
+    """
     name = plan_name(statement.name)
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
-    options = read_flow_options(properties, editions.of(name))
+    options = replace(read_flow_options(properties, editions.of(name)), transient=transient)
     computed, relation, rows = _compute(statement.query, statement.kind, catalogue, statement.name.text, options)
     require_applied(properties, rows)
     source = relation.source
@@ -129,7 +138,7 @@ def plan_create(
         statement.name.text,
         query.output_topic,
         formats.value,
-        _keys_as_written(computed) if options.edition else computed.columns,
+        _keys_as_written(computed) if options.edition and not transient else computed.columns,
         formats.key,
         formats.key_delimiter,
         formats.value_delimiter,
