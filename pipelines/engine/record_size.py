@@ -33,18 +33,23 @@ class ResultTooLarge(InvalidInput):
 
 @dataclass(frozen=True)
 class ResultLimit:
-    """Of one topic: `compressed` bytes are what it takes, `plain` ones what the client takes."""
+    """Of one topic: `compressed` bytes are what it takes, `plain` ones what the client takes.
+
+    `partitions` is its number of partitions; 0 if that is not known.
+    """
 
     topic: str = ""
     compressed: int = 1 << 62
     plain: int = 1 << 62
+    partitions: int = 0
 
     @classmethod
     def of(cls, topic: str, admin: Admin, kafka: KafkaConfig) -> ResultLimit:
         """As it is now. Some topics are written uncompressed by the broker, which then looks at the size once more."""
         configs = admin.configs(topic)
         most, plain = int(configs[MAX_BYTES]), message_bytes(kafka)
-        return cls(topic, most, min(most, plain) if configs["compression.type"] == "uncompressed" else plain)
+        plain = min(most, plain) if configs["compression.type"] == "uncompressed" else plain
+        return cls(topic, most, plain, admin.describe([topic])[topic].partitions)
 
     def require(self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None) -> None:
         """Raise `ResultTooLarge` if a result is larger; without `emits` every row is one."""

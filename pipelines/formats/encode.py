@@ -23,15 +23,16 @@ from statestore.errors import InvalidConfig
 
 @dataclass(frozen=True)
 class KeyEncoder:
-    """Encodes keys. A key is null if any part is; with `null_parts`, only if all parts are."""
+    """Encodes keys. A key is null if any part is; with `null_parts`, only if all are; with `all_null`, never."""
 
     codec: Codec
     null_parts: bool = False
+    all_null: bool = False
 
     def stored(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
         """The stored keys of at least one column."""
         keys = self.codec.write_block(columns)
-        if not any(column.null_count for column in columns):
+        if self.all_null or not any(column.null_count for column in columns):
             return keys
         known = functools.reduce(pc.or_ if self.null_parts else pc.and_, (column.is_valid() for column in columns))
         return pc.if_else(known, keys, pa.scalar(None, pa.binary()))
@@ -48,7 +49,7 @@ class KeyEncoder:
     def spark(self, expressions: Sequence[str]) -> str:
         """The stored key as Spark SQL. Raises `InvalidConfig` if the format has no such form."""
         key = spark_expression(self.codec, expressions)
-        if not expressions:
+        if self.all_null or not expressions:
             return key
         known = (" OR " if self.null_parts else " AND ").join(f"({each}) IS NOT NULL" for each in expressions)
         return key if len(expressions) == 1 and self.codec.keeps_null else f"CASE WHEN {known} THEN {key} END"
@@ -67,7 +68,9 @@ class ValueEncoder:
 
 def key_encoder(query: Query) -> KeyEncoder:
     """The encoder of a query's result keys; it takes the columns of `group_by`."""
-    return KeyEncoder(result_key_codec(query), null_parts=query.stateless)
+    return KeyEncoder(
+        result_key_codec(query), null_parts=query.stateless, all_null=query.computes_key or query.copies_key
+    )
 
 
 def value_encoder(query: Query) -> ValueEncoder:
@@ -84,7 +87,7 @@ def spark_expression(codec: Codec, expressions: Sequence[str]) -> str:
 
 
 def source_keys(source: Source) -> Callable[[pa.BinaryArray], pa.BinaryArray]:
-    """A function from a source's record keys to bytes that identify its rows, whatever schema version wrote them."""
+    """A function from a table's record keys to the bytes under which an aggregation of edition 0 stores its rows."""
     return functools.partial(_source_keys, source)
 
 

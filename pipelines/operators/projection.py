@@ -13,14 +13,17 @@ from pipelines.formats.encode import KeyEncoder, ValueEncoder
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.groups import Bools, flags
 from pipelines.operators.base import Inputs, TaskContext
-from pipelines.operators.columns import ERROR, KEY, OFFSET, PASSED, ROWTIME, SOURCE_PARTITION, TIME, VALUE
+from pipelines.operators.columns import ERROR, KEY, OFFSET, PASSED, ROW, ROWTIME, SOURCE_PARTITION, TIME, VALUE
 from pipelines.operators.dead_letters import BadRows
 from pipelines.operators.windows import suffixed
 
 NO_TIME = "result has no time"
+# As in `engine/program.py`.
+PARTITION = "__partition"
 RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64())])
 # Blocks are joined up to this size: each call has a fixed cost.
 _BATCH_BYTES = 4 * 1024 * 1024
+_BOUND_BYTES = 8
 
 
 @dataclass(frozen=True)
@@ -32,7 +35,9 @@ class Projection:
     keeps_tombstones: false if source tombstones have no result.
     needs_key: rows without a key have no result.
     exploded: a record may have several rows, which are adjacent. If one is bad, none has a result.
-    stops: a result that is too large fails the batch.
+    stops: a result that is too large, or that its format or schema cannot hold, fails the batch.
+    keyless_tombstones: the key is computed from the value, so a tombstone has none. Nor has a row whose `ROW` is null.
+    partitioner: if given, it chooses the partitions, by the key without its window.
     """
 
     topic: str
@@ -45,6 +50,8 @@ class Projection:
     needs_key: bool
     exploded: bool
     stops: bool
+    keyless_tombstones: bool = False
+    partitioner: str = ""
     schema: pa.Schema = RECORDS
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
@@ -80,19 +87,25 @@ class Projection:
             timeless = shown & ~flags(pc.greater_equal(rows[TIME], 0))
             bad.add(rows.filter(timeless), [NO_TIME] * int(timeless.sum()))
             failed, times = failed | timeless, pc.if_else(pa.array(shown), rows[TIME], times)
-        keys, values = self._keys(rows), self.values.encode([rows[name] for name in self.outputs])
-        if not shown.all():
-            values = pc.if_else(pa.array(shown), values, pa.scalar(None, pa.binary()))
         dropped = failed if self.keeps_tombstones else failed | deleted
+        has_key = flags(rows[ROW].is_valid()) if ROW in names else ~(deleted & self.keyless_tombstones)
+        keys, bad_keys = _encoded(self._keys, rows, has_key & ~dropped)
+        values, bad_values = _encoded(self._values, rows, shown & ~dropped)
+        reasons = bad_values | bad_keys
+        if self.stops and reasons:
+            raise ValueError(next(iter(reasons.values())))
         if self.needs_key:
-            dropped = dropped | flags(keys.is_null())
-        too_large = {} if self.stops else context.oversized(keys, values)
-        if places := [row for row in too_large if not dropped[row]]:
-            bad.add(rows.take(places), [too_large[row] for row in places])
+            dropped = dropped | (flags(keys.is_null()) & ~np.isin(np.arange(len(rows)), list(bad_keys)))
+        reasons |= {} if self.stops else context.oversized(keys, values)
+        if places := sorted(row for row in reasons if not dropped[row]):
+            bad.add(rows.take(places), [reasons[row] for row in places])
             dropped = dropped.copy()
             dropped[places] = True
         records = pa.record_batch([keys, values, times], schema=RECORDS)
         return records.filter(~self._whole_records(rows, dropped)) if dropped.any() else records
+
+    def _values(self, rows: pa.RecordBatch) -> pa.BinaryArray:
+        return self.values.encode([rows[name] for name in self.outputs])
 
     def _keys(self, rows: pa.RecordBatch) -> pa.BinaryArray:
         if self.stored_keys is None:
@@ -107,6 +120,28 @@ class Projection:
             return some
         numbers = _record_numbers(rows)
         return np.isin(numbers, numbers[some])
+
+
+def _encoded(
+    encode: Callable[[pa.RecordBatch], pa.BinaryArray], rows: pa.RecordBatch, wanted: Bools
+) -> tuple[pa.BinaryArray, dict[int, str]]:
+    """The bytes of the wanted rows, null for the others, and by row why the format or schema cannot hold some."""
+    if not wanted.any():
+        return pa.nulls(len(rows), pa.binary()), {}
+    try:
+        found = encode(rows)
+    except pa.ArrowException:
+        raise
+    except ValueError as error:
+        if len(rows) == 1:
+            return pa.nulls(1, pa.binary()), {0: f"result cannot be written: {error}"}
+    else:
+        return found if wanted.all() else pc.if_else(pa.array(wanted), found, pa.scalar(None, pa.binary())), {}
+    places = np.flatnonzero(wanted)
+    halves = np.array_split(places, 2)
+    parts = [_encoded(encode, rows.take(half), wanted[half]) for half in halves]
+    reasons = {int(half[row]): why for half, part in zip(halves, parts, strict=True) for row, why in part[1].items()}
+    return pa.concat_arrays([part[0] for part in parts]).take(pa.array(np.cumsum(wanted) - 1, mask=~wanted)), reasons
 
 
 def _record_numbers(rows: pa.RecordBatch) -> np.ndarray:

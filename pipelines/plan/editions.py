@@ -4,7 +4,9 @@ A correction that changes what the readers of a result topic get applies only fr
 
     0   plans without `Query.edition`
     1   results have the headers of the record that caused them; a join's key column is the first one that ON names; a
-        filtered table of a flow has no tombstones for rows that it never showed
+        filtered table of a flow has no tombstones for rows that it never showed; a table's rows are identified by their
+        decoded key, in any format and partition; a key's windows share a result partition; a key of several NULLs is a key;
+        INSERT INTO writes as its target's producers do, in its column order; a result's key columns are in the key's order
 """
 
 from __future__ import annotations

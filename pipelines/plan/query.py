@@ -254,6 +254,12 @@ class Query:
         return not self.aggregates
 
     @property
+    def copies_key(self) -> bool:
+        """Whether the key has several columns and is null exactly if the source record's key is."""
+        is_copy = self.stateless and not self.computes_key and bool(self.source.topic)
+        return is_copy and bool(self.edition) and len(self.group_by) > 1
+
+    @property
     def in_record_order(self) -> bool:
         """Whether rows are taken one after the other: windows need stream time at each, every-record results too.
 

@@ -20,9 +20,7 @@ _OF_SQL: dict[str, Callable[[Query], object]] = {
     "GROUP BY": lambda query: () if query.stateless else query.group_by,
     "window": lambda query: (query.window, query.keeps_window),
     "kind of source (stream or table)": lambda query: query.changelog,
-    "source key": lambda query: (
-        query.changelog and (query.source.key_format, query.source.key_delimiter, query.source.key_nullable == WRAPPER)
-    ),
+    "source key": lambda query: query.changelog and _row_identity(query),
     "key format": lambda query: (query.key_format, query.key_delimiter, query.base64_keys),
     "value format": lambda query: (query.value_format, query.value_delimiter, query.wrapped),
 }
@@ -140,6 +138,14 @@ def _differences(old: Stage, new: Stage) -> list[str]:
         return [*found, _OPERATORS]
     # A script that an earlier version deployed has no such fingerprint.
     return found + ["key expressions"] * ("key" in before and before["key"] != after.get("key"))
+
+
+def _row_identity(query: Query) -> object:
+    """What decides the bytes that identify a table's row. An aggregation stores them, unless they are the record's key."""
+    source = query.source
+    is_decoded = source.key_format != "kafka" if query.edition else source.key_format in ("avro", "protobuf", "json_sr")
+    columns = [column for column in source.columns if column.key and is_decoded and not query.stateless]
+    return source.key_format, source.key_delimiter, source.key_nullable == WRAPPER, columns
 
 
 def _continued(old: Stage, new: Stage) -> Stage:

@@ -9,23 +9,22 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any
 
-import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import bounds_of, decoder
-from pipelines.formats.encode import source_keys
-from pipelines.formats.records import GivenRecords, Records
+from pipelines.formats.records import GivenRecords, Records, partitions
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.validate import Definitions
+from pipelines.operators.table_keys import RowKeys, key_numbers, newest_of_each
 from pipelines.plan import Source
 from pipelines.plan.editions import editions_of
 from pipelines.registry import PipelineDefinition
 from pipelines.sql import parse_pipeline
+from statestore.columnar.headers import HEADERS, to_pairs
 from statestore.config import KafkaConfig
 from statestore.errors import DataCorrupted, InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
@@ -36,6 +35,11 @@ from statestore.log.batch_log import BatchesLog
 _PAUSE_S = 0.05
 _CHUNK_ROWS = 20_000
 _COLUMNS = ("keys", "values", "offsets", "times")
+# A table may have more than the 2 GiB that one plain binary column holds.
+_KEPT = pa.schema(
+    {"keys": pa.large_binary(), "values": pa.large_binary(), "offsets": pa.int64(), "times": pa.int64()}
+    | {"row": pa.large_binary(), "partition": pa.int32(), "headers": HEADERS}
+)
 
 
 @dataclass(frozen=True)
@@ -79,47 +83,51 @@ def find_table(row: PipelineDefinition, definitions: Definitions, name: str) -> 
 
 
 class _Newest:
-    """The newest record of each key in one partition, up to offset `end`."""
+    """The newest record of each key among those that are added. Each partition's records must come in order."""
 
-    def __init__(self) -> None:
-        self.end = 0
+    def __init__(self, source: Source) -> None:
+        self._row_keys = RowKeys(source)
         self._kept: list[pa.RecordBatch] = []
         self._compacted = 0
 
     def add(self, records: Records) -> None:
-        self._kept.append(pa.record_batch([getattr(records, name) for name in _COLUMNS], names=_COLUMNS))
+        columns = {name: getattr(records, name) for name in _COLUMNS}
+        columns |= {"row": self._row_keys(records.keys), "partition": partitions(records)}
+        headers = records.header_lists
+        columns["headers"] = pa.nulls(len(records), HEADERS) if headers is None else headers
+        self._kept.append(pa.record_batch(columns).cast(_KEPT).filter(records.keys.is_valid()))
         if sum(map(len, self._kept)) > 2 * self._compacted + 10 * _CHUNK_ROWS:
-            self._kept = self.rows()
+            self._kept = self._last_in_each_partition().to_batches()
             self._compacted = sum(map(len, self._kept))
 
-    def rows(self) -> list[pa.RecordBatch]:
-        """Without deleted keys."""
-        if not self._kept:
-            return []
+    def _last_in_each_partition(self) -> pa.Table:
+        """With deletions, since another partition may have an older record of the key."""
         table = pa.Table.from_batches(self._kept)
-        numbered = pa.table({"key": table.column("keys"), "row": np.arange(len(table))})
-        last = table.take(np.sort(numbered.group_by("key").aggregate([("row", "max")]).column("row_max").to_numpy()))
-        return list(last.filter(last.column("values").is_valid()).to_batches(_CHUNK_ROWS))
+        numbered = table.select(["row", "partition"]).append_column("at", pa.arange(0, len(table)))
+        return table.take(numbered.group_by(["row", "partition"]).aggregate([("at", "max")])["at_max"].sort())
+
+    def records(self) -> Iterator[Records]:
+        """Without deleted keys, by partition."""
+        if not any(map(len, self._kept)):
+            return
+        table = self._last_in_each_partition()
+        table = table.take(
+            newest_of_each(key_numbers(table["row"]), table["partition"].to_numpy(), table["times"].to_numpy())
+        )
+        table = table.filter(table["values"].is_valid())
+        for number in sorted(table["partition"].unique().to_pylist()):
+            for rows in table.filter(pc.equal(table["partition"], number)).to_batches(_CHUNK_ROWS):
+                # A copy, because a slice far into a large column cannot be cast.
+                keys, values = (pa.concat_arrays([rows[name]]).cast(pa.binary()) for name in ("keys", "values"))
+                yield GivenRecords(number, keys, values, rows["offsets"], rows["times"], to_pairs(rows["headers"]))
 
 
 def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Records]:
     """The newest record of each key of a table that others write, without deleted keys and records that have none."""
-    identify = source_keys(source)
-    newest: dict[tuple[int, bytes], tuple[Any, ...]] = {}
+    newest = _Newest(source)
     for block in blocks:
-        columns = (getattr(block, name).to_pylist() for name in _COLUMNS)
-        records = zip(*columns, block.record_headers or [()] * len(block), strict=True)
-        for key, record in zip(identify(block.keys).to_pylist(), records, strict=True):
-            if key is None or record[1] is None:
-                newest.pop((block.partition, key), None)
-            else:
-                newest[block.partition, key] = record
-    for partition in sorted({partition for partition, _ in newest}):
-        rest = (record for (number, _), record in newest.items() if number == partition)
-        while chunk := list(islice(rest, _CHUNK_ROWS)):
-            keys, values, offsets, times, headers = zip(*chunk, strict=True)
-            raw = (pa.array(keys, pa.binary()), pa.array(values, pa.binary()))
-            yield GivenRecords(partition, *raw, pa.array(offsets, pa.int64()), pa.array(times, pa.int64()), headers)
+        newest.add(block)
+    yield from newest.records()
 
 
 class TableRead:
@@ -132,7 +140,7 @@ class TableRead:
         found = self._admin.describe([topic]).get(topic)
         if found is None:
             raise Unavailable("result topic does not exist", topic=topic)
-        self._partitions = [_Newest() for _ in range(found.partitions)]
+        self._newest, self._ends = _Newest(table.source), dict.fromkeys(range(found.partitions), 0)
         # The cut comes last: during a long read, compaction could remove a record before it in favour of one after it.
         self._read_to(self._admin.stable_ends(topic, partitions=found.partitions))
         self.batch, ends = self._between_batches(timeout_s)
@@ -140,16 +148,16 @@ class TableRead:
 
     def _read_to(self, ends: dict[int, int]) -> None:
         topic = self._table.source.topic
-        begins = self._admin.begins(topic, partitions=len(self._partitions))
-        for number, newest in enumerate(self._partitions):
-            start = max(newest.end, begins[number])
+        begins = self._admin.begins(topic, partitions=len(self._ends))
+        for number, read in self._ends.items():
+            start = max(read, begins[number])
             for block in BlockReader(self._kafka).read_once(topic, number, start=start, end=ends[number]):
-                newest.add(block)
-            newest.end = ends[number]
+                self._newest.add(block)
+        self._ends = ends
 
     def _between_batches(self, timeout_s: float) -> tuple[int, dict[int, int]]:
         """A finished batch and the topic's ends after it: no task has committed a later one, before or after asking."""
-        stage, topic, count = self._table.writer.stage, self._table.source.topic, len(self._partitions)
+        stage, topic, count = self._table.writer.stage, self._table.source.topic, len(self._ends)
         log = BatchesLog(Reader(self._kafka), self._table.writer.batches_topic, tasks=stage.tasks)
         deadline = time.monotonic() + timeout_s
         while True:
@@ -166,18 +174,14 @@ class TableRead:
 
     def records(self) -> Iterator[Records]:
         """The newest record of each key, undecoded."""
-        for number, newest in enumerate(self._partitions):
-            yield from (GivenRecords(number, *raw.columns) for raw in newest.rows())
+        return self._newest.records()
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """The rows. Raises `DataCorrupted` for a record that does not decode, as one from another producer."""
         decode, schema = decoder(self._table.source, (), lambda *_: None), self._table.schema
-        for number, newest in enumerate(self._partitions):
-            for rows in decode(GivenRecords(number, *raw.columns) for raw in newest.rows()):
-                errors = rows.column("__error").drop_null()
-                if len(errors):
-                    topic = self._table.source.topic
-                    raise DataCorrupted(
-                        "result topic holds a record that is no row", topic=topic, error=errors[0].as_py()
-                    )
-                yield rows.select(schema.names).cast(schema)
+        for rows in decode(self.records()):
+            errors = rows.column("__error").drop_null()
+            if len(errors):
+                topic = self._table.source.topic
+                raise DataCorrupted("result topic holds a record that is no row", topic=topic, error=errors[0].as_py())
+            yield rows.select(schema.names).cast(schema)

@@ -6,6 +6,7 @@ import json
 import confluent_kafka as ck
 import fastavro
 import pytest
+from pyarrow.dataset import dataset
 
 from pipelines.formats import schemas
 from pipelines.metastore.embedded import execute
@@ -82,7 +83,11 @@ def by_select(desk, kafka, _folder, streets):
 
 @pytest.mark.parametrize(
     ("write", "partitioner"),
-    [(by_values, "consistent_random"), (by_produce, "fnv1a_random"), (by_select, "murmur2_random")],
+    [
+        (by_values, "consistent_random"),
+        (by_produce, "fnv1a_random"),
+        (by_select, "murmur2_random"),
+    ],
 )
 def test_written_records_are_those_that_the_topics_producer_writes(desk, kafka, tmp_path, write, partitioner):
     create_topic(kafka, desk.name, 5)
@@ -145,3 +150,35 @@ def test_a_result_topic_with_other_partitions_than_the_statement_names_is_reject
         desk.deploy(
             f"{INPUT} CREATE TABLE r WITH (kafka_topic='@', partitions=2) AS SELECT id, COUNT(*) FROM src GROUP BY id;"
         )
+
+
+def test_a_table_whose_key_schema_got_a_new_version_has_the_same_rows_everywhere(desk, kafka, tmp_path):
+    """Most of the old records are in a backlog that takes several batches, with the rows in question at its end."""
+    sinks = {"files": f"parquet+file://{tmp_path}/sink"}
+    desk.settings = desk.settings.model_copy(update={"max_records_per_batch": 150, "sinks": sinks})
+    create_topic(kafka, desk.name, 4)
+    history = docks(desk.name, {0: "Old"}) * 500 + docks(desk.name, dict.fromkeys(range(8), "Elm"))
+    latest = {n: "Oak" if n % 2 else None for n in range(8)}
+    producer = ck.Producer({"bootstrap.servers": kafka, "partitioner": "murmur2_random"})
+    for time, (key, value) in enumerate(history + docks(desk.name, latest, {**KEY, "doc": "version 2"})):
+        producer.produce(desk.name, value, key, timestamp=1_700_000_000_000 + time)
+    assert producer.flush(60) == 0
+    assert len({(each.key()[5:], each.partition()) for each in read_topic(kafka, desk.name)}) > 12
+    desk.deploy(f"""{TABLE}
+        CREATE TABLE copied WITH (sink='files') AS SELECT * FROM docks;
+        CREATE TABLE counts AS SELECT street, COUNT(*) AS n FROM docks GROUP BY street HAVING COUNT(*) > 0;""")
+    desk.run()
+    expected = [(n, "Oak") for n in (1, 3, 5, 7)]
+    assert expected == desk.rows("SELECT * FROM @.docks;") == desk.rows("SELECT * FROM @.copied;")
+    assert expected == sorted(tuple(row.values()) for row in dataset(tmp_path / "sink/copied").to_table().to_pylist())
+    assert [("Oak", 4)] == desk.rows("SELECT * FROM @.counts;")
+
+
+def test_a_row_that_the_topics_schema_rejects_is_a_dead_letter(desk, kafka):
+    create_topic(kafka, desk.name, 2)
+    send(kafka, desk.name, docks(desk.name, {1: "Elm"}))
+    send_input(kafka, desk.name, [{"id": 2, "street": "Oak"}, {"id": 3}, {"id": 4, "street": "Ash"}])
+    desk.deploy(f"{STREAM} {INPUT} INSERT INTO docks SELECT id, street FROM src PARTITION BY id;")
+    desk.run()
+    assert [(1, "Elm"), (2, "Oak"), (4, "Ash")] == desk.rows("SELECT * FROM @.docks;")
+    assert "STREET is NULL" in " ".join(desk.cli("dead-letters", "@").split())

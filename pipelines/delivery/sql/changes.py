@@ -12,6 +12,9 @@ import pyarrow.compute as pc
 from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected
 from pipelines.formats.decode import PLACES, Count, decoder
 from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.columns import ROWTIME
+from pipelines.operators.table_keys import key_numbers, newest_of_each
 from pipelines.plan.sink import SinkColumn, SinkPlan
 from pipelines.sources.parts import SourcePart
 
@@ -48,7 +51,9 @@ def read_changes(
     )
     rows = rows.filter(errors.is_null())
     if plan.is_table:
-        rows = _last_of_each_key(rows, [column.name for column in columns if column.key])
+        rows = _last_of_each_key(
+            rows, [column.name for column in columns if column.key], decoded[ROWTIME].filter(errors.is_null())
+        )
     else:
         rows = rows.filter(pc.invert(rows[DELETED]))
     return rows if rows.num_rows else None, rejected
@@ -64,8 +69,7 @@ def _problems(column: SinkColumn, values: pa.ChunkedArray) -> Iterable[pa.Chunke
         yield pc.if_else(outside, f"column {column.name} is outside the range of a {column.type.kind}", nothing)
 
 
-def _last_of_each_key(rows: pa.Table, keys: list[str]) -> pa.Table:
-    """A key's records are in one partition, in their order."""
-    numbered = rows.select(keys).append_column(OFFSET, pa.arange(0, rows.num_rows))
-    last = numbered.group_by(keys).aggregate([(OFFSET, "max")])[f"{OFFSET}_max"]
-    return rows.take(last.sort())
+def _last_of_each_key(rows: pa.Table, keys: list[str], times: pa.ChunkedArray) -> pa.Table:
+    """A key's records may be in several partitions."""
+    numbers = key_numbers(encode_keys([rows[name].combine_chunks() for name in keys], rows.num_rows))
+    return rows.take(newest_of_each(numbers, rows[PARTITION].to_numpy(), times.to_numpy()))

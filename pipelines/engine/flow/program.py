@@ -17,7 +17,7 @@ from pipelines.engine.flow.clock import FlowClock
 from pipelines.engine.flow.reading import FlowSource
 from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, Step
 from pipelines.engine.segments import expression_segment, output_schema
-from pipelines.engine.sql.stateless import stateless_program
+from pipelines.engine.sql.stateless import ordering_keys, stateless_program
 from pipelines.engine.sql.steps import STOP, SourceRows, columns_read
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.columns import ERROR, PASSED
@@ -82,6 +82,7 @@ class _Builder:
     def __init__(self, flow: Flow, on_error: str, tasks: int) -> None:
         self.flow, self.on_error, self.tasks = flow, on_error, tasks
         self.nodes = flow.stateful
+        self.orders_keys = not self.nodes and flow.query.changelog and bool(flow.query.edition)
         self.ports = {id(node): number for number, node in enumerate(nodes_of(flow.rows), 1)}
         self.positions = {id(node): number for number, node in enumerate(self.nodes)}
         self.used: dict[int, frozenset[str]] = {}
@@ -99,7 +100,8 @@ class _Builder:
             branch = self._branch(_base(self.flow.rows), 0)
             *steps, projection = self._result(branch.schema)
             segments = tuple(step for step in steps if isinstance(step, Segment))
-            return Program((replace(branch, segments=segments),), Routing.SOURCE, (projection,))
+            program = Program((replace(branch, segments=segments),), Routing.SOURCE, (projection,))
+            return ordering_keys(program) if self.orders_keys else program
         node, is_last = self.nodes[position], position == len(self.nodes) - 1
         keyed = [self._keyed(node, each, position) for each in self._inputs(node)]
         waiting = [_base(each.rows) for later in self.nodes[position + 1 :] for each in later.inputs]
@@ -183,7 +185,7 @@ class _Builder:
             )
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
-        rows = SourceRows(base.source, used, tombstones_are_bad=not identity)
+        rows = SourceRows(base.source, used, tombstones_are_bad=not identity, record_times=self.orders_keys)
         reports = next(read for read in self.flow.reads if read == base) is base
         number = self.flow.topics.index(base.source.topic)
         source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports)

@@ -19,7 +19,7 @@ from pipelines.engine.segments import expression_segment
 from pipelines.engine.sql.steps import RECORD_COLUMNS, STOP, Described, SourceRows, columns_read, how, key_columns
 from pipelines.engine.sql.text_routing import TextRouting
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.encode import value_encoder
+from pipelines.formats.encode import source_keys, value_encoder
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.aggregate.keying import Keying, value_column
 from pipelines.operators.aggregate.operator import AggregateOperator
@@ -28,6 +28,7 @@ from pipelines.operators.aggregate.update import Updater
 from pipelines.operators.aggregate.updates import EARLIER, RECORDS, UpdateEncoder
 from pipelines.operators.base import BatchTime
 from pipelines.operators.columns import DEAD_TASK, KEY, PASSED, ROW, TIME
+from pipelines.operators.table_keys import RowKeys
 from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.quoting import quote
 
@@ -59,7 +60,7 @@ class AggregationParts:
             columns_read([query.where, *(each.expression for each in columns)]),
             null_is_bad=() if query.changelog else tuple(plain[k.expression] for k in keys if k.expression in plain),
             tombstones_are_bad=not query.changelog,
-            row_keys=query.changelog,
+            row_keys=(RowKeys if query.edition else source_keys)(query.source) if query.changelog else None,
             routing=TextRouting(query),
         )
         self.before = expression_segment(

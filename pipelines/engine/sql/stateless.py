@@ -1,4 +1,7 @@
-"""The program of a query without aggregates: decode, segment, encode. Nothing is shuffled, so rows keep their order."""
+"""The program of a query without aggregates: decode, segment, encode. A stream is not shuffled, so its rows keep their order.
+
+A table's records are shuffled by key first, since those of one key may be in several partitions.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from pipelines.engine.program import Program, Routing, Segment, SparkSegment
+from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.segments import expression_segment
 from pipelines.engine.sql.steps import RECORD_COLUMNS, STOP, Described, SourceRows, columns_read, how, key_columns
 from pipelines.formats.arrow_types import arrow_type
@@ -17,9 +20,11 @@ from pipelines.formats.encode import value_encoder
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.formats.windowed_keys import SESSION
 from pipelines.operators.base import BatchTime
-from pipelines.operators.columns import ERROR, PASSED, TIME
+from pipelines.operators.columns import ERROR, KEY, PASSED, ROW, TIME
 from pipelines.operators.projection import Projection
+from pipelines.operators.table_keys import RowKeys, in_written_order, routed_by_row
 from pipelines.plan import Output, Query
+from pipelines.plan.conventions import MURMUR2
 from pipelines.plan.expressions import NOW
 from pipelines.plan.names import WINDOW_BOUNDS
 
@@ -30,6 +35,7 @@ EXPLODED_BYTES_MAX = 64 * 1024 * 1024
 _TOO_MUCH_OUTPUT = f"the rows that this record explodes into exceed {EXPLODED_BYTES_MAX >> 20} MiB"
 # Fewer rows are not measured: at Kafka's default record size limit they cannot exceed the bound.
 _MEASURED_ROWS_MIN = 64
+_BY_KEY = "Arrow, in each key's task"
 _EXPLODES = "the query has a table function"
 
 
@@ -44,13 +50,16 @@ def stateless_program(query: Query, on_error: str) -> Described:
         keys, stored_keys = [], replace(stored_keys, names=tuple(copies))
     columns = [*keys, *query.outputs, *([] if query.timestamp is None else [Output(TIME, query.timestamp, "bigint")])]
     used = columns_read([query.where, *(each.expression for each in (*columns, *query.tables))])
-    source = SourceRows(query.source, used, copies)
+    # The last step of a flow has no topic. Its rows are in order already.
+    orders_keys = query.changelog and bool(query.edition and query.source.topic)
+    row_keys = RowKeys(query.source) if orders_keys else _unchanged if query.copies_key else None
+    source = SourceRows(query.source, used, copies, row_keys=row_keys, record_times=orders_keys)
     of_values = columns_read(key.expression for key in keys) & {c.name for c in query.source.columns if not c.key}
     bounds = _bounds(query)
     select = partial(
         expression_segment,
         columns=columns,
-        keep=(*RECORD_COLUMNS, *bounds, *copies),
+        keep=(*RECORD_COLUMNS, *bounds, *copies, *([ROW] if query.copies_key else [])),
         on_error=on_error,
         for_tombstones=() if of_values else [key.name for key in keys],
     )
@@ -79,9 +88,27 @@ def stateless_program(query: Query, on_error: str) -> Described:
         needs_key=query.changelog and any(column.key for column in query.source.columns),
         exploded=bool(query.tables),
         stops=on_error == STOP,
+        keyless_tombstones=query.computes_key and bool(of_values) and not query.changelog,
+        partitioner=(query.conventions and query.conventions.partitioner)
+        or (MURMUR2 if bounds and query.edition else ""),
     )
     steps = (("decode", "Arrow"), ("filter and select", how(segments[-1])), ("encode", "Arrow"))
-    return Described(Program((source.branch(*segments),), Routing.SOURCE, (projection,)), steps)
+    program = Program((source.branch(*segments),), Routing.SOURCE, (projection,))
+    if orders_keys:
+        return Described(ordering_keys(program), (steps[0], ("order each key's records", _BY_KEY), *steps[1:]))
+    return Described(program, steps)
+
+
+def ordering_keys(program: Program) -> Program:
+    """The stateless program of a table, after a shuffle that orders each key's records. See `operators/table_keys.py`."""
+    (branch,) = program.branches
+    route = ArrowSegment(routed_by_row, branch.schema.append(pa.field(KEY, pa.binary())))
+    steps = (ArrowSegment(in_written_order, branch.schema), *branch.segments, *program.steps)
+    return Program((replace(branch, segments=(route,)),), Routing.KEY, steps)
+
+
+def _unchanged(keys: pa.BinaryArray) -> pa.BinaryArray:
+    return keys
 
 
 def _bounds(query: Query) -> tuple[str, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -13,12 +13,13 @@ from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Seg
 from pipelines.engine.sql.text_routing import TextRouting
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import PLACES, bounds_of, decoder
-from pipelines.formats.encode import KeyEncoder, key_encoder, source_keys
+from pipelines.formats.encode import KeyEncoder, key_encoder
 from pipelines.formats.headers import header_column
 from pipelines.formats.records import Records
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
 from pipelines.operators.dead_letters import dead_letters
+from pipelines.operators.table_keys import RECORD_TIME
 from pipelines.plan import Output, Query, Source
 from pipelines.plan.trees import columns_of
 
@@ -52,7 +53,8 @@ class SourceRows:
     copies: further columns, each a copy of a source column.
     null_is_bad: where one of these columns is null the row may become a dead letter, so its text is prepared.
     tombstones_are_bad: a record without a value is a dead letter.
-    row_keys: adds `ROW`.
+    row_keys: makes `ROW` from the records' keys.
+    record_times: adds `RECORD_TIME`.
     routing: adds `DEAD_TASK`.
     """
 
@@ -61,7 +63,8 @@ class SourceRows:
     copies: dict[str, str] = field(default_factory=dict)
     null_is_bad: tuple[str, ...] = ()
     tombstones_are_bad: bool = False
-    row_keys: bool = False
+    row_keys: Callable[[pa.BinaryArray], pa.BinaryArray] | None = None
+    record_times: bool = False
     routing: TextRouting | None = None
 
     @property
@@ -73,6 +76,7 @@ class SourceRows:
         fields += [(name, types[of]) for name, of in self.copies.items()]
         fields += [(SOURCE_PARTITION, pa.int32()), (OFFSET, pa.int64()), (DEAD, pa.string()), (ERROR, pa.string())]
         fields += [(ROW, pa.binary())] if self.row_keys else []
+        fields += [(RECORD_TIME, pa.int64())] if self.record_times else []
         return pa.schema([*fields, (DEAD_TASK, pa.int32())] if self.routing else fields)
 
     def branch(self, *segments: Segment) -> Branch:
@@ -90,7 +94,7 @@ class SourceRows:
             version1=reading.text_routing,
             used=self.used | set(self.copies.values()),
         )
-        schema, row_keys = self.schema, source_keys(self.source)
+        schema = self.schema
         for records in blocks:
             for rows in decode([records]):
                 count = len(rows)
@@ -99,7 +103,9 @@ class SourceRows:
                 added |= {OFFSET: records.offsets, DEAD: self._letters(rows)}
                 added |= {c.name: header_column(c, records) for c in self.source.headers if c.name in self.used}
                 if self.row_keys:
-                    added[ROW] = row_keys(records.keys)
+                    added[ROW] = self.row_keys(records.keys)
+                if self.record_times:
+                    added[RECORD_TIME] = records.times
                 if self.routing:
                     added[DEAD_TASK] = routing.tasks(rows) if routing else pa.nulls(count, pa.int32())
                 yield pa.record_batch([added[n] if n in added else rows[n] for n in schema.names], schema=schema)
