@@ -66,6 +66,7 @@ def deploy(
     from ops.replace import sql_file_changes
     from pipelines.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
+    from pipelines.metastore.source_schemas import pipeline_warnings
     from pipelines.plan.flow import flow_of, result_query
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
@@ -101,7 +102,7 @@ def deploy(
         elif replace:
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
-    warnings = [*notices_of(sql), *warnings]
+    warnings = [*notices_of(sql), *pipeline_warnings(sql, row.sql, settings), *warnings]
     queries = [
         {
             "query": query.name,

@@ -11,6 +11,7 @@ from ops.project.manifest import Entry
 from ops.replace import is_switching, sql_file_changes, switch_driver
 from ops.scripts.deploy import deploy_script, script_changes
 from pipelines.metastore.embedded import deploy, execute
+from pipelines.metastore.source_schemas import pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.plan.replacement import QueryChange
 from pipelines.registry import Registry
@@ -34,6 +35,8 @@ def apply_entry(
     else:
         sql, backfill = read_text(folder / entry.file), entry.backfill_schedule()
         row, changed = deploy(sql, name, settings, registry, backfill=backfill, replaces=replace)
+        for warning in pipeline_warnings(sql, row.sql, settings) if changed else ():
+            tell(name, warning)
         if before is None:
             check_start(row, settings, registry)
         if backfill is None:
@@ -69,7 +72,9 @@ def replace_entry(
     else:
         sql = read_text(folder / entry.file)
         changes = sql_file_changes(settings, registry, name, sql)
-        deploy(sql, name, settings, registry, replaces=True)
+        row, changed = deploy(sql, name, settings, registry, replaces=True)
+        for warning in pipeline_warnings(sql, row.sql, settings) if changed else ():
+            tell(name, warning)
     switch_driver(settings, registry, before, tell)
     return changes
 

@@ -23,6 +23,7 @@ from pipelines.metastore.embedded import execute, refresh, want
 from pipelines.metastore.file_relations import WholeCatalogue
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.relations import SnapshotCatalogue
+from pipelines.metastore.source_schemas import schema_warnings
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
@@ -40,6 +41,7 @@ from pipelines.sql.parser import tree as t
 from pipelines.sql.planner.catalog import Relation, require
 from pipelines.sql.planner.defaults import with_defaults
 from pipelines.sql.planner.flow import result_kind
+from pipelines.sql.planner.inference import names_schema_format
 from pipelines.sql.planner.named_types import with_types
 from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.planner.session_settings import apply_setting
@@ -95,7 +97,9 @@ class MetastoreExecutor:
         match statement:
             case t.CreateSource():
                 text = with_defaults(parsed, properties)
-                return self._changed(text, "", f"{statement.kind.lower()} {statement.name.text}")
+                return self._warned(
+                    self._changed(text, "", f"{statement.kind.lower()} {statement.name.text}"), statement, text
+                )
             case t.CreateAs():
                 what = f"{statement.kind.lower()} {statement.name.text}"
                 return self._changed(with_defaults(parsed, properties), query_pipeline(statement), what)
@@ -142,6 +146,15 @@ class MetastoreExecutor:
         )
 
     # Definitions.
+
+    def _warned(self, result: Result, statement: t.CreateSource, text: str) -> Result:
+        """The result, with a line for each way in which the source does not match its schemas."""
+        if not names_schema_format(text):
+            return result
+        with self._catalogue() as catalogue:
+            relation = catalogue.find(statement.name.text)
+        warnings = schema_warnings(text, [] if relation is None else [relation.source], self._settings)
+        return Result("\nWarning: ".join([result.message, *warnings]))
 
     def _changed(self, text: str, pipeline: str, what: str) -> Result:
         """One command of the metastore."""

@@ -12,6 +12,7 @@ from pipelines.console.push import Chunk, StatefulPush, limited, printed
 from pipelines.console.result import Result
 from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.records import Records
+from pipelines.formats.registry import as_result
 from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.expressions import Spark
 from pipelines.reads.result_table import ResultTable, TableRead, newest_records
@@ -83,6 +84,7 @@ class Selects:
         kafka, source = self.settings.kafka_config(), relation.source
         records: Iterable[Records]
         if writer is not None:
+            source = as_result(source)
             table = ResultTable(relation.name, source, writer)
             records = TableRead(table, kafka, timeout_s=self.settings.request_timeout_s).records()
         else:
@@ -96,7 +98,10 @@ class Selects:
             self.settings.kafka_config(), source.topic, from_beginning=from_beginning, headers=bool(source.headers)
         )
         pull = plan_pull(select, relation)
-        answer, decode = pull.answering(self.spark), RowDecoder(source, tombstones=relation.kind == t.TABLE)
+        answer, decode = (
+            pull.answering(self.spark),
+            RowDecoder(as_result(source) if relation.query else source, tombstones=relation.kind == t.TABLE),
+        )
 
         def step(records: Records) -> Chunk:
             return [row for rows in decode([records]) for row in answer(rows)]

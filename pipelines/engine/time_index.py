@@ -21,6 +21,7 @@ from pipelines.engine.sql.steps import SourceRows, columns_read
 from pipelines.operators.base import BatchTime
 from pipelines.operators.columns import ERROR, OFFSET, SOURCE_PARTITION
 from pipelines.plan import Query
+from pipelines.plan.editions import read_by
 from pipelines.plan.periods import require_time_group
 from pipelines.sources.parts import Part
 from statestore.log.batch_log import Range
@@ -46,7 +47,7 @@ def find_extents(
     """Run a Spark job that locates the records of a time range. Raises what Spark raises."""
     group = require_time_group(query)
     time = f"({group.expression or '`ROWTIME`'})"
-    source = SourceRows(query.source, columns_read([group.expression]))
+    source = SourceRows(read_by(query), columns_read([group.expression]))
 
     def read(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in numbers:

@@ -6,14 +6,17 @@ The planner runs in processes that do not load Arrow, so this module and the reg
 from __future__ import annotations
 
 import importlib
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from pipelines.formats.inferred_types import inferred_type
 from pipelines.formats.layout import Layout as Layout
 from pipelines.formats.layout import Row as Row
-from pipelines.plan.types import STRING, SqlType, common, parse_type
+from pipelines.formats.shapes import Shape
+from pipelines.plan.types import SqlType, parse_type
 
 if TYPE_CHECKING:
     import numpy as np
@@ -28,6 +31,11 @@ if TYPE_CHECKING:
 
 # Smaller blocks are not worth a compiled scanner. The second limit holds until Numba is loaded, which takes a second.
 BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD = 16, 500
+
+
+def is_worth_compiling(records: int) -> bool:
+    """Whether a block of this size goes to a compiled scanner."""
+    return records >= (BLOCK_ROWS_MIN if "numba" in sys.modules else BLOCK_ROWS_MIN_COLD)
 
 
 class Codec:
@@ -53,13 +61,22 @@ class Codec:
     @cached_property
     def root(self) -> SqlType:
         """The type of the whole key or value."""
-        fields = tuple(column.field for column in self.layout.columns)
-        return SqlType("struct", inner=tuple(self.types), names=fields) if self.layout.wrapped else self.types[0]
+        return self.layout.root(self.types)
+
+    @classmethod
+    def shapes_of(cls, schema: Schema) -> dict[str, Shape]:
+        """What a registered schema describes, by full name. Only Protobuf has several. Raises ValueError."""
+        raise NotImplementedError
 
     @classmethod
     def type_of(cls, schema: Schema) -> SqlType:
-        """The type of what a registered schema describes, with names in upper case. Raises ValueError."""
-        raise NotImplementedError
+        """The inferred type of the first of those. Raises ValueError."""
+        return inferred_type(next(iter(cls.shapes_of(schema).values())))[0]
+
+    @classmethod
+    def name_of(cls, schema: Schema, body: bytes) -> str:
+        """Which of those a record is, given what follows its schema id. Empty for the first. Raises ValueError."""
+        return ""
 
     def own_schema(self) -> Schema:
         """The schema of what `write` returns, if the format has a `schema_type`."""
@@ -117,14 +134,6 @@ class Codec:
         from pipelines.formats.json.row_writer import document_of, dump
 
         return dump(document_of(self.read(raw), self.layout, self.types))
-
-
-def widest(types: Sequence[SqlType]) -> SqlType:
-    """The type that holds all alternatives of a union. If there is none it is STRING, which takes any value."""
-    found = next(iter(types), None)
-    for other in types[1:]:
-        found = found and common(found, other)
-    return found or STRING
 
 
 def _any_type(_type: SqlType) -> str | None:

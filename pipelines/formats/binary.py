@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from decimal import Decimal
-
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
@@ -12,7 +10,6 @@ import pyarrow.compute as pc
 Ints = npt.NDArray[np.int64]
 _VARINT_LIMITS = np.uint64(1) << np.arange(7, 64, 7, dtype=np.uint64)
 _DECIMAL_BYTES = 16
-_SCALE_MAX = 1_000
 
 
 def joined(*pieces: pa.BinaryArray | bytes) -> pa.BinaryArray:
@@ -56,13 +53,6 @@ def unscaled_bytes(column: pa.Decimal128Array) -> pa.BinaryArray:
     # A leading byte is needless if it only repeats the sign of the next.
     needed[:, :-1] = matrix[:, :-1] != (matrix[:, 1:] >> 7) * np.uint8(0xFF)
     return where_valid(column, _rows_of(matrix, np.logical_or.accumulate(needed, axis=1)))
-
-
-def decimal_of(unscaled: bytes, scale: int) -> Decimal:
-    """The inverse of `unscaled_bytes` for one value. Raises ValueError for an absurd size."""
-    if abs(scale) > _SCALE_MAX:
-        raise ValueError(f"a decimal has the scale {scale}")
-    return Decimal(f"{int.from_bytes(unscaled, 'big', signed=True)}E{-scale}")
 
 
 def decimal_buffer(data: npt.NDArray[np.uint8], starts: Ints, sizes: Ints) -> pa.Buffer:

@@ -33,8 +33,7 @@ class Node:
 
 def root_type(layout: Layout, types: Sequence[SqlType]) -> SqlType | None:
     """The type of a whole key or value; None if a scanner cannot read it."""
-    fields = tuple(column.field for column in layout.columns)
-    root = SqlType("struct", inner=tuple(types), names=fields) if layout.wrapped else next(iter(types), None)
+    root = layout.root(types) if layout.wrapped or types else None
     return root if root is not None and _is_readable(root) else None
 
 

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 from pipelines.formats import schemas
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.base import Codec, Layout, Row
+from statestore.errors import InvalidConfig
 from statestore.kafka.schema_registry import Schema
 
 if TYPE_CHECKING:
@@ -58,6 +59,19 @@ def header_of(layout: Layout, schema: Schema) -> bytes:
     """Register the schema for the layout's topic, and give the header of its records."""
     subject = schemas.subject_of(layout.topic, key=layout.key)
     return b"\0" + schemas.current().register(subject, schema).to_bytes(4, "big")
+
+
+def pinned_schema(layout: Layout, kind: str) -> Schema | None:
+    """The schema whose defaults apply, if there is one. Raises `InvalidConfig` if it is gone."""
+    if not layout.schema_id or layout.is_original:
+        return None
+    # The test runner has schemas of its own, under other ids.
+    if (schema := schemas.current().by_id(layout.schema_id)) is None and not isinstance(
+        schemas.current(), schemas.MemorySchemas
+    ):
+        hint = "run `rollforward deploy --replace` to take the subject's latest schema"
+        raise InvalidConfig("the Schema Registry has no schema with VALUE_SCHEMA_ID", id=layout.schema_id, hint=hint)
+    return schema if schema is not None and schema.type == kind else None
 
 
 def merged(layout: Layout, count: int, parts: Sequence[tuple[Positions, Block | None]]) -> Block:

@@ -38,7 +38,20 @@ def value_codec(source: Source, *, version1: bool = False, used: frozenset[str] 
     """The codec of a source's values."""
     columns = tuple(column for column in source.columns if not column.key)
     layout = Layout(columns, False, source.topic, source.wrapped, source.value_delimiter, version1=version1, used=used)
+    layout = replace(layout, schema_id=source.value_schema_id)
     return format_named(source.value_format).codec_class(_with_options(layout, source))
+
+
+def as_result(source: Source) -> Source:
+    """The source, to read a topic that a query of any edition has written.
+
+    Edition 0 wrote a length before bare Avro bytes, under the schema that other programs use for bytes without one.
+    """
+    keys, values = ([each.type for each in source.columns if each.key == key] for key in (True, False))
+    is_bare = (source.key_format, keys) == ("avro", ["bytes"]) or (
+        (source.value_format, values) == ("avro", ["bytes"]) and not source.wrapped
+    )
+    return replace(source, edition=0) if is_bare else source
 
 
 def result_key_codec(query: Query) -> Codec:
@@ -58,6 +71,7 @@ def result_value_codec(query: Query) -> Codec:
 
 
 def _with_options(layout: Layout, of: Source | Query) -> Layout:
+    layout = replace(layout, edition=of.edition)
     if layout.key:
         return replace(layout, schema_name=of.key_schema_name, nullable=of.key_nullable)
     return replace(layout, schema_name=of.value_schema_name, nullable=of.value_nullable)

@@ -17,10 +17,12 @@ import math
 import re
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, NoReturn
 
+from pipelines.formats import connect
 from pipelines.formats.json.row_writer import dump
 from pipelines.formats.layout import Layout, Row
 from pipelines.plan.types import PRECISION_MAX, SqlType
@@ -53,6 +55,18 @@ _EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=
 
 def row_of(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
     """The columns of a parsed key or value."""
+    try:
+        return _columns(value, layout, types)
+    except (ValueError, ArithmeticError):
+        if layout.is_original:
+            raise
+    if layout.key and not layout.wrapped and not types[0].is_nested and type(value) is dict:
+        # A key such as Debezium's is an object even if it has one column.
+        layout = replace(layout, wrapped=[str(name).upper() for name in value] == [layout.columns[0].field.upper()])
+    return _columns(connect.plain(value, layout.root(types)), layout, types)
+
+
+def _columns(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
     if layout.wrapped:
         return _fields(value, [column.field for column in layout.columns], types, layout.version1)
     return [fitted(value, types[0], layout.version1)] if types else []

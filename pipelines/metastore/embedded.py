@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import structlog
 
-from pipelines.formats import schemas
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.lent import keep
 from pipelines.metastore.projection import Snapshot
@@ -18,7 +16,7 @@ from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.schedules import BackfillSchedule, schedule_of
 from pipelines.settings import Settings
-from pipelines.sql.planner.inference import with_inferred_columns
+from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -44,11 +42,9 @@ def metastore(settings: Settings) -> Iterator[Metastore]:
 
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
     """Run one statement."""
-    if statement.kind == DEPLOY:
-        schemas.connect(settings)
-        statement = replace(statement, text=with_inferred_columns(statement.text))
-    # A wrong one is refused even where there is no Kafka.
-    check(statement, settings.tasks)
+    # A wrong one is rejected even without Kafka, unless its columns may have to be inferred first.
+    if statement.kind != DEPLOY or not names_schema_format(statement.text):
+        check(statement, settings.tasks)
     with metastore(settings) as opened:
         return opened.execute(statement, key)
 

@@ -13,6 +13,7 @@ from pipelines.metastore.command import Change, put
 from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_stages, result_queries, topic_owner
 from pipelines.plan import Query, Source, source_from_fields
 from pipelines.plan.flow import flow_of
+from pipelines.plan.query import source_to_fields
 from pipelines.plan.stage import Stage
 from pipelines.sql.planner.catalog import Relation
 
@@ -98,7 +99,7 @@ class SnapshotCatalogue:
 
 def put_relation(relation: Relation) -> Change:
     """The change that adds or replaces it."""
-    body = asdict(relation)
+    body = asdict(relation) | {"source": source_to_fields(relation.source)}
     # As it comes back from JSON: a command must read back as it was written.
     body["source"] |= {part: list(body["source"][part]) for part in ("columns", "headers")}
     return put(RELATION, relation.name, body)

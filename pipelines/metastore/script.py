@@ -50,6 +50,7 @@ def created(relation: Relation) -> CreateSource:
     options = {
         "VALUE_SCHEMA_FULL_NAME": source.value_schema_name,
         "VALUE_PROTOBUF_NULLABLE_REPRESENTATION": source.value_nullable,
+        "VALUE_SCHEMA_ID": str(source.value_schema_id or ""),
         "PARTITIONER": source.partitioner,
     }
     if given.keys() & {"KEY_FORMAT", "FORMAT"}:

@@ -39,7 +39,6 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 
 from pipelines.database import open_database, prepare, unavailable
 from pipelines.deploy import KafkaWorld
-from pipelines.formats import schemas
 from pipelines.metastore import backup
 from pipelines.metastore.backup import Backup, Turned
 from pipelines.metastore.checkpoint import checkpoint_values
@@ -51,10 +50,11 @@ from pipelines.metastore.log import VALUE_BYTES_MAX, CommandLog
 from pipelines.metastore.projection import Position, Projection, Snapshot
 from pipelines.metastore.replay import Replay
 from pipelines.metastore.rows import Applied
+from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.statement import DEPLOY, DROP, SQL, Statement, require_key
-from pipelines.metastore.validate import DROPPED, Accepted, World, check
+from pipelines.metastore.validate import DROPPED, PIPELINE, Accepted, World, check
 from pipelines.settings import Settings
-from pipelines.sql.planner.inference import with_inferred_columns
+from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
@@ -191,8 +191,8 @@ class Metastore:
         """
         key = require_key(key or uuid.uuid4().hex)
         if statement.kind in (DEPLOY, SQL):
-            schemas.connect(self._settings)
-            statement = replace(statement, text=with_inferred_columns(statement.text))
+            text = completed(statement.text, self._settings, self._earlier(statement), replaces=statement.replaces)
+            statement = replace(statement, text=text)
         check(statement, self._world.default_tasks)
         done, written = self._retried(lambda: self._attempt(statement, key), key)
         outcome = self._shown(done, written)
@@ -200,6 +200,15 @@ class Metastore:
             for dropped in self._noted(statement, outcome) if written is None else written.dropped:
                 self.clean(dropped)
         return outcome
+
+    def _earlier(self, statement: Statement) -> dict[str, Any] | None:
+        """The pipeline whose inferred columns a deployment keeps: the one of its name, or a clone's origin."""
+        if statement.kind != DEPLOY or not names_schema_format(statement.text):
+            return None
+        self.refresh()
+        with self.projection.snapshot() as snapshot:
+            found: dict[str, Any] | None = snapshot.get(PIPELINE, statement.pipeline)
+            return found or snapshot.get(PIPELINE, statement.origin)
 
     def _noted(self, statement: Statement, outcome: Outcome) -> list[str]:
         """What to clean where nothing was written: sent again, the first sending may have been killed before it had cleaned.

@@ -6,15 +6,17 @@ A correction that changes what the readers of a result topic get applies only fr
     1   results have the headers of the record that caused them; a join's key column is the first one that ON names; a
         filtered table of a flow has no tombstones for rows that it never showed; a table's rows are identified by their
         decoded key, in any format and partition; a key's windows share a result partition; a key of several NULLs is a key;
-        INSERT INTO writes as its target's producers do, in its column order; a result's key columns are in the key's order
+        INSERT INTO writes as its target's producers do, in its column order; a result's key columns are in the key's order;
+        records are read with Connect's and Debezium's types and with defaults; bare Avro bytes have no length
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pipelines.plan.flow import result_query
+from pipelines.plan.query import Query, Source
 from pipelines.plan.stage import Stage
 
 EDITION = 1
@@ -33,6 +35,11 @@ class Editions:
 
 
 NONE_DEPLOYED, ALL_ORIGINAL = Editions(), Editions(others=0)
+
+
+def read_by(query: Query, source: Source | None = None) -> Source:
+    """The query's source, or one of its flow's, to decode by the query's edition."""
+    return replace(source or query.source, edition=query.edition)
 
 
 def editions_of(stages: Iterable[Stage]) -> Editions:

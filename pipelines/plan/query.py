@@ -54,6 +54,9 @@ class Source:
 
     A `schema_name` is the full name of the schema's record or message, and `nullable` is `OPTIONAL` or `WRAPPER`. INSERT
     uses `partitioner` in place of the one that it would detect. All are empty unless the statement gives them.
+
+    `value_schema_id` is the schema whose defaults fill the fields that a record lacks. `edition` is that of the query
+    that reads: the engine sets it, and a plan never does.
     """
 
     name: str
@@ -75,6 +78,8 @@ class Source:
     key_nullable: str = ""
     value_nullable: str = ""
     partitioner: str = ""
+    value_schema_id: int = 0
+    edition: int = 1
 
 
 @dataclass(frozen=True)
@@ -305,7 +310,7 @@ _LATER_QUERY = (
 )
 _LATER_AGGREGATE = ("most", "nulls", "slot")
 # A stage's input spells out all fields of its source but these.
-_LATER_INPUT = (*SCHEMA_OPTIONS, "partitioner")
+_LATER_INPUT = (*SCHEMA_OPTIONS, "partitioner", "value_schema_id", "edition")
 _LATER_SOURCE = (
     "key_format",
     "key_delimiter",

@@ -17,6 +17,7 @@ from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import bounds_of, decoder
 from pipelines.formats.records import GivenRecords, Records, partitions
+from pipelines.formats.registry import as_result
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.validate import Definitions
 from pipelines.operators.table_keys import RowKeys, key_numbers, newest_of_each
@@ -65,7 +66,7 @@ def result_tables(row: PipelineDefinition, definitions: Definitions) -> dict[str
         editions = editions_of(deployed.stage for deployed in writers.values())
         relations = list(parse_pipeline(row.sql, pipeline=row.name, editions=editions).relations)
     tables = (
-        ResultTable(writer.stage.query, relation.source, writer)
+        ResultTable(writer.stage.query, as_result(relation.source), writer)
         for relation in relations
         if relation.kind == "TABLE" and (writer := writers.get(relation.source.topic)) is not None
     )

@@ -29,7 +29,7 @@ QUERIES_MAX = 1_000
 COLUMNS_MAX = 2_000
 # Fields and element types within one type, at all levels.
 TYPE_PARTS_MAX = 10_000
-# Levels of a type that expressions build. A type that is written out may have 20.
+# Levels of a type, written or built by expressions: every result can be declared as a source.
 TYPE_DEPTH_MAX = 40
 # An expression may expand to this many characters of Spark SQL, or to this multiple of its own length if that is more.
 EXPANDED_LENGTH_MAX, EXPANSION_FACTOR_MAX = 40_000, 50

@@ -160,9 +160,11 @@ def test_avro_references_recursion_and_unions(registry):
     inner = {"home": {"city": "B"}, "next": None, "any": 1}
     raw = avro_record(registry, schema, {"home": {"city": "A"}, "next": inner, "any": "x"}, address)
     inferred = FORMATS["avro"].codec_class.type_of(registry.latest("t-value"))
-    assert "struct<`HOME`:struct<`CITY`:string>,`NEXT`:string,`ANY`:string>" == inferred.spark
+    assert (
+        "struct<`HOME`:struct<`CITY`:string>,`NEXT`:string,`ANY`:struct<`INT`:int,`STRING`:string>>" == inferred.spark
+    )
     codec = codec_of("avro", {name: type_.spark for name, type_ in zip(inferred.names, inferred.inner, strict=True)})
-    expected = ({"CITY": "A"}, json.dumps(inner, separators=(",", ":")), "x", None)
+    expected = ({"CITY": "A"}, json.dumps(inner, separators=(",", ":")), {"INT": None, "STRING": "x"}, None)
     assert [repr(expected)] * 20 == decoded(codec, [raw] * 20)
 
 
@@ -201,22 +203,21 @@ def test_protobuf_source_text_with_references_and_several_messages(registry):
     raws = [b"\0" + full.SerializeToString(), b"\0\x10\x07", b"\x04\0\0" + order.Refund(id=-3).SerializeToString()]
     inferred = FORMATS["protobuf"].codec_class.type_of(schema)
     assert [
+        "struct<`CARD`:string,`VOUCHER`:string>",
         "bigint",
         "string",
         "timestamp",
         "string",
         "map<int,double>",
         "struct<`CITY`:string>",
-        "string",
-        "string",
     ] == [type_.spark for type_ in inferred.inner]
     codec = codec_of(
         "protobuf", {name: type_.spark for name, type_ in zip(inferred.names, inferred.inner, strict=True)}
     )
     expected = [
-        (1, "PAID", -1995, "", [(1, 1.0), (2, 0.5)], None, "c", None, None),
-        (0, "7", None, None, [], None, None, None, None),
-        (-3, *[None] * 8),
+        ({"CARD": "c", "VOUCHER": None}, 1, "PAID", -1995, "", [(1, 1.0), (2, 0.5)], None, None),
+        (None, 0, "7", None, None, [], None, None),
+        (None, -3, *[None] * 6),
     ]
     raws = [header + raw for raw in raws]
     assert list(map(repr, expected)) == decoded(codec, raws, alone=True) == decoded(codec, raws)

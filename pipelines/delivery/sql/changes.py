@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from pipelines.delivery.sql.target import DELETED, OFFSET, PARTITION, Rejected
 from pipelines.formats.decode import PLACES, Count, decoder
+from pipelines.formats.registry import as_result
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ROWTIME
@@ -32,7 +33,7 @@ def read_changes(
     plan: SinkPlan, columns: Sequence[SinkColumn], parts: Iterable[SourcePart], count: Count
 ) -> tuple[pa.Table | None, list[Rejected]]:
     """`Changes.rows`, None if there are none, and the records that no sink could take."""
-    decode = decoder(replace(plan.source, places=True), (), count)
+    decode = decoder(replace(as_result(plan.source), places=True), (), count)
     ordered = sorted(parts, key=lambda each: each.partition)
     batches = list(decode(chain.from_iterable(each.part.records() for each in ordered)))
     if not batches:

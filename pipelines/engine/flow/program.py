@@ -30,6 +30,7 @@ from pipelines.operators.flow.rows import CARRIED, META, Reshape, Route, schema_
 from pipelines.operators.flow.sessions import SessionStep
 from pipelines.operators.flow.top_rows import Candidates
 from pipelines.plan import EVERY_RECORD, ON_COMMIT
+from pipelines.plan.editions import read_by
 from pipelines.plan.flow import (
     AS_OF,
     SESSION,
@@ -185,7 +186,9 @@ class _Builder:
             )
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
-        rows = SourceRows(base.source, used, tombstones_are_bad=not identity, record_times=self.orders_keys)
+        rows = SourceRows(
+            read_by(self.flow.query, base.source), used, tombstones_are_bad=not identity, record_times=self.orders_keys
+        )
         reports = next(read for read in self.flow.reads if read == base) is base
         number = self.flow.topics.index(base.source.topic)
         source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports)

@@ -30,6 +30,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.operators.columns import DEAD_TASK, KEY, PASSED, ROW, TIME
 from pipelines.operators.table_keys import RowKeys
 from pipelines.plan import EVERY_RECORD, Query
+from pipelines.plan.editions import read_by
 from pipelines.plan.quoting import quote
 
 
@@ -56,7 +57,7 @@ class AggregationParts:
         columns = [*keys, *(each for each in arguments if each is not None)]
         plain = {quote(column.name): column.name for column in query.source.columns}
         self._source = SourceRows(
-            query.source,
+            read_by(query),
             columns_read([query.where, *(each.expression for each in columns)]),
             null_is_bad=() if query.changelog else tuple(plain[k.expression] for k in keys if k.expression in plain),
             tombstones_are_bad=not query.changelog,

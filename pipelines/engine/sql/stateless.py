@@ -25,6 +25,7 @@ from pipelines.operators.projection import Projection
 from pipelines.operators.table_keys import RowKeys, in_written_order, routed_by_row
 from pipelines.plan import Output, Query
 from pipelines.plan.conventions import MURMUR2
+from pipelines.plan.editions import read_by
 from pipelines.plan.expressions import NOW
 from pipelines.plan.names import WINDOW_BOUNDS
 
@@ -53,7 +54,7 @@ def stateless_program(query: Query, on_error: str) -> Described:
     # The last step of a flow has no topic. Its rows are in order already.
     orders_keys = query.changelog and bool(query.edition and query.source.topic)
     row_keys = RowKeys(query.source) if orders_keys else _unchanged if query.copies_key else None
-    source = SourceRows(query.source, used, copies, row_keys=row_keys, record_times=orders_keys)
+    source = SourceRows(read_by(query), used, copies, row_keys=row_keys, record_times=orders_keys)
     of_values = columns_read(key.expression for key in keys) & {c.name for c in query.source.columns if not c.key}
     bounds = _bounds(query)
     select = partial(

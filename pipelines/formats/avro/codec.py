@@ -1,9 +1,8 @@
-"""Avro records in Confluent's wire format. Fields are matched to columns by name, and a missing one is null."""
+"""Avro records in Confluent's wire format. Fields are matched to columns by name."""
 
 from __future__ import annotations
 
 import io
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -15,12 +14,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats import binary
-from pipelines.formats.avro.schema import Parsed, parsed, schema_of
-from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Layout, Row
-from pipelines.formats.framing import FramedCodec
+from pipelines.formats.avro.adapted import adapted
+from pipelines.formats.avro.schema import Parsed, is_raw, parsed, schema_of
+from pipelines.formats.avro.shape import AvroShapes
+from pipelines.formats.base import Layout, Row, is_worth_compiling
+from pipelines.formats.framing import FramedCodec, pinned_schema
 from pipelines.formats.row_decoder import row_of
+from pipelines.formats.shapes import Shape
 from pipelines.plan.types import SqlType
-from statestore.kafka.schema_registry import Schema
+from statestore.kafka.schema_registry import AVRO, Schema
 
 if TYPE_CHECKING:
     from pipelines.formats.avro.reader import BlockReader
@@ -31,18 +33,26 @@ class AvroCodec(FramedCodec):
     """See the head of this module."""
 
     def own_schema(self) -> Schema:
-        return schema_of(self.root, self.layout.schema_name)
+        return schema_of(self.root, self.layout.schema_name, raw=self._writes_raw)
+
+    @property
+    def _writes_raw(self) -> bool:
+        """Confluent's serializers write bare bytes without their length."""
+        return self.root.kind in ("bytes", "decimal") and not self.layout.is_original
 
     def body_reader(self, schema: Schema) -> _Reader:
         return _Reader(parsed(schema), self.layout, self.types)
 
     def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        return binary.joined(*map(_optional, columns)) if self.layout.wrapped else _encoded(columns[0])
+        if self.layout.wrapped:
+            return binary.joined(*map(_optional, columns))
+        return _content(columns[0]) if self._writes_raw else _encoded(columns[0])
 
     @classmethod
-    def type_of(cls, schema: Schema) -> SqlType:
+    def shapes_of(cls, schema: Schema) -> dict[str, Shape]:
         found = parsed(schema)
-        return found.type_of(found.root)
+        shape = AvroShapes(found).of(found.root)
+        return {shape.name: shape}
 
 
 class _Reader:
@@ -55,9 +65,12 @@ class _Reader:
         if len(types) == 1 and not types[0].is_nested and layout.columns[0].field.upper() in fields:
             # A key such as Debezium's is a record even if it has one column.
             layout = replace(layout, wrapped=True)
-        self._schema, self._layout, self._types = schema, layout, types
+        self._is_raw = is_raw(root, original=layout.is_original)
+        self._schema = schema if layout.is_original else _for_columns(schema, layout, types)
+        self._layout, self._types = layout, types
 
     def read(self, raw: bytes) -> Row:
+        raw = _longs(np.array([len(raw)]))[0].as_py() + raw if self._is_raw else raw
         stream = io.BytesIO(raw)
         try:
             record: Any = fastavro.schemaless_reader(stream, self._schema.record, None)
@@ -70,15 +83,23 @@ class _Reader:
             raise ValueError("the Avro record does not match its schema") from error
 
     def read_block(self, raws: pa.BinaryArray) -> Block | None:
-        if len(raws) < (BLOCK_ROWS_MIN if "numba" in sys.modules else BLOCK_ROWS_MIN_COLD):
+        if not is_worth_compiling(len(raws)) or self._block is None:
             return None
-        return None if self._block is None else self._block.read(raws)
+        return self._block.read(_with_lengths(raws) if self._is_raw else raws)
 
     @cached_property
     def _block(self) -> BlockReader | None:
         from pipelines.formats.avro.reader import reader_of
 
         return reader_of(self._schema, self._layout, self._types)
+
+
+def _for_columns(schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> Parsed:
+    pinned = pinned_schema(layout, AVRO)
+    try:
+        return adapted(schema, layout.root(types), pinned and parsed(pinned))
+    except (TypeError, AttributeError, KeyError, OverflowError, RecursionError) as error:
+        raise ValueError("it is malformed or nested too deeply") from error
 
 
 def _require_bounded(schema: Parsed) -> None:
@@ -123,7 +144,14 @@ def _encoded(column: pa.Array) -> pa.BinaryArray:
         counts = np.diff(ends).astype(np.int64)
         closing = pc.if_else(counts > 0, b"\0", b"")
         return binary.where_valid(column, binary.joined(_longs(counts), binary.concatenated(pieces, ends), closing))
-    content = binary.unscaled_bytes(column) if pa.types.is_decimal(kind) else column.cast(pa.binary())
+    return _with_lengths(_content(column))
+
+
+def _content(column: pa.Array) -> pa.BinaryArray:
+    return binary.unscaled_bytes(column) if pa.types.is_decimal(column.type) else column.cast(pa.binary())
+
+
+def _with_lengths(content: pa.BinaryArray) -> pa.BinaryArray:
     return binary.joined(_longs(binary.integers(pc.binary_length(content))), content)
 
 

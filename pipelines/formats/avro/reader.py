@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from decimal import Context
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
 from pipelines.formats.avro import scanner
+from pipelines.formats.avro.adapted import DEFAULTS, ENTRIES, FACTORS, VARIABLE_SCALE
 from pipelines.formats.avro.schema import DECIMAL, TIMES, Parsed
 from pipelines.formats.base import Layout
 from pipelines.formats.binary import decimal_buffer
 from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of, root_type
 from pipelines.formats.json.scanner import SHORT_DECIMAL, Bytes, Ints
+from pipelines.formats.row_decoder import fitted
 from pipelines.plan.types import SqlType, alike
 from statestore.columnar.jit import fixed
 
@@ -58,7 +61,7 @@ class BlockReader:
     def read(self, raws: pa.BinaryArray) -> Block:
         """See `Codec.read_block`."""
         data, ends = bytes_of(raws)
-        # Cells point into the data, so the names of enum symbols go behind it.
+        # Cells point into the data, so enum symbols and defaults go behind it.
         sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
         symbols = (len(data) + sizes.cumsum() - sizes) << 32 | sizes << 1
         if self._symbols:
@@ -88,6 +91,10 @@ class BlockReader:
             self._union(part["branches"], node, open_)
         elif kind == "null" and node != ROOT:
             pass
+        elif part.get(VARIABLE_SCALE) and not too_much:
+            self._variable_scale(node, target)
+        elif part.get(ENTRIES) and not too_much:
+            self._collection(part, node, (*open_, ""))
         elif too_much or kind not in _TARGETS or (node and target.kind not in _TARGETS[kind]):
             self._emit(scanner.UNSURE)
         elif kind == "record":
@@ -117,16 +124,65 @@ class BlockReader:
         self._emit(scanner.RECORD, node)
         for field in part["fields"]:
             self._compile(field["type"], children.get(field["name"].upper(), 0), (*open_, part["name"]))
+        for name, default in part.get(DEFAULTS, {}).items():
+            type_ = self._tree.nodes[children[name]].type
+            try:
+                self._constant(fitted(default, type_), children[name])
+            except (ValueError, ArithmeticError):
+                self._emit(scanner.UNSURE)
+
+    def _constant(self, value: Any, node: int) -> None:
+        """Fill a node with a value of its type."""
+        target = self._tree.nodes[node]
+        type_ = target.type
+        if value is None:
+            return
+        if type_.kind == "decimal":
+            value = int(value.scaleb(type_.scale, Context(prec=type_.precision)))
+            value = value if type_.precision <= SHORT_DECIMAL else value.to_bytes(16, "big", signed=True)
+        if type_.kind == "struct":
+            self._emit(scanner.RECORD, node)
+            for each, child in zip(value.values(), target.children, strict=True):
+                self._constant(each, child)
+        elif type_.is_nested:
+            self._emit(scanner.UNSURE if value else scanner.CONSTANT, node)
+        elif isinstance(value, str | bytes):
+            self._emit(scanner.CONSTANT, node, len(self._symbols), 1)
+            self._symbols.append(value.encode() if isinstance(value, str) else value)
+        else:
+            bits = np.float64(value).view(np.int64) if type_.kind == "double" else value
+            self._emit(scanner.CONSTANT, node, int(bits))
+
+    def _variable_scale(self, node: int, target: SqlType) -> None:
+        """The scale before the bytes is read like the index of a union."""
+        scales = range(target.scale + 1)
+        self._union([{"type": "bytes", "logicalType": DECIMAL, "scale": scale} for scale in scales], node, ())
 
     def _collection(self, part: dict[str, Any], node: int, open_: tuple[str, ...]) -> None:
-        children, is_map = self._tree.nodes[node].children or [0], part["type"] == "map"
+        children, is_map = self._tree.nodes[node].children or [0], part["type"] == "map" or ENTRIES in part
         self._emit(scanner.OPEN, node)
         start, loop = len(self._steps), self._emit(scanner.NEXT, node, 0, children[0] if is_map else 0)
-        if is_map:
-            self._emit(scanner.MAP_KEY, children[0], -1)
-        self._compile(part["values" if is_map else "items"], children[-1], open_)
+        if ENTRIES in part:
+            self._entry(self._schema.resolved(part["items"]), children, open_)
+        else:
+            if is_map:
+                self._emit(scanner.MAP_KEY, children[0], -1)
+            self._compile(part["values" if is_map else "items"], children[-1], open_)
         self._emit(scanner.JUMP, 0, start)
         loop[2] = len(self._steps)
+
+    def _entry(self, entry: dict[str, Any], children: list[int], open_: tuple[str, ...]) -> None:
+        """The record of a map's key and value. The key is a string, which may be optional."""
+        if entry["type"] != "record":
+            self._emit(scanner.UNSURE)
+            return
+        key, value = (field["type"] for field in entry["fields"])
+        key = self._schema.resolved(key)
+        kinds = [self._schema.resolved(each)["type"] for each in key.get("branches", [key])]
+        if key["type"] == "union" and "string" in kinds:
+            self._emit(scanner.INTEGER, 0, kinds.index("string"), kinds.index("string"), 1)
+        self._emit(scanner.MAP_KEY if "string" in kinds else scanner.UNSURE, children[0], -1)
+        self._compile(value, children[1], open_)
 
     def _scalar(self, kind: str, part: dict[str, Any], node: int, target: SqlType) -> None:
         if kind in _PLAIN:
@@ -135,8 +191,9 @@ class BlockReader:
             self._emit(scanner.INTEGER_AS_DOUBLE, node)
         elif kind in ("int", "long"):
             is_fine = kind == "long" and target.is_time and part.get("logicalType") in TIMES
+            times, per = part.get(FACTORS, (1, TIMES[part["logicalType"]][1] if is_fine else 1))
             limit = 2 ** _BITS[target.kind]
-            self._emit(scanner.INTEGER, node, -limit, limit - 1, TIMES[part["logicalType"]][1] if is_fine else 1)
+            self._emit(scanner.INTEGER if times == 1 else scanner.UNSURE, node, -limit, limit - 1, per)
         elif kind == "enum":
             self._emit(scanner.ENUM, node, len(part["symbols"]), len(self._symbols))
             self._symbols += (symbol.encode() for symbol in part["symbols"])

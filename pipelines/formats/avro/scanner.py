@@ -18,6 +18,7 @@ from statestore.columnar.jit import compiled_in_place
     END,
     UNSURE,  # Leave the record undecided.
     JUMP,  # target
+    CONSTANT,  # value; or if the second is not 0, the position of the value in `symbols`
     RECORD,
     OPEN,  # Start an array or map.
     BOOLEAN,
@@ -34,7 +35,7 @@ from statestore.columnar.jit import compiled_in_place
     MAP_KEY,
     BYTES,  # size, most bytes
     DECIMAL,  # size, limit of the unscaled value, factor
-) = range(17)
+) = range(18)
 DEPTH_MAX = 64
 _LEFT, _SLOT, _FIRST = range(3)
 _index: Any = np.uint64
@@ -161,6 +162,8 @@ def scan(
             elif operation == OPEN:
                 depth += 1
                 stack[depth, _LEFT], stack[depth, _SLOT], stack[depth, _FIRST] = 0, slot, nodes[node, USED]
+            elif operation == CONSTANT:
+                value = symbols[first] if second else first
             elif operation == UNSURE:
                 at = -1
             if at >= 0:

@@ -1,4 +1,4 @@
-"""Avro schemas: parsed for reading, as SQL types, and made from SQL types."""
+"""Avro schemas: parsed for reading, and made from SQL types."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import fastavro
 from fastavro.read import LOGICAL_READERS
 from fastavro.schema import SchemaParseException
 
-from pipelines.formats.base import widest
-from pipelines.formats.binary import decimal_of
+from pipelines.formats.connect import decimal_of
 from pipelines.formats.row_decoder import FineTime
 from pipelines.plan import types as t
 from pipelines.plan.types import SqlType
@@ -28,18 +27,9 @@ TIMES = {
     for unit, ticks in (("millis", 1), ("micros", 1_000), ("nanos", 1_000_000))
 } | {f"{_OURS}date": (t.DATE, 1)}
 DECIMAL = f"{_OURS}decimal"
-_PRIMITIVES = {
-    "null": t.NULL,
-    "boolean": t.BOOLEAN,
-    "int": t.INT,
-    "long": t.BIGINT,
-    "float": t.DOUBLE,
-    "double": t.DOUBLE,
-    "bytes": t.BYTES,
-    "fixed": t.BYTES,
-    "string": t.STRING,
-    "enum": t.STRING,
-}
+# The attribute of a field with its default. Under its own name, fastavro would reject a schema with a bad one.
+DEFAULT = f"{_OURS}default"
+RAW = f"{_OURS}raw"
 _WRITTEN = {
     "bigint": "long",
     "timestamp": {"type": "long", "logicalType": "timestamp-millis"},
@@ -75,27 +65,6 @@ class Parsed:
         found: dict[str, Any] = self.named.get(schema, {"type": schema}) if isinstance(schema, str) else schema
         return found
 
-    def type_of(self, schema: Any, open_: tuple[str, ...] = ()) -> SqlType:
-        """The SQL type of a part. One that SQL has no type for is a STRING, which takes its JSON."""
-        part = self.resolved(schema)
-        kind, logical = part["type"], part.get("logicalType")
-        if logical in TIMES and kind in ("int", "long"):
-            return TIMES[logical][0]
-        if logical == DECIMAL and kind in ("bytes", "fixed"):
-            return SqlType(
-                "decimal", min(part.get("precision", 0), t.PRECISION_MAX) or t.PRECISION_MAX, part.get("scale", 0)
-            )
-        if kind == "union":
-            return widest([self.type_of(each, open_) for each in part["branches"] if each != "null"])
-        if kind == "array":
-            return t.array_of(self.type_of(part["items"], open_))
-        if kind == "map":
-            return t.map_of(t.STRING, self.type_of(part["values"], open_))
-        if kind == "record" and part["fields"] and part["name"] not in open_:
-            inner = tuple(self.type_of(field["type"], (*open_, part["name"])) for field in part["fields"])
-            return SqlType("struct", inner=inner, names=tuple(field["name"].upper() for field in part["fields"]))
-        return t.STRING if kind == "null" else _PRIMITIVES.get(kind, t.STRING)
-
 
 def parsed(schema: Schema) -> Parsed:
     """Raises ValueError if it is not a valid Avro schema."""
@@ -112,20 +81,37 @@ def parsed(schema: Schema) -> Parsed:
     return Parsed(record, named)
 
 
+def is_raw(root: dict[str, Any], *, original: bool = False) -> bool:
+    """Whether a body of this schema is bare bytes without a length. `original` is as in `Layout`.
+
+    Of decimals, only Connect's have no length: the clients in other languages write one.
+    """
+    is_confluents = "logicalType" not in root or "connect.name" in root
+    return root["type"] == "bytes" and (RAW in root or (is_confluents and not original))
+
+
 def _prepared(schema: Any) -> Any:
-    """The schema with our logical types, and without defaults, which reading does not use."""
+    """The schema with our names for logical types and defaults."""
     if isinstance(schema, list):
         return [_prepared(each) for each in schema]
     if not isinstance(schema, dict):
         return schema
     nested = ("type", "fields", "items", "values")
-    found = {name: _prepared(part) if name in nested else part for name, part in schema.items() if name != "default"}
+    found = {name: _prepared(part) if name in nested else part for name, part in schema.items()}
+    if "default" in found:
+        found[DEFAULT] = found.pop("default")
     return found | ({"logicalType": f"{_OURS}{found['logicalType']}"} if "logicalType" in found else {})
 
 
-def schema_of(root: SqlType, name: str = "") -> Schema:
-    """The schema that results are written with. Every field, element and map value may be null."""
-    return Schema(AVRO, json.dumps(_written(root, name or _RECORD, count()), separators=(",", ":")))
+def schema_of(root: SqlType, name: str = "", *, raw: bool = False) -> Schema:
+    """The schema that results are written with. Every field, element and map value may be null.
+
+    With `raw`, the root is bytes or a decimal without a length. `RAW` tells readers of every edition so.
+    """
+    schema = _written(root, name or _RECORD, count())
+    if raw:
+        schema = (schema if isinstance(schema, dict) else {"type": schema}) | {RAW: True}
+    return Schema(AVRO, json.dumps(schema, separators=(",", ":")))
 
 
 def _written(type_: SqlType, record: str, numbers: Iterator[int]) -> Any:

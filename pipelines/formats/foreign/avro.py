@@ -12,6 +12,7 @@ from typing import Any
 import fastavro
 from fastavro.schema import SchemaParseException
 
+from pipelines.formats.avro.schema import is_raw
 from pipelines.formats.foreign import fields
 from pipelines.formats.foreign.fields import Convert, Mismatch, Write
 from pipelines.plan.types import SqlType
@@ -51,11 +52,13 @@ def writer(schema: Schema, root: SqlType, lone: str) -> Write:
     convert = compiler.of(
         parsed, SqlType("struct", inner=(root,), names=(lone,)) if wraps else root, lone * (not wraps)
     )
+    omits_length = is_raw(compiler.resolved(parsed))
 
     def write(value: Any) -> bytes:
         stream = io.BytesIO()
         fastavro.schemaless_writer(stream, parsed, convert({lone: value} if wraps else value))
-        return stream.getvalue()
+        body = stream.getvalue()
+        return body[next(at for at, byte in enumerate(body) if byte < 0x80) + 1 :] if omits_length else body
 
     return write
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from pipelines.formats.base import BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD, Codec, Row
+from pipelines.formats.base import Codec, Row, is_worth_compiling
+from pipelines.formats.framing import merged
+from pipelines.formats.json.envelopes import Envelopes
 from pipelines.formats.json.row_writer import document_of, dump
 from pipelines.formats.row_decoder import exact_json, row_of
 from pipelines.plan.types import SqlType
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from pipelines.formats.base import Block
     from pipelines.formats.json.reader import BlockReader
 
+_ENVELOPE = b'{"schema"'
 _WITH_NULLS = "map('ignoreNullFields', 'false')"
 
 
@@ -26,20 +30,26 @@ class JsonCodec(Codec):
     """Reads any JSON, and writes what Spark's `to_json` writes."""
 
     def read(self, raw: bytes) -> Row:
-        try:
-            return self._row(raw)
-        except RecursionError:
-            # The caller left too little stack for so deep a value; a new thread has all of it.
-            with ThreadPoolExecutor(1) as other:
-                return other.submit(self._row, raw).result()
+        return with_enough_stack(self._row, raw)
 
     def _row(self, raw: bytes) -> Row:
+        if raw.startswith(_ENVELOPE) and self._envelopes is not None and (row := self._envelopes.read(raw)) is not None:
+            return row
         return row_of(exact_json(raw), self.layout, self.types)
 
     def read_block(self, raws: pa.BinaryArray) -> Block | None:
-        if len(raws) < (BLOCK_ROWS_MIN if "numba" in sys.modules else BLOCK_ROWS_MIN_COLD):
+        if not is_worth_compiling(len(raws)) or self._reader is None:
             return None
-        return None if self._reader is None else self._reader.read(raws)
+        is_envelope = pc.starts_with(raws, _ENVELOPE)
+        if not is_envelope.true_count or self._envelopes is None:
+            return self._reader.read(raws)
+        mask = is_envelope.to_numpy(False)
+        others = [] if mask.all() else [(np.flatnonzero(~mask), self._reader.read(raws.filter(~mask)))]
+        return merged(self.layout, len(raws), [*others, *self._envelopes.parts(raws, np.flatnonzero(mask))])
+
+    @cached_property
+    def _envelopes(self) -> Envelopes | None:
+        return None if self.layout.is_original or not self.types else Envelopes(self.layout, self.types)
 
     @cached_property
     def _reader(self) -> BlockReader | None:
@@ -79,6 +89,15 @@ class JsonCodec(Codec):
 
     def to_json(self, raw: bytes) -> str:
         return raw.decode()
+
+
+def with_enough_stack(read: Callable[[bytes], Row], raw: bytes) -> Row:
+    """Read the record, in a new thread if the caller left too little stack for so deep a value."""
+    try:
+        return read(raw)
+    except RecursionError:
+        with ThreadPoolExecutor(1) as other:
+            return other.submit(read, raw).result()
 
 
 def _has_double(type_: SqlType) -> bool:

@@ -7,6 +7,7 @@ from base64 import b64decode
 from typing import TYPE_CHECKING
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from pipelines.formats.base import Layout
@@ -75,6 +76,11 @@ class BlockReader:
 
     def read(self, raws: pa.BinaryArray) -> Block:
         """See `Codec.read_block`."""
+        cells, undecided = self.scan(raws)
+        return cells.columns(len(raws)), np.flatnonzero(undecided)
+
+    def scan(self, raws: pa.BinaryArray) -> tuple[JsonCells, npt.NDArray[np.bool_]]:
+        """The cells of the records, and which records are undecided."""
         data, ends = bytes_of(raws)
         stack, unknown = np.empty((scanner.DEPTH_MAX + 1, 4), np.int64), np.empty((_UNKNOWN_MAX, 3), np.int64)
         undecided = np.empty(len(raws), np.bool_)
@@ -87,7 +93,7 @@ class BlockReader:
             found = self._tree.filled(len(raws), len(data), scan)
             if not self._learn(data, unknown[unknown[:, 0] > 0]):
                 break
-        return _JsonCells(self._tree, data, *found).columns(len(raws)), np.flatnonzero(undecided)
+        return JsonCells(self._tree, data, *found), undecided
 
     def _learn(self, data: Bytes, unknown: Ints) -> bool:
         """Match these names to fields as the row decoder does. Returns whether any was added."""
@@ -108,7 +114,9 @@ def _folded(name: bytes) -> bytes:
     return name if b"\\" in name else name.lower()
 
 
-class _JsonCells(Cells):
+class JsonCells(Cells):
+    """Cells that point to JSON text."""
+
     def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
         texts = self.texts(cells, valid, pa.string())
         if pa.types.is_binary(kind):

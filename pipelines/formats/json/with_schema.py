@@ -1,18 +1,23 @@
-"""The JSON_SR format: JSON behind a schema id. Reading needs no schema, so records are not validated against it."""
+"""The JSON_SR format: JSON behind a schema id. Records are not validated against their schema."""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
-from pipelines.formats.base import Row, widest
-from pipelines.formats.framing import HEADER_SIZE, bodies_of, header_of, schema_id, schema_ids
-from pipelines.formats.json.codec import JsonCodec
-from pipelines.plan import types as t
+from pipelines.formats import schemas
+from pipelines.formats.base import Codec, Layout, Row
+from pipelines.formats.connect import CONNECT, PRECISION
+from pipelines.formats.framing import HEADER_SIZE, bodies_of, header_of, merged, pinned_schema, schema_id, schema_ids
+from pipelines.formats.json.codec import JsonCodec, with_enough_stack
+from pipelines.formats.json.shape import registered_shape
+from pipelines.formats.json.typed import TypedReader
+from pipelines.formats.shapes import Shape
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import JSON, Schema
 
@@ -22,7 +27,6 @@ if TYPE_CHECKING:
     from pipelines.formats.base import Block
 
 # Kafka Connect marks the types that JSON Schema lacks with a title, a `connect.type` or both.
-_CONNECT = "org.apache.kafka.connect.data."
 _SCALARS: dict[str, dict[str, Any]] = {
     "boolean": {"type": "boolean"},
     "int": {"type": "integer", "connect.type": "int32"},
@@ -30,29 +34,50 @@ _SCALARS: dict[str, dict[str, Any]] = {
     "double": {"type": "number", "connect.type": "float64"},
     "string": {"type": "string"},
     "bytes": {"type": "string", "connect.type": "bytes"},
-    "timestamp": {"type": "integer", "connect.type": "int64", "title": f"{_CONNECT}Timestamp"},
-    "date": {"type": "integer", "connect.type": "int32", "title": f"{_CONNECT}Date"},
-    "time": {"type": "integer", "connect.type": "int32", "title": f"{_CONNECT}Time"},
+    "timestamp": {"type": "integer", "connect.type": "int64", "title": f"{CONNECT}Timestamp"},
+    "date": {"type": "integer", "connect.type": "int32", "title": f"{CONNECT}Date"},
+    "time": {"type": "integer", "connect.type": "int32", "title": f"{CONNECT}Time"},
 }
-_TITLES = {_SCALARS[kind]["title"]: SqlType(kind) for kind in ("timestamp", "date", "time")}
-_CONNECT_TYPES = {"int8": t.INT, "int16": t.INT, "int32": t.INT, "bytes": t.BYTES}
-_PLAIN = {"boolean": t.BOOLEAN, "integer": t.BIGINT, "number": t.DOUBLE}
-_PRECISION = "connect.decimal.precision"
 
 
 class JsonSchemaCodec(JsonCodec):
     """See the head of this module."""
 
+    def __init__(self, layout: Layout) -> None:
+        super().__init__(layout)
+        self._typed: dict[Schema, TypedReader | None] = {}
+
     def read(self, raw: bytes) -> Row:
-        schema_id(raw)
-        return super().read(raw[HEADER_SIZE:])
+        typed = self._by_id(schema_id(raw))
+        return super().read(raw[HEADER_SIZE:]) if typed is None else with_enough_stack(typed.read, raw[HEADER_SIZE:])
 
     def read_stored(self, body: bytes) -> Row:
         return super().read(body)
 
     def read_block(self, raws: pa.BinaryArray) -> Block | None:
-        block = super().read_block(bodies_of(raws))
-        return None if block is None else (block[0], np.union1d(block[1], np.flatnonzero(schema_ids(raws) < 0)))
+        ids, parts = schema_ids(raws), []
+        for each in np.unique(ids[ids >= 0]).tolist() if self._needs_schema else [-1]:
+            rows, typed = np.flatnonzero(ids == each if self._needs_schema else ids >= 0), self._by_id(each)
+            bodies = bodies_of(raws if len(rows) == len(raws) else raws.take(rows))
+            parts.append((rows, super().read_block(bodies) if typed is None else typed.read_block(bodies)))
+        return merged(self.layout, len(raws), parts)
+
+    @cached_property
+    def _needs_schema(self) -> bool:
+        return not self.layout.is_original and bool(self.layout.schema_id or any(map(_depends_on_schema, self.types)))
+
+    def _by_id(self, its_id: int) -> TypedReader | None:
+        """None to read the record as plain JSON, which also serves if its schema is unknown or cannot be used."""
+        if not self._needs_schema or its_id >= 2**31 or (schema := schemas.current().by_id(its_id)) is None:
+            return None
+        if schema not in self._typed:
+            pinned = pinned_schema(self.layout, JSON)
+            try:
+                shape, defaults = registered_shape(schema), pinned and registered_shape(pinned)
+                self._typed[schema] = TypedReader(shape, self.layout, self.types, defaults)
+            except ValueError:
+                self._typed[schema] = None
+        return self._typed[schema]
 
     def header(self) -> bytes:
         return header_of(self.layout, self._schema)
@@ -73,7 +98,11 @@ class JsonSchemaCodec(JsonCodec):
     def spark_expression(self, expressions: Sequence[str]) -> None:
         return None
 
-    def from_json(self, text: str) -> bytes:
+    def from_json(self, text: str) -> bytes | None:
+        if "decimal" in self.root.spark:
+            # Under the schema, a quoted number such as "1234" would be base64.
+            with suppress(ValueError, ArithmeticError):
+                return Codec.from_json(self, text)
         return self.header() + text.encode()
 
     def to_json(self, raw: bytes) -> str:
@@ -81,10 +110,15 @@ class JsonSchemaCodec(JsonCodec):
         return raw[HEADER_SIZE:].decode()
 
     @classmethod
-    def type_of(cls, schema: Schema) -> SqlType:
-        documents = {name: json.loads(other.text) for name, other in schema.imported().items()}
-        root = json.loads(schema.text)
-        return _type_of(root, root, documents, ())
+    def shapes_of(cls, schema: Schema) -> dict[str, Shape]:
+        shape = registered_shape(schema)
+        return {shape.name: shape}
+
+
+def _depends_on_schema(type_: SqlType) -> bool:
+    """Whether a schema may change what JSON means for the type."""
+    is_union = any(name.upper().startswith(("CONNECT_UNION_", "IO.CONFLUENT.")) for name in type_.names)
+    return is_union or type_.is_time or type_.kind in ("decimal", "double") or any(map(_depends_on_schema, type_.inner))
 
 
 def _schema_of(type_: SqlType) -> dict[str, Any]:
@@ -99,48 +133,7 @@ def _schema_of(type_: SqlType) -> dict[str, Any]:
         case "map":
             return {"type": "object", "connect.type": "map", "additionalProperties": inner[1]}
         case "decimal":
-            parameters = {"scale": str(type_.scale), _PRECISION: str(type_.precision)}
-            marks = {"title": f"{_CONNECT}Decimal", "connect.type": "bytes", "connect.parameters": parameters}
+            parameters = {"scale": str(type_.scale), PRECISION: str(type_.precision)}
+            marks = {"title": f"{CONNECT}Decimal", "connect.type": "bytes", "connect.parameters": parameters}
             return {"type": "number", **marks}
     return _SCALARS[type_.kind]
-
-
-def _type_of(schema: Any, document: Any, documents: dict[str, Any], open_: tuple[int, ...]) -> SqlType:
-    """The type of a part of a document. What SQL has no type for is a STRING, which takes any JSON."""
-    if not isinstance(schema, dict) or id(schema) in open_:
-        return t.STRING
-
-    def inner(part: Any, within: Any = document) -> SqlType:
-        return _type_of(part, within, documents, (*open_, id(schema)))
-
-    if "$ref" in schema:
-        name, _, pointer = schema["$ref"].partition("#")
-        target = within = documents.get(name) if name else document
-        for step in pointer.split("/")[1:]:
-            target = target.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(target, dict) else None
-        return inner(target, within)
-    choices = [*schema.get("oneOf", ()), *schema.get("anyOf", ()), *schema.get("allOf", ())]
-    kind = schema.get("type", "object" if "properties" in schema else None)
-    if isinstance(kind, list):
-        choices = [{**schema, "type": each} for each in kind]
-    if choices and not isinstance(kind, str):
-        return widest([inner(each) for each in choices if not (isinstance(each, dict) and each.get("type") == "null")])
-    if kind == "array":
-        return t.array_of(inner(schema.get("items")))
-    if kind == "object" and schema.get("properties"):
-        fields = sorted(schema["properties"].items(), key=lambda pair: _index(pair[1]))
-        return SqlType(
-            "struct", inner=tuple(inner(part) for _, part in fields), names=tuple(n.upper() for n, _ in fields)
-        )
-    if kind == "object":
-        return t.map_of(t.STRING, inner(schema.get("additionalProperties")))
-    if schema.get("title") == f"{_CONNECT}Decimal":
-        parameters = schema.get("connect.parameters", {})
-        precision = min(t.PRECISION_MAX, int(parameters.get(_PRECISION, t.PRECISION_MAX)))
-        return SqlType("decimal", precision, int(parameters.get("scale", 0)))
-    marked = _TITLES.get(schema.get("title")) or _CONNECT_TYPES.get(schema.get("connect.type", ""))
-    return marked or _PLAIN.get(kind or "", t.STRING)
-
-
-def _index(field: Any) -> int:
-    return int(field.get("connect.index", 0)) if isinstance(field, dict) else 0

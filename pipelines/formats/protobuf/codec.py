@@ -17,8 +17,10 @@ import pyarrow.compute as pc
 from pipelines.formats.base import Layout, Row
 from pipelines.formats.framing import BlockWriter, FramedCodec, bodies_of, merged
 from pipelines.formats.protobuf.reader import MessageReader
-from pipelines.formats.protobuf.schema import file_of, message_at, schema_of, type_of
+from pipelines.formats.protobuf.schema import compilable, file_of, message_at, message_of, schema_of
+from pipelines.formats.protobuf.shape import message_shapes
 from pipelines.formats.protobuf.writer import messages
+from pipelines.formats.shapes import Shape
 from pipelines.plan.query import OPTIONAL, WRAPPER
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import Schema
@@ -50,8 +52,14 @@ class ProtobufCodec(FramedCodec):
         return messages(columns, self.types, wrappers=self.layout.nullable == WRAPPER)
 
     @classmethod
-    def type_of(cls, schema: Schema) -> SqlType:
-        return type_of(message_at(*file_of(schema), (0,)))
+    def shapes_of(cls, schema: Schema) -> dict[str, Shape]:
+        if not (shapes := message_shapes(*file_of(schema))):
+            raise ValueError("it has no message")
+        return shapes
+
+    @classmethod
+    def name_of(cls, schema: Schema, body: bytes) -> str:
+        return str(message_of(schema, message_indexes(body)[0]).full_name)
 
 
 class BareProtobufCodec(BlockWriter):
@@ -76,6 +84,9 @@ class _Reader:
     """Reads the messages of one schema."""
 
     def __init__(self, schema: Schema, layout: Layout, types: Sequence[SqlType]) -> None:
+        if layout.is_original and any(compilable(e.text) != e.text for e in (schema, *schema.imported().values())):
+            raise ValueError("protoc rejects it; deploy the query under a new name to read it")
+        self._schema = schema
         self._file, self._layout, self._types = file_of(schema), layout, types
         self._readers: dict[tuple[int, ...], MessageReader] = {}
 
@@ -105,7 +116,9 @@ class _Reader:
         """The reader of the record's message type, and the size of its indexes."""
         indexes, at = message_indexes(raw)
         if indexes not in self._readers:
-            self._readers[indexes] = MessageReader(message_at(*self._file, indexes), self._layout, self._types)
+            is_original = self._layout.is_original
+            message = message_at(*self._file, indexes) if is_original else message_of(self._schema, indexes)
+            self._readers[indexes] = MessageReader(message, self._layout, self._types)
         return self._readers[indexes], at
 
 

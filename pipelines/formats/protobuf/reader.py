@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import date
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -23,13 +23,14 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.base import Layout, Row
 from pipelines.formats.framing import merged
 from pipelines.formats.protobuf import schema
+from pipelines.formats.protobuf.rows import default_of, fields_of, has_default
+from pipelines.formats.protobuf.shape import oneofs_of
 from pipelines.formats.row_decoder import row_of
+from pipelines.formats.shapes import oneof_members, time_factors
 from pipelines.plan.types import SqlType, alike
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block, Positions
-
-_EPOCH = date(1970, 1, 1)
 
 
 class _NotPlain(Exception):
@@ -41,12 +42,14 @@ class MessageReader:
 
     def __init__(self, message: Any, layout: Layout, types: Sequence[SqlType]) -> None:
         self._message, self._layout, self._types = message, layout, types
+        self._root, self._is_original = layout.root(types), layout.is_original
         self._class = GetMessageClass(message)
         self._kinds = [arrow_type(column.type) for column in layout.columns]
 
     def read(self, raw: bytes) -> Row:
         try:
-            return row_of(_fields(self._class.FromString(raw)), self._layout, self._types)
+            fields = fields_of(self._class.FromString(raw), None if self._is_original else self._root)
+            return row_of(fields, self._layout, self._types)
         except DecodeError as error:
             raise ValueError("the Protobuf message does not match its schema") from error
 
@@ -96,9 +99,100 @@ class MessageReader:
             return None
 
     def _columns(self, outer: pa.RecordBatch) -> list[pa.Array]:
-        rows = pa.RecordBatch.from_struct_array(outer.column(0).flatten())
-        names = [column.field for column in self._layout.columns]
-        return _by_name(rows.schema.names, rows.columns, len(rows), names, self._types, self._kinds)
+        kind = pa.struct(zip(self._root.names, self._kinds, strict=True))
+        return self._fields(outer.column(0).flatten(), self._message, self._root, kind)
+
+    def _fields(self, column: pa.StructArray, message: Any, type_: SqlType, kind: pa.DataType) -> list[pa.Array]:
+        """The declared fields of a message's column."""
+        if alike([field.name for field in message.fields]):
+            raise _NotPlain
+        given = {field.name.upper(): each for field, each in zip(column.type, column.flatten(), strict=True)}
+        fields = {field.name.upper(): field for field in message.fields}
+        found = []
+        for name, inner, declared in zip(map(str.upper, type_.names), type_.inner, kind, strict=True):
+            if name in fields:
+                field, values = fields[name], given[name]
+                if has_default(field) and not self._is_original:
+                    values = values.fill_null(default_of(field))
+                found.append(self._converted(values, field, inner, declared.type))
+            elif not self._is_original and (members := oneof_members(oneofs_of(message), name)):
+                found.append(
+                    self._oneof(
+                        {each.upper(): (given[each.upper()], fields[each.upper()]) for each in members},
+                        inner,
+                        declared.type,
+                    )
+                )
+            else:
+                found.append(pa.nulls(len(column), declared.type))
+        return found
+
+    def _oneof(self, members: dict[str, tuple[pa.Array, Any]], type_: SqlType, kind: pa.DataType) -> pa.Array:
+        """The columns and fields of a oneof's members as a STRUCT, which is null if none is set."""
+        if type_.kind != "struct":
+            raise _NotPlain
+        unset = reduce(pc.and_, (column.is_null() for column, _ in members.values()))
+        fields = [
+            self._converted(*members[name], inner, each.type) if name in members else pa.nulls(len(unset), each.type)
+            for name, inner, each in zip(map(str.upper, type_.names), type_.inner, kind, strict=True)
+        ]
+        return pa.StructArray.from_arrays(fields, fields=list(kind), mask=unset)
+
+    def _converted(self, column: pa.Array, field: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
+        """A field's column from ptars in the declared type. Raises ValueError if a value does not fit."""
+        given = column.type
+        if pa.types.is_struct(given):
+            return self._of_message(column, field.message_type, type_, kind)
+        if pa.types.is_nested(given):
+            is_entry = not self._is_original and field.message_type is not None
+            if type_.kind == "map" and (pa.types.is_map(given) or is_entry):
+                return self._maps(column, field.message_type, type_, kind)
+            if type_.kind == "array" and not pa.types.is_map(given):
+                items, ends = binary.elements(column)
+                items = self._converted(items, field, type_.inner[0], kind.value_type)
+                return pa.ListArray.from_arrays(pa.array(ends), items, kind, mask=column.is_null())
+        elif pa.types.is_integer(given) and pa.types.is_integer(kind):
+            return column.cast(kind, safe=self._is_original or type_.kind != "bigint")
+        elif pa.types.is_integer(given) and type_.kind == "decimal" and type_.precision - type_.scale >= 20:
+            return column.cast(kind)
+        elif (pa.types.is_floating(given) or pa.types.is_integer(given)) and type_.kind == "double":
+            return column.cast(kind, safe=False)
+        elif given == kind:
+            return column
+        raise _NotPlain
+
+    def _of_message(self, column: pa.StructArray, message: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
+        first = column.type[0].name if column.type.num_fields else ""
+        marked = first.removeprefix(schema.MARK) if first.startswith(schema.MARK) else ""
+        if marked == type_.kind == "decimal":
+            return _decimals(column, kind)
+        if marked not in ("", "decimal") and pa.types.is_integer(kind):
+            return _times(column, marked, "" if self._is_original else type_.kind).cast(kind)
+        if marked or type_.kind != "struct":
+            raise _NotPlain
+        fields = self._fields(column, message, type_, kind)
+        return pa.StructArray.from_arrays(fields, fields=list(kind), mask=column.is_null())
+
+    def _maps(self, column: pa.Array, entry: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
+        """The entries of a `map` field are sorted by key, because Protobuf gives them no order."""
+        items, ends = binary.elements(column)
+        is_native = pa.types.is_map(column.type)
+        if [each.name for each in entry.fields] != ["key", "value"] or any(map(has_default, entry.fields)):
+            raise _NotPlain
+        if not pa.types.is_struct(items.type) or pa.types.is_nested(items.type[0].type):
+            raise _NotPlain
+        rows = np.repeat(np.arange(len(column)), np.diff(ends))
+        order = pc.sort_indices(
+            pa.table({"row": rows, "key": items.field(0)}), [("row", "ascending"), ("key", "ascending")]
+        )
+        keys, values = items.take(order).flatten()
+        is_repeated = pc.and_(pc.equal(keys[1:], keys[:-1]), rows[1:] == rows[:-1]).true_count
+        if is_repeated or keys.null_count or (is_native and values.null_count):
+            raise ValueError("a map entry is repeated or incomplete")
+        keys, values = (keys, values) if is_native else items.flatten()
+        keys = self._converted(keys, entry.fields[0], type_.inner[0], kind.key_type)
+        values = self._converted(values, entry.fields[1], type_.inner[1], kind.item_type)
+        return pa.MapArray.from_arrays(pa.array(ends), keys, values, kind, mask=column.is_null())
 
 
 def _is_recursive(message: Any, open_: tuple[str, ...]) -> bool:
@@ -106,53 +200,8 @@ def _is_recursive(message: Any, open_: tuple[str, ...]) -> bool:
     return message.full_name in open_ or any(_is_recursive(each, (*open_, message.full_name)) for each in inner)
 
 
-def _by_name(
-    given: Sequence[str],
-    columns: Sequence[pa.Array],
-    count: int,
-    names: Sequence[str],
-    types: Sequence[SqlType],
-    kinds: Sequence[pa.DataType],
-) -> list[pa.Array]:
-    if alike(given):
-        raise _NotPlain
-    found = {name.upper(): column for name, column in zip(given, columns, strict=True)}
-    return [
-        _converted(found[name.upper()], type_, kind) if name.upper() in found else pa.nulls(count, kind)
-        for name, type_, kind in zip(names, types, kinds, strict=True)
-    ]
-
-
-def _converted(column: pa.Array, type_: SqlType, kind: pa.DataType) -> pa.Array:
-    """A column from ptars in the declared type. Raises ValueError if a value does not fit."""
-    given = column.type
-    if pa.types.is_struct(given):
-        names = [field.name for field in given]
-        marked = names[0].removeprefix(schema.MARK) if names and names[0].startswith(schema.MARK) else ""
-        if marked == type_.kind == "decimal":
-            return _decimals(column, kind)
-        if marked not in ("", "decimal") and pa.types.is_integer(kind):
-            return _times(column, marked).cast(kind)
-        if not marked and type_.kind == "struct":
-            fields = _by_name(names, column.flatten(), len(column), type_.names, type_.inner, [f.type for f in kind])
-            return pa.StructArray.from_arrays(fields, fields=list(kind), mask=column.is_null())
-    elif pa.types.is_map(given) and type_.kind == "map":
-        return _maps(column, type_, kind)
-    elif pa.types.is_list(given) and not pa.types.is_map(given) and type_.kind == "array":
-        items, ends = binary.elements(column)
-        items = _converted(items, type_.inner[0], kind.value_type)
-        return pa.ListArray.from_arrays(pa.array(ends), items, kind, mask=column.is_null())
-    elif pa.types.is_integer(given) and pa.types.is_integer(kind):
-        return column.cast(kind)
-    elif (pa.types.is_floating(given) or pa.types.is_integer(given)) and type_.kind == "double":
-        return column.cast(kind, safe=False)
-    elif given == kind and not type_.is_nested:
-        return column
-    raise _NotPlain
-
-
-def _times(column: pa.StructArray, kind: str) -> pa.Int64Array:
-    """A Timestamp or TimeOfDay in milliseconds, a Date in days."""
+def _times(column: pa.StructArray, kind: str, declared: str) -> pa.Int64Array:
+    """A Timestamp or TimeOfDay in milliseconds, a Date in days; or in the unit of the `declared` kind."""
     parts, present = [binary.integers(part) for part in column.flatten()], column.is_valid().to_numpy(False)
     if kind == "date":
         year, month, day = parts
@@ -165,7 +214,8 @@ def _times(column: pa.StructArray, kind: str) -> pa.Int64Array:
         values, good = seconds * 1_000 + parts[-1] // 1_000_000, (seconds > -(2**52)) & (seconds < 2**52)
     if not good[present].all():
         raise ValueError("a time is out of range")
-    return pa.array(values, mask=~present)
+    times, per = time_factors((kind, 1), declared)
+    return pa.array(values * times // per, mask=~present)
 
 
 def _decimals(column: pa.StructArray, kind: pa.DataType) -> pa.Array:
@@ -186,49 +236,3 @@ def _decimals(column: pa.StructArray, kind: pa.DataType) -> pa.Array:
         widened = pc.if_else(chosen, values, None).cast(pa.decimal256(76, 38 if scale != kind.scale else scale))
         result = pc.if_else(chosen, widened.cast(kind), result)
     return result
-
-
-def _maps(column: pa.MapArray, type_: SqlType, kind: pa.DataType) -> pa.Array:
-    """Entries are sorted by key, because Protobuf gives them no order."""
-    items, ends = binary.elements(column)
-    rows = np.repeat(np.arange(len(column)), np.diff(ends))
-    order = pc.sort_indices(
-        pa.table({"row": rows, "key": items.field(0)}), [("row", "ascending"), ("key", "ascending")]
-    )
-    keys, values = items.take(order).flatten()
-    if pc.and_(pc.equal(keys[1:], keys[:-1]), rows[1:] == rows[:-1]).true_count or values.null_count:
-        raise ValueError("a map entry is repeated or incomplete")
-    keys, values = _converted(keys, type_.inner[0], kind.key_type), _converted(values, type_.inner[1], kind.item_type)
-    return pa.MapArray.from_arrays(pa.array(ends), keys, values, kind, mask=column.is_null())
-
-
-def _fields(message: Any) -> dict[str, Any]:
-    """A message as the row decoder takes it."""
-    found: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        value = getattr(message, field.name)
-        if schema.is_map(field):
-            found[field.name] = {key: _value(field.message_type.fields[1], value[key]) for key in sorted(value)}
-        elif field.is_repeated:
-            found[field.name] = [_value(field, each) for each in value]
-        elif not field.has_presence or message.HasField(field.name):
-            found[field.name] = _value(field, value)
-    return found
-
-
-def _value(field: Any, value: Any) -> Any:
-    if field.enum_type is not None:
-        symbol = field.enum_type.values_by_number.get(value)
-        return str(value) if symbol is None else symbol.name
-    if field.message_type is None:
-        return value
-    match field.message_type.full_name:
-        case schema.TIMESTAMP:
-            return value.seconds * 1_000 + value.nanos // 1_000_000
-        case schema.DATE:
-            return (date(value.year, value.month, value.day) - _EPOCH).days
-        case schema.TIME:
-            return ((value.hours * 60 + value.minutes) * 60 + value.seconds) * 1_000 + value.nanos // 1_000_000
-        case schema.DECIMAL:
-            return binary.decimal_of(value.value, value.scale)
-    return value.value if schema.is_wrapper(field.message_type) else _fields(value)

@@ -1,18 +1,18 @@
-"""Protobuf schemas: as descriptors, as SQL types, and made from SQL types."""
+"""Protobuf schemas: as descriptors, and made from SQL types."""
 
 from __future__ import annotations
 
 import base64
 import importlib
+import re
 import tempfile
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.message import DecodeError
 
-from pipelines.plan import types as t
 from pipelines.plan.query import OPTIONAL, WRAPPER
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import PROTOBUF, Schema, load_confluent_protos
@@ -33,19 +33,10 @@ _WRITTEN = {
     "string": "STRING",
     "bytes": "BYTES",
 }
-_SCALARS = {
-    Field.Type.Value(f"TYPE_{name}"): type_
-    for type_, names in (
-        (t.BOOLEAN, "BOOL"),
-        (t.INT, "INT32 SINT32 SFIXED32"),
-        (t.BIGINT, "INT64 SINT64 SFIXED64 UINT32 FIXED32 UINT64 FIXED64"),
-        (t.DOUBLE, "FLOAT DOUBLE"),
-        (t.BYTES, "BYTES"),
-    )
-    for name in names.split()
-}
-# For a decimal field that does not state its precision and scale.
-_ANY_DECIMAL = SqlType("decimal", t.PRECISION_MAX, 18)
+# Confluent's registry prints what protoc rejects: the entry message of a map, and Connect's defaults in proto3.
+_MAP_ENTRY = re.compile(r"\boption\s+map_entry\s*=\s*true\s*;")
+_PROTO3 = re.compile(r'\bsyntax\s*=\s*"proto3"')
+_DEFAULT = re.compile(r'([\[,]\s*)default\s*=\s*(?:"(?:[^"\\]|\\.)*"|[^,\]\n]+)(?=\s*[,\]])')
 _GOOGLE_FILES = {
     "protobuf": "any api descriptor duration empty field_mask source_context struct timestamp type wrappers",
     "type": "calendar_period color date datetime dayofweek decimal expr fraction interval latlng money month "
@@ -72,6 +63,7 @@ def _built_in() -> dict[str, Any]:
     return found
 
 
+@lru_cache(maxsize=256)
 def file_of(schema: Schema) -> tuple[Any, Any]:
     """The schema's FileDescriptor and FileDescriptorProto. Raises ValueError if it is not a valid Protobuf schema."""
     if schema.type != PROTOBUF:
@@ -100,12 +92,18 @@ def _parsed(text: str, imports: dict[str, Any]) -> Any:
 
     with tempfile.TemporaryDirectory() as folder:
         source, known, result = (Path(folder, name) for name in ("rollforward-source.proto", "imports", "result"))
-        source.write_text(text, encoding="utf-8")
+        source.write_text(compilable(text), encoding="utf-8")
         known.write_bytes(descriptor_pb2.FileDescriptorSet(file=imports.values()).SerializeToString())
         options = [f"--proto_path={folder}", f"--descriptor_set_in={known}", f"--descriptor_set_out={result}"]
         if protoc.main(["protoc", *options, str(source)]):
             raise ValueError("it is not a valid Protobuf schema; protoc's messages are in the log")
         return descriptor_pb2.FileDescriptorSet.FromString(result.read_bytes()).file[0]
+
+
+def compilable(text: str) -> str:
+    """Source text with the same wire format that protoc accepts."""
+    text = _MAP_ENTRY.sub("", text)
+    return _DEFAULT.sub(r"\1deprecated = false", text) if _PROTO3.search(text) else text
 
 
 def message_at(file: Any, proto: Any, indexes: tuple[int, ...]) -> Any:
@@ -117,6 +115,24 @@ def message_at(file: Any, proto: Any, indexes: tuple[int, ...]) -> Any:
         names.append(messages[index].name)
         messages = messages[index].nested_type
     return file.pool.FindMessageTypeByName(".".join(names))
+
+
+def message_of(schema: Schema, indexes: tuple[int, ...]) -> Any:
+    """The descriptor of a record's message. Raises ValueError if there is none.
+
+    In source text the indexes count the messages that are written, and not those that protoc adds for maps.
+    """
+    file, proto = file_of(schema)
+    if len(indexes) > 1 and "{" in schema.text:
+        messages, places = proto.message_type, []
+        for index in indexes:
+            written = [at for at, each in enumerate(messages) if not each.options.map_entry]
+            if index >= len(written):
+                return message_at(file, proto, indexes)
+            places.append(written[index])
+            messages = messages[written[index]].nested_type
+        indexes = tuple(places)
+    return message_at(file, proto, indexes)
 
 
 def list_of(message: Any) -> Any:
@@ -168,39 +184,8 @@ def is_map(field: Any) -> bool:
     return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
-def type_of(message: Any, open_: tuple[str, ...] = ()) -> SqlType:
-    """The SQL type of a message. One that SQL has no type for is a STRING, which takes its JSON."""
-    if not message.fields or message.full_name in open_:
-        return t.STRING
-    inner = []
-    for field in message.fields:
-        if is_map(field):
-            inner.append(
-                t.map_of(*(_field_type(each, (*open_, message.full_name)) for each in field.message_type.fields))
-            )
-        else:
-            type_ = _field_type(field, (*open_, message.full_name))
-            inner.append(t.array_of(type_) if field.is_repeated else type_)
-    return SqlType("struct", inner=tuple(inner), names=tuple(field.name.upper() for field in message.fields))
-
-
-def _field_type(field: Any, open_: tuple[str, ...]) -> SqlType:
-    message = field.message_type
-    if message is None or is_wrapper(message):
-        return _SCALARS.get((field if message is None else message.fields[0]).type, t.STRING)
-    if message.full_name == DECIMAL:
-        stated = _meta(descriptor_pb2.FieldOptions.FromString(field.GetOptions().SerializeToString())).params
-        if "scale" not in stated:
-            return _ANY_DECIMAL
-        return SqlType(
-            "decimal", min(t.PRECISION_MAX, int(stated.get("precision", t.PRECISION_MAX))), int(stated["scale"])
-        )
-    return next((SqlType(kind) for kind, name in MESSAGES.items() if name == message.full_name), None) or type_of(
-        message, open_
-    )
-
-
-def _meta(options: Any) -> Any:
+def meta_of(options: Any) -> Any:
+    """Confluent's options of a field."""
     return options.Extensions[descriptor_pool.Default().FindExtensionByName("confluent.field_meta")]
 
 
@@ -244,7 +229,7 @@ def _describe(message: Any, path: str, struct: SqlType, file: Any, nullable: str
             field.type_name = f".{MESSAGES[element.kind]}"
             imports = [descriptor_pool.Default().FindMessageTypeByName(MESSAGES[element.kind]).file.name]
             if element.kind == "decimal" and type_.kind != "map":
-                _meta(field.options).params.update(precision=str(element.precision), scale=str(element.scale))
+                meta_of(field.options).params.update(precision=str(element.precision), scale=str(element.scale))
                 imports.append(_META_FILE)
             file.dependency.extend([each for each in imports if each not in file.dependency])
         elif nullable == WRAPPER:

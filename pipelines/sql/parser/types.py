@@ -6,11 +6,10 @@ from sqlglot.tokenizer_core import TokenType
 
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
+from pipelines.sql.limits import TYPE_DEPTH_MAX
 from pipelines.sql.names import RESERVED, Name
 from pipelines.sql.parser.nodes import TypeName
 from pipelines.sql.parser.tokens import Cursor
-
-NESTING_MAX = 20
 
 
 def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
@@ -20,8 +19,8 @@ def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
         return TypeName(cursor.name("a type").text, at=at)
     if not word or word in RESERVED:
         raise cursor.unexpected("a type")
-    if depth > NESTING_MAX:
-        raise reject(Code.NESTING_TOO_DEEP, at, "the type is nested too deeply", f"use at most {NESTING_MAX} levels")
+    if depth > TYPE_DEPTH_MAX:
+        raise reject(Code.NESTING_TOO_DEEP, at, "the type is nested too deeply", f"use at most {TYPE_DEPTH_MAX} levels")
     cursor.index += 1
     if word in ("ARRAY", "MAP", "STRUCT") and cursor.accept_type(TokenType.LT):
         names: list[Name] = []

@@ -23,6 +23,7 @@ from pipelines.sql.planner.properties import (
     read_partitions,
     read_replicas,
     read_retention,
+    read_schema_id,
     read_topic,
     read_window,
     text_property,
@@ -70,6 +71,7 @@ def define(statement: CreateSource) -> Relation:
     read_partitions(properties)
     read_replicas(properties)
     read_retention(properties)
+    read_schema_id(properties, "KEY")
     timestamp, pattern = read_timestamp(properties, columns)
     window_type, window_ms = read_window(properties)
     if window_type and not any(column.key for column in columns):
@@ -93,6 +95,7 @@ def define(statement: CreateSource) -> Relation:
         window_type=window_type,
         window_ms=window_ms,
         headers=headers,
+        value_schema_id=read_schema_id(properties, "VALUE"),
         partitioner=one_of(properties, "PARTITIONER", PARTITIONERS),
         **schema_options(formats),
     )

@@ -20,7 +20,11 @@ BARE_IF_SINGLE = "single"
 _PLAIN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _SCHEMA_NAMES, _NULLABLE = ("SCHEMA_FULL_NAME", "AVRO_SCHEMA_FULL_NAME"), "PROTOBUF_NULLABLE_REPRESENTATION"
 # The properties, after KEY_ or VALUE_, that only some formats take, and the attribute of `Format` that says so.
-_TAKEN_IF = {"DELIMITER": "takes_delimiter", _NULLABLE: "takes_nullable", **dict.fromkeys(_SCHEMA_NAMES, "schema_type")}
+_TAKEN_IF = {
+    "DELIMITER": "takes_delimiter",
+    _NULLABLE: "takes_nullable",
+    **dict.fromkeys((*_SCHEMA_NAMES, "SCHEMA_ID"), "schema_type"),
+}
 _DELIMITERS = {"SPACE": " ", "TAB": "\t"}
 
 

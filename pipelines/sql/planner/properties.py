@@ -21,7 +21,14 @@ FORMAT_PROPERTIES = (
 )
 TIME_PROPERTIES = ("TIMESTAMP", "TIMESTAMP_FORMAT")
 RESULT_PROPERTIES = ("KAFKA_TOPIC", "PARTITIONS", "REPLICAS", "RETENTION_MS", *FORMAT_PROPERTIES, *TIME_PROPERTIES)
-SOURCE_PROPERTIES = (*RESULT_PROPERTIES, "WINDOW_TYPE", "WINDOW_SIZE", "PARTITIONER")
+SOURCE_PROPERTIES = (
+    *RESULT_PROPERTIES,
+    "WINDOW_TYPE",
+    "WINDOW_SIZE",
+    "PARTITIONER",
+    "KEY_SCHEMA_ID",
+    "VALUE_SCHEMA_ID",
+)
 SINK_PROPERTIES = ("SINK", "SINK_TABLE", "SINK_INTERVAL")
 FLOW_PROPERTIES = ("STATE_TTL", "HISTORY_RETENTION", "STORE_MECHANISM")
 QUERY_PROPERTIES = (
@@ -89,7 +96,7 @@ def check_properties(properties: TreeProperties | None, known: tuple[str, ...]) 
 
 def _plain(name: str, value: Node) -> str | int | None:
     if isinstance(value, Number):
-        if name == "RETENTION_MS":
+        if name in ("RETENTION_MS", "KEY_SCHEMA_ID", "VALUE_SCHEMA_ID"):
             return int(value.text) if re.fullmatch(r"-?[0-9]{1,19}", value.text) else None
         return whole_number(value.text, value.at)
     if isinstance(value, Truth):
@@ -140,6 +147,11 @@ def read_replicas(properties: Properties) -> int | None:
 def read_retention(properties: Properties) -> int | None:
     """RETENTION_MS, -1 for no limit; None if it is not given."""
     return _integer(properties, "RETENTION_MS", -1, 2**63 - 1)
+
+
+def read_schema_id(properties: Properties, side: str) -> int:
+    """KEY_SCHEMA_ID or VALUE_SCHEMA_ID, 0 if it is not given."""
+    return _integer(properties, f"{side}_SCHEMA_ID", 1, 2**31 - 1) or 0
 
 
 def read_from_latest(properties: Properties) -> bool:

@@ -1,0 +1,88 @@
+"""The shapes of an Avro schema."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pipelines.formats import connect
+from pipelines.formats.avro.schema import DECIMAL, DEFAULT, TIMES, Parsed
+from pipelines.formats.shapes import ARRAY, MAP, RECORD, SCALAR, UNION, Shape, decimal_shape
+from pipelines.plan import types as t
+from pipelines.plan.types import alike
+
+_PRIMITIVES = {
+    "boolean": t.BOOLEAN,
+    "int": t.INT,
+    "long": t.BIGINT,
+    "float": t.DOUBLE,
+    "double": t.DOUBLE,
+    "bytes": t.BYTES,
+    "fixed": t.BYTES,
+}
+
+
+class AvroShapes:
+    """Gives the shape of each part of one schema."""
+
+    def __init__(self, schema: Parsed) -> None:
+        self._schema = schema
+        self._records: dict[str, Shape] = {}
+
+    def of(self, schema: Any) -> Shape:
+        """Raises ValueError or TypeError for malformed attributes."""
+        part = self._schema.resolved(schema)
+        kind = part["type"]
+        if kind == "union":
+            branches = self.branches(part)
+            shapes = {name: self.of(branch) for name, branch in branches.items()}
+            return Shape(UNION, parts=shapes) if len(shapes) > 1 else next(iter(shapes.values()), Shape(SCALAR))
+        if kind == "record":
+            return self._records.get(part["name"]) or self._record(part)
+        if kind == "array":
+            item = self.of(part["items"])
+            shape = Shape(ARRAY, parts={"item": item}, is_map=self._is_map_entry(part["items"], item))
+        elif kind == "map":
+            shape = Shape(MAP, parts={"key": Shape(SCALAR), "value": self.of(part["values"])})
+        else:
+            shape = _scalar(part)
+        shape.aliases = _names(part)
+        return shape
+
+    def branches(self, union: dict[str, Any]) -> dict[str, Any]:
+        """A union's branches other than null, by the names of their fields in a STRUCT."""
+        parts = [each for each in union["branches"] if self._schema.resolved(each)["type"] != "null"]
+        names = [_names(self._schema.resolved(each)) for each in parts]
+        at = -1 if alike([each[0] for each in names]) else 0
+        return {each[at]: part for each, part in zip(names, parts, strict=True)}
+
+    def _record(self, part: dict[str, Any]) -> Shape:
+        shape = self._records[part["name"]] = Shape(RECORD, name=part["name"], aliases=_names(part))
+        shape.parts |= {field["name"]: self.of(field["type"]) for field in part["fields"]}
+        shape.defaults = {field["name"]: field[DEFAULT] for field in part["fields"] if field.get(DEFAULT) is not None}
+        shape.is_renamed = any(field.get("aliases") for field in part["fields"])
+        return shape
+
+    def _is_map_entry(self, schema: Any, shape: Shape) -> bool:
+        """Only a map with string keys is inferred as a MAP, since the format can write no other."""
+        part = self._schema.resolved(schema)
+        is_marked = part.get("connect.internal.type") == "MapEntry" or part.get("name", "").endswith(".MapEntry")
+        if not is_marked or shape.parts.keys() != {"key", "value"}:
+            return False
+        return shape.parts["key"].kind == SCALAR and shape.parts["key"].type == t.STRING
+
+
+def _names(part: dict[str, Any]) -> tuple[str, ...]:
+    full = part["name"] if part["type"] in ("record", "enum", "fixed") else part["type"]
+    return full.rpartition(".")[2], full, full.replace(".", "_")
+
+
+def _scalar(part: dict[str, Any]) -> Shape:
+    kind, logical = part["type"], part.get("logicalType")
+    if logical in TIMES and kind in ("int", "long"):
+        type_, ticks = TIMES[logical]
+        return Shape(SCALAR, type_, time=(type_.kind, ticks))
+    if logical == DECIMAL and kind in ("bytes", "fixed"):
+        return decimal_shape(int(part.get("precision", 0)) or None, int(part.get("scale", 0)))
+    return connect.scalar_shape(
+        _PRIMITIVES.get(kind, t.STRING), part.get("connect.name"), part.get("connect.parameters")
+    )

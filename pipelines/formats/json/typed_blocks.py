@@ -1,0 +1,134 @@
+"""The block form of `typed.converted`. The scanner reads decimals as texts and times as integers, which are converted here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import TYPE_CHECKING
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.arrow_types import arrow_type
+from pipelines.formats.base import Layout
+from pipelines.formats.cells import ROOT, root_type
+from pipelines.formats.json import scanner
+from pipelines.formats.json.reader import BlockReader, JsonCells
+from pipelines.formats.json.typed import decimal_of_text, element_of, field_of, is_decimal
+from pipelines.formats.row_decoder import exact_json, fitted
+from pipelines.formats.shapes import ANY, UNION, Shape, time_factors
+from pipelines.plan.types import BIGINT, STRING, SqlType
+
+if TYPE_CHECKING:
+    from pipelines.formats.base import Block
+
+_Mask = npt.NDArray[np.bool_]
+
+
+class _HasUnion(Exception):
+    pass
+
+
+def reader_of(shape: Shape, pinned: Shape, layout: Layout, types: Sequence[SqlType]) -> TypedBlockReader | None:
+    """None if only the row decoder can read the layout."""
+    root = root_type(layout, types)
+    try:
+        return None if root is None else TypedBlockReader(shape, pinned, layout, root)
+    except _HasUnion:
+        return None
+
+
+class TypedBlockReader:
+    """Nodes are numbered as in `cells.Tree`."""
+
+    def __init__(self, shape: Shape, pinned: Shape, layout: Layout, root: SqlType) -> None:
+        self._numbers = count(ROOT)
+        self._conversions: dict[int, tuple[Shape, SqlType]] = {}
+        # The nodes of fields with a default, each with that of its struct.
+        self._defaults: list[tuple[int, int]] = []
+        self._reader = BlockReader(layout, self._scanned(shape, pinned, root, next(self._numbers)))
+
+    def _scanned(self, shape: Shape, pinned: Shape, type_: SqlType, number: int) -> SqlType:
+        """The type that the scanner reads."""
+        if shape.kind == UNION and type_.kind != "string":
+            raise _HasUnion
+        if is_decimal(shape, type_) or time_factors(shape.time, type_.kind) != (1, 1):
+            self._conversions[number] = shape, type_
+            return STRING if is_decimal(shape, type_) else BIGINT
+        inner = []
+        for at, each in enumerate(type_.inner):
+            child = next(self._numbers)
+            if type_.kind == "struct":
+                name = type_.names[at]
+                shapes = field_of(shape, name), field_of(pinned, name)
+                self._defaults += [(child, number)] * (name.upper() in map(str.upper, pinned.defaults))
+            elif at == len(type_.inner) - 1:
+                shapes = element_of(shape, type_), element_of(pinned, type_)
+            else:
+                shapes = Shape(ANY), Shape(ANY)
+            inner.append(self._scanned(*shapes, each, child))
+        return replace(type_, inner=tuple(inner))
+
+    def read(self, raws: pa.BinaryArray) -> Block:
+        """See `Codec.read_block`."""
+        found, undecided = self._reader.scan(raws)
+        cells = _Cells(found.tree, found.data, found.table, found.values, found.states)
+        for number, (shape, type_) in self._conversions.items():
+            rows = cells.rows_of(number, len(raws))
+            convert = cells.decimals if is_decimal(shape, type_) else cells.times
+            cells.converted[number], bad = convert(number, len(rows), shape, type_)
+            undecided[rows[bad]] = True
+        for number, parent in self._defaults:
+            rows = cells.rows_of(number, len(raws))
+            own, outer = (cells.slice_of(each, len(rows))[1] for each in (number, parent))
+            undecided[rows[(own == scanner.ABSENT) & (outer == scanner.PRESENT)]] = True
+        return cells.columns(len(raws)), np.flatnonzero(undecided)
+
+
+@dataclass(frozen=True)
+class _Cells(JsonCells):
+    converted: dict[int, pa.Array] = field(default_factory=dict)
+
+    def _column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
+        return self.converted[number] if number in self.converted else super()._column(number, kind, count)
+
+    def slice_of(self, number: int, size: int) -> tuple[scanner.Ints, scanner.Bytes]:
+        """The values and states of a node."""
+        base = self.table[number, scanner.BASE]
+        return self.values[base : base + size], self.states[base : base + size]
+
+    def rows_of(self, number: int, records: int) -> scanner.Ints:
+        """The record of each of a node's cells."""
+        within = self.tree.nodes[number].within
+        if not within:
+            return np.arange(records)
+        rows = self.rows_of(within, records)
+        return np.repeat(rows, self.slice_of(within, len(rows))[0])
+
+    def times(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
+        """The column, and which cells do not fit."""
+        (values, states), (times, per) = self.slice_of(number, size), time_factors(shape.time, type_.kind)
+        found, kind = values * times // per, arrow_type(type_.spark)
+        bad = (np.abs(values.astype(np.float64)) * times > 2.0**62) | (found != found.astype(f"i{kind.byte_width}"))
+        return pa.array(found, mask=bad | (states != scanner.PRESENT)).cast(kind), bad
+
+    def decimals(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
+        """The column, and which cells do not fit."""
+        texts, kind = super()._column(number, pa.string(), size), arrow_type(type_.spark)
+        is_quoted = self.data.take((self.slice_of(number, size)[0] >> 32) - 1, mode="clip") == ord('"')
+        bad, whole = np.zeros(size, np.bool_), type_.precision - type_.scale
+        if type_.kind == "decimal" and not (is_quoted & texts.is_valid().to_numpy(False)).any():
+            fraction = rf"(\.\d{{1,{type_.scale}}})?" if type_.scale else ""
+            fits = pc.match_substring_regex(texts, rf"^-?(0|\d{{1,{whole}}}){fraction}$" if whole else f"^0{fraction}$")
+            return pc.if_else(fits, texts, None).cast(kind), pc.invert(fits).fill_null(False).to_numpy(False)
+        found = texts.to_pylist()
+        for at, (text, quoted) in enumerate(zip(found, is_quoted.tolist(), strict=True)):
+            try:
+                if text is not None:
+                    found[at] = fitted(decimal_of_text(text, shape) if quoted else exact_json(text.encode()), type_)
+            except (ValueError, ArithmeticError):
+                found[at], bad[at] = None, True
+        return pa.array(found, kind), bad
