@@ -97,7 +97,7 @@ class _Reader:
 def _for_columns(schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> Parsed:
     pinned = pinned_schema(layout, AVRO)
     try:
-        return adapted(schema, layout.root(types), pinned and parsed(pinned))
+        return adapted(schema, layout.root(types), None if pinned is None else parsed(pinned))
     except (TypeError, AttributeError, KeyError, OverflowError, RecursionError) as error:
         raise ValueError("it is malformed or nested too deeply") from error
 

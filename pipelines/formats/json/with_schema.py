@@ -73,7 +73,7 @@ class JsonSchemaCodec(JsonCodec):
         if schema not in self._typed:
             pinned = pinned_schema(self.layout, JSON)
             try:
-                shape, defaults = registered_shape(schema), pinned and registered_shape(pinned)
+                shape, defaults = registered_shape(schema), None if pinned is None else registered_shape(pinned)
                 self._typed[schema] = TypedReader(shape, self.layout, self.types, defaults)
             except ValueError:
                 self._typed[schema] = None

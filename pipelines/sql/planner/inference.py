@@ -62,7 +62,8 @@ def with_inferred_columns(text: str, around: Surroundings | None = None, warning
     """
     if not names_schema_format(text):
         return text
-    text, insertions = without_variables(text.removeprefix(BOM)), []
+    text = without_variables(text.removeprefix(BOM))
+    insertions: list[_Insertion] = []
     settings: dict[str, str] = {}
     try:
         for cursor in read_statements(text):
