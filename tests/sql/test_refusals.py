@@ -317,7 +317,7 @@ EXPRESSIONS = [
     (value("▼current_timestamp"), "UNKNOWN_FUNCTION"),
     (value("▼ABS()"), "WRONG_ARGUMENT_COUNT"),
     (value("▼SUBSTRING(t)"), "WRONG_ARGUMENT_COUNT: SUBSTRING takes 2 to 3 arguments"),
-    (value("▼CONCAT(t)"), "WRONG_ARGUMENT_COUNT: CONCAT takes 2 or more arguments"),
+    (value("▼CONCAT_WS(t)"), "WRONG_ARGUMENT_COUNT: CONCAT_WS takes 2 or more arguments"),
     (value("ABS(▼t)"), "WRONG_ARGUMENT_TYPE: ABS needs a number as argument 1"),
     (value("LEN(▼a)"), "WRONG_ARGUMENT_TYPE: LEN needs a string as argument 1"),
     (value("SUBSTRING(t, ▼d)"), "WRONG_ARGUMENT_TYPE: SUBSTRING needs an integer as argument 2"),

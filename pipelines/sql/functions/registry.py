@@ -266,6 +266,8 @@ def _extreme(function: str) -> Callable[[Call], Value]:
         type_ = common_type(call.arguments, call.name)
         if type_.kind == "boolean":
             raise wrong_type(call.name, call.arguments[0], "numbers, strings or times")
+        if len(call.arguments) == 1:
+            return _as_value(call)
         return call.result(applied(function, type_, *(value.cast(type_) for value in call.arguments)), type_)
 
     return build
@@ -320,14 +322,14 @@ SCALARS: dict[str, Scalar] = {
     "AS_VALUE": Scalar(1, 1, _as_value),
     "CEIL": Scalar(1, 1, _whole("ceil")),
     "COALESCE": Scalar(1, None, _first_of("coalesce")),
-    "CONCAT": Scalar(2, None, concat),
+    "CONCAT": Scalar(1, None, concat),
     "EXP": shaped("exp({0})", DOUBLE, "double"),
     "FLOOR": Scalar(1, 1, _whole("floor")),
-    "GREATEST": Scalar(2, None, _extreme("greatest")),
-    "IFNULL": Scalar(2, 2, _first_of("coalesce")),
+    "GREATEST": Scalar(1, None, _extreme("greatest")),
+    "IFNULL": Scalar(1, 2, _first_of("coalesce")),
     "INT_FROM_BOOLEAN": Scalar(1, 1, _int_from_boolean),
     "LCASE": Scalar(1, 1, _string("lower")),
-    "LEAST": Scalar(2, None, _extreme("least")),
+    "LEAST": Scalar(1, None, _extreme("least")),
     "LN": Scalar(1, 1, lambda call: call.result(logarithm(call.want(0, "number").cast(DOUBLE)), DOUBLE)),
     "LOWER": Scalar(1, 1, _string("lower")),
     "MD5": Scalar(1, 1, _string("md5")),
