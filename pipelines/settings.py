@@ -224,6 +224,17 @@ class Settings(BaseSettings):
         description="A join waits for an input whose event time is behind the others' until that input has had no new "
         "record for this long. With 0 it aligns the records that exist and never waits.",
     )
+    max_partition_idle_s: Annotated[float, Field(ge=0)] = Field(
+        30.0,
+        description="A SQL window or join of streams does not close while a source partition is still behind it in event "
+        "time. A partition that has held records back this long without advancing is idle, and is not waited for until "
+        "it advances. 0 never waits.",
+    )
+    upstream_wait_s: Annotated[float, Field(ge=0, le=86_400)] = Field(
+        60,
+        description="How long `run --until-end` waits for a query of another pipeline that has unread input and is not "
+        "running, before it exits with an error. Other runs wait without limit.",
+    )
     batch_attempts: _Positive = Field(5, description="Attempts at one batch before the driver exits with an error.")
     on_error: Literal["dead-letter", "stop"] = Field(
         "dead-letter",

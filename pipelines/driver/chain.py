@@ -25,13 +25,13 @@ from pipelines.deploy import DeployedQuery, require_unchanged
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.backfills import Requests
 from pipelines.driver.lockstep import Lockstep
+from pipelines.driver.rounds import Member, Turn
 from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.driver.triggers import TriggerSchedule
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.plan.stage import SCRIPT
-from pipelines.sources.idle_inputs import IdleInputs
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -70,6 +70,7 @@ class Chain:
     stages: in their order. A runner of None means `runner_of(stage)`.
     on_done: called in the query's thread after each batch.
     requests: the query's backfill requests; only a SQL query with one stage takes them.
+    member: decides what a SQL query may read when, and where a run to the end of its input ends.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Chain:
         services: Services,
         on_done: Callable[[BatchDone], None] = lambda _done: None,
         requests: Requests | None = None,
+        member: Member | None = None,
     ) -> None:
         self.error: BaseException | None = None
         self.stopping, self._aborted = threading.Event(), threading.Event()
@@ -97,9 +99,9 @@ class Chain:
         self.last_lags: dict[int, int] = {}
         # Whether `launch` has opened the tasks.
         self.is_open = False
-        idle_s = self._settings.max_input_idle_s
-        waits = idle_s and first.stage.aligns_time and len(first.stage.inputs) > 1
-        self._idle = IdleInputs(first.sources, idle_s) if waits else None
+        self._member = member
+        if member is not None:
+            first.sources.orders = member.orders
         self._thread: threading.Thread | None = None
         # When the newest round began that left nothing to do, by the monotonic clock.
         self._caught_up_at = -1.0
@@ -176,7 +178,7 @@ class Chain:
     def _goal(self, until_end: bool) -> dict[int, int] | None:
         self._first.take_in()
         ends = self._stable_ends()
-        return ends if until_end else None
+        return ends if until_end and self._member is None else None
 
     def _spawn(self, work: Callable[[], None]) -> None:
         self._thread = threading.Thread(target=self._work, args=(work,), name=f"query-{self.name}", daemon=True)
@@ -216,7 +218,8 @@ class Chain:
         behind, live_until = False, 0.0
         # Timers that are set after the goal is reached do not keep the query running.
         reached_ms: int | None = None
-        while not self.stopping.is_set():
+        member = self._member
+        while not self.stopping.is_set() and not (member is not None and member.is_finished):
             started = time.monotonic()
             if started - kept_up > _UPKEEP_S:
                 self._upkeep()
@@ -229,17 +232,15 @@ class Chain:
             fires = not self.is_in_trigger and not schedule.wait_s
             if fires and (self._replay() or (goal is None and self._misses_partitions(ends, due_ms))):
                 continue
-            allowed = ends
-            if self._idle is not None and goal is None:
-                allowed = self._idle.held_back(first.intake.ends, ends, 2 * first.pace.offsets)
+            turn = Turn(ends) if member is None else member.turn(first, ends)
             runs = []
             if fires or self.is_in_trigger:
-                runs = self._lockstep.run_next(allowed, due_ms=due_ms, prefetch=True, waits=waits)
+                runs = self._lockstep.run_next(turn.ends, due_ms=due_ms, prefetch=True, waits=waits, whole=turn.whole)
             self._report(runs, started)
             if fires:
                 schedule.fired(time.monotonic() - started, ran=bool(runs))
             has_input = first.intake.left(ends) > 0
-            behind = bool(runs) and (first.intake.left(allowed) > 0 or self._lockstep.has_pending)
+            behind = bool(runs) and (first.intake.left(turn.ends) > 0 or self._lockstep.has_pending)
             if not has_input and not self._lockstep.is_due(due_ms):
                 with self._changed:
                     self._caught_up_at = started
@@ -249,7 +250,8 @@ class Chain:
             elif goal is not None and not has_input:
                 reached_ms = due_ms
                 continue
-            if not self.is_in_trigger:
+            has_paused = member is not None and member.pause(first, is_due=self._lockstep.is_due(due_ms))
+            if not has_paused and not self.is_in_trigger:
                 self._pause(started, schedule, ran=bool(runs), behind=behind)
         if not self._aborted.is_set():
             self._lockstep.trim()

@@ -65,11 +65,19 @@ class Lockstep:
         return runs
 
     def run_next(
-        self, ends: Mapping[int, int], *, due_ms: int, prefetch: bool, unlimited: bool = False, waits: bool = False
+        self,
+        ends: Mapping[int, int],
+        *,
+        due_ms: int,
+        prefetch: bool,
+        unlimited: bool = False,
+        waits: bool = False,
+        whole: bool = False,
     ) -> list[StageRun]:
         """Run a batch of what lies before `ends`. Without input, run one only if a stage is due at `due_ms`.
 
         unlimited: a new trigger ignores `maxOffsetsPerTrigger`. waits: it heeds `minOffsetsPerTrigger`.
+        whole: take all of it, whatever the pace allows.
         """
         first, started = self._first, time.monotonic()
         if self._triggers is not None:
@@ -77,7 +85,7 @@ class Lockstep:
         planned = first.ahead.planned
         if planned is None:
             first.stager.expect(first.intake.left(ends))
-            ranges = first.intake.next(ends, first.stager.most)
+            ranges = first.intake.up_to(ends) if whole else first.intake.next(ends, first.stager.most)
             if ranges is None and not self.is_due(due_ms):
                 return []
             planned = self._plan(ranges or first.intake.nothing(), ends)

@@ -26,6 +26,7 @@ from pipelines.deploy import deployed_chains, deployed_queries, require_unchange
 from pipelines.driver.backfills import Requests
 from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.heartbeat import Heart
+from pipelines.driver.layers import Layers
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
@@ -112,6 +113,8 @@ class PipelineDriver:
         self._drivers: list[Chain] = []
         # In a run to the end of the input, sinks start when all results are written.
         self._last: list[Chain] = []
+        # Stays None for a script.
+        self._layers: Layers | None = None
         self._sink_wait = SinkWait(settings.sink_wait_s)
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers(
@@ -200,10 +203,12 @@ class PipelineDriver:
         if settings.spark_start == AT_ONCE:
             self._spark.ask()
         services = Services(settings, self._servers, self._spark, self._traces)
+        layers = self._layers = Layers(self._row, settings, self._registry, until_end=self._until_end)
         for name, stages in chains.items():
             is_waiting = partial(self._heart.is_requested, name)
             requests = Requests(Recomputes(self._registry.engine), self.name, name, is_waiting, self._row.deployed_at)
-            driver = Chain([(deployed, None) for deployed in stages], services, self._done, requests)
+            runners = [(deployed, layers.runner(deployed, services)) for deployed in stages]
+            driver = Chain(runners, services, self._done, requests, layers.member(name))
             witness = self._drivers[0] if self._drivers else None
             self._drivers.append(driver)
             driver.own(witness)
@@ -282,6 +287,8 @@ class PipelineDriver:
                 raise failed
             if self._until_end:
                 self._sink_wait.check({driver.name: driver.waiting_for for driver in self._drivers})
+            if self._until_end and self._layers is not None:
+                self._layers.require_progress()
             if self._until_end and self._state == "running" and not any(following):
                 if not self._last:
                     return True
@@ -300,6 +307,8 @@ class PipelineDriver:
         self._heart.beat_now()
         for driver in self._drivers:
             driver.stopping.set()
+        if self._layers is not None:
+            self._layers.wake()
         self._await_batches(math.inf if failed is None else _PATIENCE_S)
         if failed is None and not self._aborted.is_set():
             failed = self._error()
@@ -406,7 +415,10 @@ class PipelineDriver:
             return False
         self._log_from = time.monotonic() + _LOG_S
         try:
-            return self._metastore.refresh() is None
+            is_current = self._metastore.refresh() is None
+            if self._layers is not None:
+                self._layers.refresh()
+            return is_current
         except RollforwardError as error:
             # The stream decides for itself whether it can go on without Kafka; this is only a wish that comes late.
             log.warning("could not read the command log", pipeline=self.name, error=str(error))
@@ -417,7 +429,8 @@ class PipelineDriver:
         return state, self._servers.describe(restoring=state == "recovering")
 
     def _trouble(self) -> str:
-        return "; ".join(filter(None, (driver.waiting_for for driver in list(self._drivers))))
+        upstreams = [] if self._layers is None else self._layers.trouble()
+        return "; ".join(filter(None, [*(driver.waiting_for for driver in list(self._drivers)), *upstreams]))
 
     def _seen_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

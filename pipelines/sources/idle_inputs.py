@@ -1,21 +1,134 @@
-"""Holds the inputs of a time-aligned stage back to the event time that the slowest of them has reached.
-
-Without this, a join takes a stream record as soon as it exists, although a table update with an earlier time may still be
-on its way. An input that has had no new record for `max_input_idle_s` holds nothing back until it gets one.
-"""
+"""Holds live input back for a partition or an input whose event time is behind, until that one is idle."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
+import structlog
+
 from pipelines.sources.inputs import StageSources, of_input
-from statestore.log.batch_log import split_slot
+from statestore.log.batch_log import slot_of, split_slot
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class _Seen:
+class Lateness:
+    """When a query stops taking the records of one event time. The defaults are those of sessions and stream joins."""
+
+    grace_ms: int
+    size_ms: int = 1
+    advance_ms: int = 1
+
+    def closes_at(self, time_ms: int) -> int:
+        """The stream time at which the first window that holds this time closes."""
+        first_start = ((time_ms - self.size_ms) // self.advance_ms + 1) * self.advance_ms
+        return first_start + self.size_ms + self.grace_ms
+
+
+@dataclass
+class _Partition:
+    """The newest event time before the offset `end`, and since when the partition has held records back at that time."""
+
+    end: int
+    time_ms: int
+    holding_since: float | None = None
+    is_idle: bool = False
+
+
+class LaggingPartitions:
+    """Keeps stream time from closing a window that a partition has not left yet.
+
+    A partition is idle once it has held records back for `limit_s` without advancing. It counts again when it advances.
+
+    rules: by input number, the windows and joins for which its records can be late.
+    """
+
+    def __init__(
+        self,
+        sources: StageSources,
+        rules: Mapping[int, Collection[Lateness]],
+        limit_s: float,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._sources, self._rules, self._limit_s, self._clock = sources, rules, limit_s, clock
+        self._seen: dict[int, _Partition] = {}
+        # The slowest slot, the positions of those that it holds, and since when they have been there.
+        self._holding: tuple[int, dict[int, int], float] | None = None
+
+    @property
+    def stalled_by(self) -> str:
+        """The partition that keeps advancing, but has let no record pass for twice the idle limit; empty if none does."""
+        holding = self._holding
+        is_stalled = holding is not None and self._clock() - holding[2] > 2 * self._limit_s
+        return self._sources.label(holding[0]) if holding is not None and is_stalled else ""
+
+    def limit(self, at: Mapping[int, int], ends: Mapping[int, int]) -> tuple[int, list[int]] | None:
+        """The event time from which records must wait, and the slots that have such records; None if none must."""
+        before, self._holding = self._holding, None
+        unread = [slot for slot, end in ends.items() if end > at[slot]]
+        watched = [slot for slot in ends if self._rules.get(split_slot(slot)[0])]
+        if not unread or not watched or len(ends) < 2 or self._is_far_from_closing(watched, unread, ends):
+            return None
+        is_first_look = not self._seen
+        for slot in {*watched, *unread}:
+            self._look(slot, ends[slot])
+        if empty := [self._seen[slot] for slot in watched if self._seen[slot].time_ms < 0]:
+            # A partition without records may yet begin where the others did.
+            firsts = [self._sources.oldest_time(slot, ends[slot]) for slot in watched]
+            for seen in empty:
+                seen.time_ms = min((each for each in firsts if each >= 0), default=-1)
+        if is_first_look:
+            self._recall_idle(watched, at, ends)
+        newest_ms = max(self._seen[slot].time_ms for slot in unread)
+        limits = {slot: self._closes_at(slot) for slot in watched if self._seen[slot].time_ms >= 0}
+        holding = [slot for slot, limit_ms in limits.items() if limit_ms <= newest_ms and not self._is_idle(slot)]
+        if not holding:
+            return None
+        slowest = min(holding, key=limits.__getitem__)
+        held = {slot: at[slot] for slot in unread if self._seen[slot].time_ms >= limits[slowest]}
+        has_moved = before is None or any(at[slot] != offset for slot, offset in before[1].items())
+        self._holding = slowest, held, self._clock() if before is None or has_moved else before[2]
+        return limits[slowest], list(held)
+
+    def _is_far_from_closing(self, watched: list[int], unread: list[int], ends: Mapping[int, int]) -> bool:
+        """Whether the brokers can tell that no record reaches the limit of the last look, which saves reading any."""
+        if any(slot not in self._seen or self._seen[slot].time_ms < 0 for slot in watched):
+            return False
+        return self._sources.are_before(min(map(self._closes_at, watched)), {slot: ends[slot] for slot in unread})
+
+    def _look(self, slot: int, end: int) -> None:
+        seen = self._seen.setdefault(slot, _Partition(-1, -1))
+        if seen.end != end:
+            seen.end, time_ms = end, self._sources.newest_time(slot, end)
+            if time_ms not in (-1, seen.time_ms):
+                self._seen[slot] = _Partition(end, time_ms)
+
+    def _recall_idle(self, watched: list[int], at: Mapping[int, int], ends: Mapping[int, int]) -> None:
+        """A partition whose window an earlier run has closed was idle then, so a restart does not wait for it again."""
+        reached_ms = max(self._sources.newest_time(slot, at[slot]) for slot in watched)
+        for slot in watched:
+            seen = self._seen[slot]
+            seen.is_idle = at[slot] >= ends[slot] and seen.time_ms >= 0 and self._closes_at(slot) <= reached_ms
+
+    def _closes_at(self, slot: int) -> int:
+        return min(rule.closes_at(self._seen[slot].time_ms) for rule in self._rules[split_slot(slot)[0]])
+
+    def _is_idle(self, slot: int) -> bool:
+        """For a partition that holds records back now."""
+        seen, now = self._seen[slot], self._clock()
+        if seen.holding_since is None:
+            seen.holding_since = now
+        if not seen.is_idle and now - seen.holding_since >= self._limit_s:
+            log.info("partition is idle; windows close without it", partition=self._sources.label(slot))
+            seen.is_idle = True
+        return seen.is_idle
+
+
+@dataclass(frozen=True)
+class _Input:
     """An input's end offsets, since when it has had them, and its newest event time; -1 if it has no record."""
 
     ends: dict[int, int]
@@ -24,26 +137,29 @@ class _Seen:
 
 
 class IdleInputs:
-    """Follows when each input of one stage last got a record."""
+    """Holds a join's inputs to the event time that the slowest has reached: a table update may still be on its way.
+
+    An input that has had no new record for `limit_s` holds nothing back until it gets one.
+    """
 
     def __init__(self, sources: StageSources, limit_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._sources, self._limit_s, self._clock = sources, limit_s, clock
-        self._seen: dict[int, _Seen] = {}
+        self._seen: dict[int, _Input] = {}
 
     def held_back(self, at: Mapping[int, int], ends: Mapping[int, int], most: int) -> dict[int, int]:
         """`ends`, moved back to the time of the slowest input that is not idle. The next two batches take `most` offsets."""
         now = self._clock()
-        for number in range(len(self._sources.topics)):
+        for number in {split_slot(slot)[0] for slot in ends}:
             mine, seen = of_input(ends, number), self._seen.get(number)
             if seen is None or seen.ends != mine:
-                newest = self._sources.newest_time(number, mine)
-                self._seen[number] = _Seen(mine, now, max(newest, -1 if seen is None else seen.time_ms))
+                newest = max(self._sources.newest_time(slot_of(number, p), end) for p, end in mine.items())
+                self._seen[number] = _Input(mine, now, max(newest, -1 if seen is None else seen.time_ms))
         active = {number: seen.time_ms for number, seen in self._seen.items() if now - seen.since < self._limit_s}
         held = dict(ends)
         for slot, end in ends.items():
             others = [time_ms for number, time_ms in active.items() if number != split_slot(slot)[0]]
             if others and end > at.get(slot, end):
                 # One slot at a time: each answer must be exact for `most` offsets of its own.
-                found = self._sources.first_at(min(others) + 1, {slot: at[slot]}, most, {slot: end})[slot]
+                found = self._sources.first_record_at(min(others) + 1, {slot: at[slot]}, most, {slot: end})[slot]
                 held[slot] = min(max(found, at[slot]), end)
         return held

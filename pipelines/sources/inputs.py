@@ -7,12 +7,15 @@ from collections.abc import Callable, Iterator, Mapping
 from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
 from pipelines.sources.column_timestamps import ColumnTimes
-from pipelines.sources.parts import SourcePart
+from pipelines.sources.parts import Part, SourcePart
+from pipelines.sources.time_order import SortedPart, TimeOrder
+from pipelines.sources.timestamp_search import Timed, TimesAhead
 from pipelines.sources.topic import SourceTopic
+from statestore.kafka.offsets import OffsetsGone
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
 
 # Enough offsets to hold a record besides the markers of transactions.
-_TAIL = 32
+_SAMPLE = 32
 
 
 class StageSources:
@@ -37,6 +40,10 @@ class StageSources:
             topic if each.source is None or each.source.timestamp is None else ColumnTimes(each.source, topic)
             for each, topic in zip(stage.inputs, self.topics, strict=True)
         ]
+        self._ahead = [each if isinstance(each, ColumnTimes) else _kafka_times(each) for each in self._times]
+        self._inputs, self._limit = stage.inputs, settings.max_records_per_batch
+        # By input number: how a batch sorts the records of a topic that the tasks of another query write.
+        self.orders: Mapping[int, TimeOrder] = {}
 
     @property
     def partitions(self) -> int:
@@ -69,16 +76,57 @@ class StageSources:
 
         return self._joined(first)
 
-    def newest_time(self, number: int, ends: Mapping[int, int]) -> int:
-        """The largest event time among the last records of an input's partitions; -1 if there is none."""
-        topic, times = self.topics[number], self._times[number]
-        begins = topic.begins()
-        tails = tuple(topic.range(p, max(begins.get(p, end), end - _TAIL), end) for p, end in ends.items())
-        blocks = (block for part in topic.parts(tails) for block in part.records())
-        found = (
-            times.timed(block)[1] if isinstance(times, ColumnTimes) else block.times.to_numpy() for block in blocks
-        )
-        return max((int(some.max()) for some in found if len(some)), default=-1)
+    def first_record_at(
+        self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]
+    ) -> dict[int, int]:
+        """`first_at` for the slots of `starts`, which does not stay at a transaction marker or a lone later record."""
+        found = self.first_at(time_ms, starts, most, ends)
+        for number, ahead in enumerate(self._ahead):
+            stuck = of_input({slot: start for slot, start in starts.items() if found[slot] == start}, number)
+            if stuck and not isinstance(ahead, ColumnTimes):
+                again = ahead.first_at(time_ms, stuck, most, of_input(ends, number))
+                found |= {slot_of(number, partition): offset for partition, offset in again.items()}
+        return {slot: found[slot] for slot in starts}
+
+    def are_before(self, time_ms: int, ends: Mapping[int, int]) -> bool:
+        """Whether the brokers confirm that all records up to `ends` are before this time. They know no time columns."""
+        for number in {split_slot(slot)[0] for slot in ends}:
+            if isinstance(self._ahead[number], ColumnTimes):
+                return False
+            found = self.topics[number].at_time(max(0, time_ms))
+            if any(found[partition] < end for partition, end in of_input(ends, number).items()):
+                return False
+        return True
+
+    def times_ahead(self, slot: int, start: int, end: int) -> Timed:
+        """The offsets and event times of the records in this range. Those that no batch has taken are read only once."""
+        number, partition = split_slot(slot)
+        return self._ahead[number].between(partition, start, end)
+
+    def newest_time(self, slot: int, end: int, *, since: int = 0) -> int:
+        """The largest event time among a partition's last records before `end`; -1 if there is none."""
+        return max(self._sample(slot, max(since, end - _SAMPLE), end), default=-1)
+
+    def oldest_time(self, slot: int, end: int) -> int:
+        """The smallest event time among a partition's first records before `end`; -1 if there is none."""
+        number, partition = split_slot(slot)
+        start = self.topics[number].begins()[partition]
+        return min(self._sample(slot, start, min(end, start + _SAMPLE)), default=-1)
+
+    def _sample(self, slot: int, start: int, end: int) -> list[int]:
+        number, partition = split_slot(slot)
+        try:
+            return [int(at) for _, times in self._ahead[number].read(partition, start, end) for at in times]
+        except OffsetsGone:
+            begin = self.topics[number].begins()[partition]
+            if begin <= start:
+                raise
+            return self._sample(slot, begin, end) if begin < end else []
+
+    def label(self, slot: int) -> str:
+        """The topic and partition, for messages."""
+        number, partition = split_slot(slot)
+        return f"{self.topics[number].name}-{partition}"
 
     def range(self, slot: int, start: int, end: int) -> Range:
         number, partition = split_slot(slot)
@@ -105,9 +153,16 @@ class StageSources:
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[SourcePart, ...]:
         return tuple(
-            SourcePart(r.input, r.partition, part)
+            SourcePart(r.input, r.partition, self._sorted(r.input, part))
             for topic, mine in self._by_topic(ranges)
             for r, part in zip(mine, topic.parts(mine), strict=True)
+        )
+
+    def _sorted(self, number: int, part: Part) -> Part:
+        order = self.orders.get(number)
+        # Only a backfill reads a longer range, which might not fit in memory.
+        return (
+            part if order is None or part.size > self._limit else SortedPart(part, order, self._inputs[number].source)
         )
 
     def _by_topic(self, ranges: tuple[Range, ...]) -> Iterator[tuple[SourceTopic, tuple[Range, ...]]]:
@@ -122,6 +177,10 @@ class StageSources:
             for number, topic in enumerate(self.topics)
             for partition, offset in ask(number, topic).items()
         }
+
+
+def _kafka_times(topic: SourceTopic) -> TimesAhead:
+    return TimesAhead(lambda *span: ((b.offsets.to_numpy(), b.times.to_numpy()) for b in topic.blocks(*span)))
 
 
 def of_input(offsets: Mapping[int, int], number: int) -> dict[int, int]:

@@ -50,6 +50,11 @@ class TimeCut:
         self._offset_ms = 0.0
         self._is_within = False
 
+    @property
+    def time_ms(self) -> int:
+        """A time that is after all records of the last search's batch, if the partitions are in time order."""
+        return self._time + self._is_within
+
     def shortened(self, ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
         """The first so many offsets of these; perhaps some more, of each partition one at the least."""
         at, backlog = {r.slot: r.start for r in ranges}, {r.slot: r.offsets for r in ranges if r.offsets}
@@ -60,9 +65,13 @@ class TimeCut:
         """How many offsets of each partition's backlog, which begins `at`, a batch takes that may take so many."""
         if len(backlog) == 1 or sum(backlog.values()) <= most:
             return shares(dict(backlog), most)
+        return self.search(at, backlog, most)
+
+    def search(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
+        """`taken` for a backlog of more than `most` offsets. It sets `time_ms`."""
         time, taken = self._search(at, backlog, most)
         if time > self._time:
-            self._offset_ms = (time - self._time) / sum(taken.values())
+            self._offset_ms = (time - self._time) / max(1, sum(taken.values()))
         self._time = time
         return taken
 

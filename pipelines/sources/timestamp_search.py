@@ -79,7 +79,7 @@ class TimesAhead:
     """
 
     def __init__(self, read: Callable[[int, int, int], Iterable[Timed]]) -> None:
-        self._read = read
+        self.read = read
         self._ahead: dict[int, _ReadAhead] = {}
 
     def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]) -> dict[int, int]:
@@ -103,6 +103,13 @@ class TimesAhead:
             room -= found[partition] - start
         return found
 
+    def between(self, partition: int, start: int, end: int) -> Timed:
+        """The offsets and times of the partition's records from `start` up to `end`, exclusive."""
+        ahead = self._ahead.get(partition, _ReadAhead(start, start)).since(start)
+        ahead = self._ahead[partition] = self._extended(partition, ahead, end) if ahead.end < end else ahead
+        count = np.searchsorted(ahead.offsets, end)
+        return ahead.offsets[:count], ahead.times[:count]
+
     def _extended(self, partition: int, ahead: _ReadAhead, end: int) -> _ReadAhead:
-        blocks = [(ahead.offsets, ahead.times), *self._read(partition, ahead.end, end)]
+        blocks = [(ahead.offsets, ahead.times), *self.read(partition, ahead.end, end)]
         return _ReadAhead(ahead.start, end, *(np.concatenate(column) for column in zip(*blocks, strict=True)))

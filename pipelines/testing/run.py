@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import heapq
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from pipelines.formats import schemas
 from pipelines.plan import Source
+from pipelines.plan.stage import Stage
 from pipelines.sql import Code, SqlError, parse_script
 from pipelines.sql.parser.statements import count_statements
 from pipelines.testing.case import ERROR, Case
@@ -129,13 +132,25 @@ def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[
         topic.put(record)
         log.append((record.topic, topic.records[-1]))
     written: dict[str, int] = {}
+    logs = [log]
     for stages in definitions.chains():
         name = stages[-1].output.topic
         written.setdefault(name, len(topics[name].records))
-        results = evaluate(stages, log, topics[name].source, spark, batch_records or case.batch_records)
+        results = evaluate(
+            stages, _in_order(logs, stages), topics[name].source, spark, batch_records or case.batch_records
+        )
         topics[name].records += results
-        log += [(name, each) for each in results]
+        logs.append([(name, each) for each in results])
     return topics, written
+
+
+def _in_order(logs: list[list[tuple[str, Stored]]], stages: Sequence[Stage]) -> list[tuple[str, Stored]]:
+    """The input and the earlier queries' results. A query with state takes them merged by time, as it would live."""
+    topics = {each.topic for each in stages[0].inputs}
+    read = [[(topic, record) for topic, record in log if topic in topics] for log in logs]
+    if all(stage.stateless for stage in stages):
+        return list(chain.from_iterable(read))
+    return list(heapq.merge(*read, key=lambda each: each[1].time_ms))
 
 
 def _sources(definitions: Definitions) -> list[Source]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -279,6 +279,11 @@ class Admin(Asking):
         """The last stable offset of each partition: the start of its first open transaction, or else its end."""
         wanted = {ck.TopicPartition(topic, number): OffsetSpec.latest() for number in range(partitions)}
         return {n: at for (_, n), at in list_offsets(self._admin, self._config, wanted, committed=True).items()}
+
+    def stable_ends_of(self, partitions: Iterable[tuple[str, int]]) -> dict[tuple[str, int], int]:
+        """`stable_ends` of partitions of several topics, with one request to each broker."""
+        wanted = {ck.TopicPartition(*place): OffsetSpec.latest() for place in partitions}
+        return list_offsets(self._admin, self._config, wanted, committed=True)
 
     def begins(self, topic: str, *, partitions: int) -> dict[int, int]:
         """The log start offset of each partition."""

@@ -9,10 +9,12 @@ import pytest
 from pipelines.plan import Column, Source
 from pipelines.plan.stage import Stage, StageInput, StageOutput
 from pipelines.sources.batch_sizer import Bounds, Pace
-from pipelines.sources.idle_inputs import IdleInputs
+from pipelines.sources.clean_cuts import CleanCuts
+from pipelines.sources.idle_inputs import IdleInputs, LaggingPartitions, Lateness
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.offset_tracker import Intake
 from pipelines.sources.time_alignment import TimeCut
+from pipelines.sources.time_order import TimeOrder
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import Planned, slot_of
@@ -77,3 +79,98 @@ def test_an_input_holds_the_others_back_until_it_has_been_idle_for_the_limit(inp
     inputs.send(0, 0, [40])
     inputs.send(1, 1, [35, 50])
     assert [[10, 20, 30, 40], [5, 20, 35]] == allowed(10)
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["timestamps", "column"])
+def test_a_partition_keeps_its_window_open_until_it_advances_or_is_idle(inputs, number):
+    clock, first, second = [0.0], slot_of(number, 0), slot_of(number, 1)
+    rules = {number: [Lateness(grace_ms=5, size_ms=100, advance_ms=100)]}
+    lagging, start = LaggingPartitions(inputs.sources, rules, 30.0, lambda: clock[0]), inputs.sources.begins()
+
+    def limit(at_s):
+        clock[0] = at_s
+        found = lagging.limit(start, inputs.sources.stable_ends())
+        return found and (found[0] - BEGIN_MS, found[1])
+
+    inputs.send(number, 0, [10, 104])
+    assert limit(0) is None
+    # The time before any record had to wait does not count, and an empty partition may begin where the others do.
+    inputs.send(number, 0, [105, 450])
+    assert (105, [first]) == limit(1000) == limit(1029)
+    inputs.send(number, 1, [20, 210])
+    assert (305, [first]) == limit(1031) == limit(1060)
+    # A record that does not advance the partition does not keep it active.
+    inputs.send(number, 1, [210])
+    assert limit(1061) is None
+    inputs.send(number, 1, [350, 900])
+    assert (505, [second]) == limit(1062)
+
+
+@pytest.mark.parametrize("times", [[], [50]], ids=["empty", "quiet"])
+def test_a_restart_does_not_wait_again_for_an_idle_partition(inputs, times):
+    inputs.send(0, 0, [10, 99, 150, 250])
+    inputs.send(0, 1, times)
+
+    def limit(position):
+        lagging = LaggingPartitions(inputs.sources, {0: [Lateness(0, 100, 100)]}, 30.0)
+        return lagging.limit({0: position, 1: len(times)}, {0: 4, 1: len(times)})
+
+    assert ((BEGIN_MS + 100, [0]), None) == (limit(2), limit(3))
+
+
+def test_a_partition_that_advances_far_behind_the_others_is_named(inputs):
+    clock = [0.0]
+    lagging = LaggingPartitions(inputs.sources, {0: [Lateness(0)]}, 30.0, lambda: clock[0])
+    inputs.send(0, 0, [10**9])
+    for step, named in enumerate(["", "", "", f"{inputs.topics[0]}-1"]):
+        clock[0] = 25.0 * step
+        inputs.send(0, 1, [step])
+        assert lagging.limit(inputs.sources.begins(), inputs.sources.stable_ends()) is not None
+        assert named == lagging.stalled_by
+
+
+def test_a_transaction_marker_does_not_hold_the_records_behind_it(inputs, settings):
+    producer = TransactionalProducer(settings.kafka_config(), inputs.topics[0])
+    producer.init()
+    for at in (10, 20, 30):
+        producer.begin()
+        producer.produce(inputs.topics[0], key=None, value=b"{}", partition=0, timestamp_ms=BEGIN_MS + at)
+        producer.flush()
+        producer.commit()
+    assert {0: 4} == inputs.sources.first_record_at(BEGIN_MS + 25, {0: 1}, 100, {0: 5})
+
+
+def test_cuts_of_a_result_topic_divide_every_partition_by_time(inputs):
+    chance = random.Random(2)
+    for batch in range(5):
+        for partition in (0, 1, 0, 1, 0):
+            inputs.send(0, partition, sorted(chance.sample(range(100 * batch, 100 * batch + 100), 4)))
+    inputs.send(1, 0, list(range(0, 500, 7)))
+    at, ends = inputs.sources.begins(), inputs.sources.stable_ends()
+    cuts = CleanCuts(inputs.sources, frozenset({0}), at, ends, 1000)
+
+    def is_clean(time):
+        found = cuts.cut(BEGIN_MS + time)
+        assert all(each >= time for slot, times in inputs.times.items() for each in times[found[slot] :])
+        return all(each < time for slot, times in inputs.times.items() for each in times[: found[slot]])
+
+    clean = [time for time in range(501) if is_clean(time)]
+    assert set(range(0, 501, 100)) <= set(clean) and len(clean) < 250
+    for time in range(501):
+        assert max(each for each in clean if each <= time) == cuts.clean_before(BEGIN_MS + time) - BEGIN_MS
+        assert min(each for each in clean if each >= time) == cuts.clean_after(BEGIN_MS + time) - BEGIN_MS
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["timestamps", "column"])
+def test_a_batch_sorts_a_result_topic_by_time(inputs, number):
+    inputs.send(number, 0, [30, 10, 20, 10])
+    ranges = (inputs.sources.range(slot_of(number, 0), 0, 4),)
+
+    def offsets(order):
+        inputs.sources.orders = {number: order}
+        (each,) = inputs.sources.parts(ranges)
+        return [offset for block in each.part.records() for offset in block.offsets.to_pylist()]
+
+    assert [1, 3, 2, 0] == offsets(TimeOrder.STRICT)
+    # All have the same key.
+    assert [0, 1, 2, 3] == offsets(TimeOrder.WITHIN_KEYS)

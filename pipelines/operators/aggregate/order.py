@@ -48,5 +48,9 @@ def in_record_order(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         sorted(batches, key=lambda each: (each[SOURCE_PARTITION][0].as_py(), each[OFFSET][0].as_py()))
     )
     order = rows[ORDER].to_numpy()
+    partitions, offsets = rows[SOURCE_PARTITION].to_numpy(), rows[OFFSET].to_numpy()
+    if ((offsets[1:] < offsets[:-1]) & (partitions[1:] == partitions[:-1])).any():
+        # Another query's results were sorted by time (`sources/time_order.py`).
+        return rows.take(np.lexsort((offsets, partitions, order)))
     # The stable sort merges the partitions' sorted runs.
     return rows.take(np.argsort(order, kind="stable")) if (order[1:] < order[:-1]).any() else rows

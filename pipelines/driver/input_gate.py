@@ -1,0 +1,183 @@
+"""Decides how much of their inputs a group of queries may take next. Offsets are by slot, over the inputs of all members.
+
+1. Records wait until the upstream queries outside the group have finished what they had when the records were first seen.
+2. Records wait for a partition that is behind in event time, and with `max_input_idle_s` for an input that is.
+3. What remains is cut at one event time, if it is more than one round should take.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import structlog
+
+from pipelines.driver.query_graph import QueryGraph, QueryNode
+from pipelines.driver.upstream_wait import UpstreamWait
+from pipelines.settings import Settings
+from pipelines.sources.clean_cuts import CleanCuts, Offsets
+from pipelines.sources.idle_inputs import IdleInputs, LaggingPartitions
+from pipelines.sources.inputs import StageSources
+from pipelines.sources.time_alignment import TimeCut
+from statestore.kafka.admin import Admin
+from statestore.log.batch_log import slot_of, split_slot
+from statestore.runtime.clock import now_ms
+
+log = structlog.get_logger()
+
+
+class InputGate:
+    """`group` lists writers before their readers. With `until_end`, only the records that exist at first are released."""
+
+    def __init__(self, group: Sequence[QueryNode], graph: QueryGraph, settings: Settings, *, until_end: bool) -> None:
+        inputs = [(node, each) for node in group for each in node.first.inputs]
+        self.sources = StageSources(replace(group[0].first, inputs=tuple(each for _, each in inputs)), settings)
+        self.wait = UpstreamWait(settings.kafka_config())
+        self._group, self._until_end, self._limit = group, until_end, settings.max_records_per_batch
+        self._admin = Admin(settings.kafka_config())
+        self._topics = [each.topic for _, each in inputs]
+        # The numbers of the inputs that a member writes.
+        self.internal = frozenset(n for n, topic in enumerate(self._topics) if topic in {q.output for q in group})
+        lateness = graph.lateness(group) if settings.max_partition_idle_s else {}
+        rules = {n: lateness.get((q, each.topic), ()) for n, (q, each) in enumerate(inputs) if n not in self.internal}
+        self.lagging = LaggingPartitions(self.sources, rules, settings.max_partition_idle_s)
+        waits = settings.max_input_idle_s and any(len(node.inputs) > 1 for node in group)
+        self._idle = IdleInputs(self.sources, settings.max_input_idle_s) if waits else None
+        self._by_time = TimeCut(
+            lambda time_ms, _at, most, _ends: self._cuts.cut(time_ms, most), now_ms(), whole_ms=True
+        )
+        self._cuts: CleanCuts
+        self._slots = 0
+        self._awaited: list[QueryNode] = []
+        # The ends for which the upstreams are awaited, and those for which they have been.
+        self._seen: dict[int, int] | None = None
+        self._released: dict[int, int] = {}
+        # Ends that the last release stopped short of, with their newest event time.
+        self._deferred: tuple[dict[int, int], int] | None = None
+        # Whether a run to the end of the input knows that end.
+        self.is_final = False
+        # The numbers of the inputs that any query writes.
+        self.derived = self.internal
+
+    def follow(self, graph: QueryGraph) -> None:
+        """Adopt the queries that are deployed now."""
+        self.derived = frozenset(number for number, topic in enumerate(self._topics) if graph.writers(topic))
+        awaited, pipeline = graph.awaited(self._group), self._group[0].pipeline
+        if not any(node.first.aligns_time for node in self._group) and all(q.pipeline != pipeline for q in awaited):
+            awaited = []
+        if awaited != self._awaited:
+            self._awaited = awaited
+            self.wait.begin(awaited, self._topics)
+
+    def ends(self, at: Offsets) -> dict[int, int]:
+        """The stable ends of the slots of `at`. One request asks for all, so they are nearly of one moment."""
+        places = {slot: (self._topics[split_slot(slot)[0]], split_slot(slot)[1]) for slot in at}
+        found = self._admin.stable_ends_of(set(places.values()))
+        return {slot: max(found[place], at[slot]) for slot, place in places.items()}
+
+    def released(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
+        """Steps 1 and 2. `size` is how many offsets the next batch or round should take."""
+        if self._slots != len(at):
+            self.sources.look()
+            self._slots = len(at)
+        if self._until_end or self._awaited:
+            self._await_upstreams(at, ends)
+            unbounded = self.internal if self.is_final else ()
+            ends = {
+                slot: end if split_slot(slot)[0] in unbounded else max(at[slot], min(end, self._released.get(slot, 0)))
+                for slot, end in (self.ends(at) if self._awaited and self._seen is None else ends).items()
+            }
+        if self._until_end:
+            return dict(ends)
+        ends = self._before_lagging(at, ends, size)
+        if self._idle is not None:
+            external = {slot: end for slot, end in ends.items() if split_slot(slot)[0] not in self.internal}
+            ends |= self._idle.held_back(at, external, 2 * size)
+        return ends
+
+    def _await_upstreams(self, at: Offsets, ends: Offsets) -> None:
+        if self.is_final:
+            return
+        if self._seen is None:
+            if not self._until_end and all(end <= max(at[s], self._released.get(s, 0)) for s, end in ends.items()):
+                return
+            self._seen = dict(ends)
+            self.wait.begin(self._awaited, self._topics)
+        if not self.wait.is_over():
+            return
+        seen, self._seen = {**at, **self._seen}, None
+        written = {slot: end for slot, end in self.ends(at).items() if self._is_foreign(slot)}
+        self._released = seen | written if self._until_end else self._aligned(at, seen, written)
+        self.is_final = self._until_end
+
+    def _is_foreign(self, slot: int) -> bool:
+        return split_slot(slot)[0] in self.derived - self.internal
+
+    def _aligned(self, at: Offsets, seen: dict[int, int], written: dict[int, int]) -> dict[int, int]:
+        """The records that were `seen`, with the results of up to their time that the upstreams have `written` since."""
+        deferred, self._deferred = self._deferred, None
+        if written.items() <= seen.items():
+            return seen
+        if _count(at, seen | written) > self._limit:
+            # The cut by size comes long before these ends.
+            return seen | written
+        newest_ms = self._cuts_of(at, seen).newest()
+        cuts = self._cuts_of(at, seen | written)
+        clean_ms = cuts.clean_before(newest_ms + 1)
+        found = cuts.cut(clean_ms)
+        if deferred is not None and _count(found, deferred[0]):
+            # Input that is never in time order has no clean time. No record waits for more than one further release.
+            later = cuts.cut(cuts.clean_after(deferred[1] + 1))
+            forced = deferred[0] | {slot: max(later[slot], deferred[0].get(slot, 0)) for slot in written}
+            found = {slot: max(end, forced.get(slot, 0)) for slot, end in found.items()}
+        if _count(found, seen):
+            self._deferred = seen, newest_ms
+        return found
+
+    def _before_lagging(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
+        found = dict(ends)
+        if (limit := self.lagging.limit(at, ends)) is None:
+            return found
+        time_ms, slots = limit
+        derived = {slot: end for slot, end in ends.items() if split_slot(slot)[0] in self.derived and end > at[slot]}
+        if derived:
+            cuts = self._cuts_of(at, derived)
+            time_ms = cuts.clean_after(time_ms)
+            if _count(at, derived) <= self._limit:
+                found |= cuts.cut(time_ms)
+        for slot in set(slots) - set(derived):
+            # One slot at a time: each answer must be exact for as many offsets as a cut may take.
+            most = self._limit if derived else 2 * size
+            first = self.sources.first_record_at(time_ms, {slot: at[slot]}, most, ends)[slot]
+            found[slot] = min(max(first, at[slot]), ends[slot])
+        return found
+
+    def sized(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
+        """Step 3: about `size` offsets, or more if the next clean time is further on."""
+        backlog = {slot: end - at[slot] for slot, end in ends.items() if end > at[slot]}
+        if sum(backlog.values()) <= size:
+            return dict(ends)
+        self._cuts = self._cuts_of(at, ends)
+        taken = self._by_time.search(at, backlog, size)
+        clean = self._cuts.cut(self._cuts.clean_after(self._by_time.time_ms))
+        if 0 < _count(at, clean) < self._limit:
+            return clean
+        if any(split_slot(slot)[0] in self.derived for slot in backlog):
+            log.warning(
+                "input cannot be cut at one event time within max_records_per_batch; records may be late or miss matches",
+                pipeline=self._group[0].pipeline,
+                queries=[node.name for node in self._group],
+            )
+        return {slot: at[slot] + taken.get(slot, 0) for slot in ends}
+
+    def _cuts_of(self, at: Offsets, ends: Offsets) -> CleanCuts:
+        return CleanCuts(self.sources, self.derived, at, ends, self._limit)
+
+
+def shifted(offsets: Offsets, inputs: int) -> dict[int, int]:
+    """The offsets with each input's number raised by `inputs`."""
+    return {slot + slot_of(inputs, 0): offset for slot, offset in offsets.items()}
+
+
+def _count(at: Mapping[int, int], ends: Offsets) -> int:
+    return sum(max(0, end - at[slot]) for slot, end in ends.items())

@@ -1,0 +1,172 @@
+"""Keeps the SQL queries of one driver in step with the queries whose results they read, and reports who holds them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import structlog
+
+from pipelines.deploy import DeployedQuery
+from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes, with_every_change
+from pipelines.driver.rounds import Member, Rounds
+from pipelines.driver.services import Services
+from pipelines.driver.upstream_wait import Blocker
+from pipelines.engine.runners import Runner
+from pipelines.metastore.projection import Position, Projection
+from pipelines.registry import PipelineDefinition, Registry
+from pipelines.settings import Settings
+from statestore.errors import RollforwardError, Unavailable, text_of
+from statestore.kafka.admin import Admin
+
+log = structlog.get_logger()
+# A shorter wait is part of normal operation, and is not reported.
+_REPORTED_AFTER_S = 5.0
+_HEARTBEAT_STALE_S = 15.0
+_RUNNING = "is running"
+_VERSIONS_KEPT_MS = 24 * 3600 * 1000
+# The lag goes by a segment's newest timestamp, which for old event times is that of a transaction marker. Rolling by
+# time would close the first segment just before its first marker, so segments roll by size alone.
+_KEEP_VERSIONS = {
+    "min.compaction.lag.ms": str(_VERSIONS_KEPT_MS),
+    "segment.ms": str(2**62),
+    "segment.bytes": str(128 * 1024 * 1024),
+}
+
+
+class Layers:
+    """The groups of one pipeline. Other pipelines are looked at only if it has a join, a window, or queries in layers."""
+
+    def __init__(
+        self, pipeline: PipelineDefinition, settings: Settings, registry: Registry, *, until_end: bool
+    ) -> None:
+        self._name, self._settings, self._registry = pipeline.name, settings, registry
+        self._own = query_nodes(pipeline)
+        self._others: dict[str, tuple[PipelineDefinition, list[QueryNode]]] = {}
+        self._position: Position | None = None
+        self._graph = QueryGraph(self._own)
+        self._rounds: list[Rounds] = []
+        self._logged: set[QueryNode] = set()
+        if any(node.first.aligns_time or self._graph.upstream(node) for node in self._own):
+            self._read_definitions()
+        for group in self._graph.groups(self._name):
+            upstream = {each for node in group for each in self._graph.upstream(node)}
+            is_timed = any(node.first.aligns_time for node in group) and (bool(upstream) or not until_end)
+            if is_timed or not upstream.isdisjoint(self._own):
+                self._rounds.append(Rounds(group, lambda: self._graph, settings, until_end=until_end))
+        self._looked_up = {node.name for node in self._graph.looked_up(self._name)}
+        self._warn_of_lookups()
+        self._keep_versions()
+
+    def member(self, query: str) -> Member | None:
+        """The query's place in its group; None if it depends on nothing."""
+        return next((each for rounds in self._rounds for each in rounds.members if each.node.name == query), None)
+
+    def runner(self, deployed: DeployedQuery, services: Services) -> Runner | None:
+        """The runner of a stage whose table a stream looks up, and so must write every change; None for any other."""
+        is_looked_up = deployed.stage.query in self._looked_up
+        return services.runner_of(with_every_change(deployed.stage)) if is_looked_up else None
+
+    def wake(self) -> None:
+        """Let the queries see that they are to stop."""
+        for rounds in self._rounds:
+            rounds.wake()
+
+    # The queries of other pipelines.
+
+    def refresh(self) -> None:
+        """Follow the pipelines that were deployed, replaced or dropped since. Raises what the registry raises."""
+        if self._rounds:
+            self._read_definitions()
+
+    def _read_definitions(self) -> None:
+        position = Projection(self._registry.engine, self._settings.service).position()
+        if position == self._position:
+            return
+        others = {}
+        for name in sorted(set(self._registry.pipeline_names()) - {self._name}):
+            try:
+                row, known = self._registry.find(name), self._others.get(name)
+                if row is not None:
+                    others[name] = known if known and known[0].queries == row.queries else (row, query_nodes(row))
+            except (RollforwardError, ValueError, KeyError, TypeError) as error:
+                log.warning("cannot read a pipeline's plans; not waiting for it", other=name, error=text_of(error))
+        self._graph = QueryGraph([*self._own, *(node for _, nodes in others.values() for node in nodes)])
+        self._others, self._position = others, position
+
+    def _warn_of_lookups(self) -> None:
+        for node in self._own:
+            for writer in (each for topic in node.lookups() for each in self._graph.writers(topic)):
+                if writer.pipeline != self._name and writer.skips_changes:
+                    log.warning(
+                        "a joined table is written once per batch, so earlier stream rows can miss their match",
+                        query=node.name,
+                        table=str(writer),
+                        hint="create that table WITH (emit='every-record'), or in the same file as the join",
+                    )
+
+    def _keep_versions(self) -> None:
+        """Delay the compaction of derived tables that a stream looks up: it needs the version of each row's time."""
+        tables = {topic for node in self._own for topic in node.lookups() if self._graph.writers(topic)}
+        admin = Admin(self._settings.kafka_config())
+        for topic in sorted(tables | {node.output for node in self._own if node.name in self._looked_up}):
+            try:
+                configs = admin.configs(topic)
+                is_kept = int(configs.get("min.compaction.lag.ms", 0)) >= _VERSIONS_KEPT_MS
+                if "compact" in configs.get("cleanup.policy", "") and not is_kept:
+                    admin.configure(topic, _KEEP_VERSIONS)
+            except RollforwardError as error:
+                log.warning(
+                    "cannot delay compaction of a joined table; stream rows can miss their match",
+                    topic=topic,
+                    error=text_of(error),
+                )
+
+    # Reports.
+
+    def trouble(self) -> list[str]:
+        """What has been holding queries up for a while."""
+        found = [self._text(rounds, blocker) for rounds, blocker in self._blockers(_REPORTED_AFTER_S)]
+        for rounds in self._rounds:
+            if partition := rounds.gate.lagging.stalled_by:
+                found.append(f"{_queries(rounds)} waiting for partition {partition}, whose event time is behind")
+        return found
+
+    def require_progress(self) -> None:
+        """For a run to the end of the input: raise `Unavailable` if it has waited too long for a query that is not running."""
+        for rounds, blocker in self._blockers(min(_REPORTED_AFTER_S, self._settings.upstream_wait_s)):
+            if blocker.query not in self._logged:
+                self._logged.add(blocker.query)
+                log.warning(self._text(rounds, blocker), pipeline=self._name)
+            is_overdue = time.monotonic() - blocker.since >= self._settings.upstream_wait_s
+            if is_overdue and (blocker.error or self._state(blocker.query) != _RUNNING):
+                raise Unavailable(
+                    self._text(rounds, blocker),
+                    hint=f"run pipeline {blocker.query.pipeline} first, or raise upstream_wait_s; nothing is lost",
+                )
+
+    def _blockers(self, waited_s: float) -> Iterator[tuple[Rounds, Blocker]]:
+        for rounds in self._rounds:
+            blocker = rounds.gate.wait.blocker
+            if blocker is not None and time.monotonic() - blocker.since >= waited_s:
+                yield rounds, blocker
+
+    def _text(self, rounds: Rounds, blocker: Blocker) -> str:
+        waiting = f"{_queries(rounds)} waiting for {blocker.query}"
+        if blocker.error:
+            return f"{waiting}, whose progress is unknown: {blocker.error}"
+        return f"{waiting}, which {self._state(blocker.query)} and has unread input"
+
+    def _state(self, query: QueryNode) -> str:
+        driver = self._registry.driver(query.pipeline)
+        if driver is None:
+            return "was never started"
+        if driver.state in ("stopping", "stopped", "finished"):
+            return "is stopped"
+        is_up = driver.state in ("starting", "recovering", "running")
+        return _RUNNING if is_up and time.time() - driver.heartbeat_at < _HEARTBEAT_STALE_S else "has failed"
+
+
+def _queries(rounds: Rounds) -> str:
+    names = ", ".join(node.name for node in rounds.group)
+    return f"query {names} is" if len(rounds.group) == 1 else f"queries {names} are"

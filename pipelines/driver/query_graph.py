@@ -1,0 +1,241 @@
+"""Which deployed query reads the results of which, within and across pipelines."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from pipelines.deploy import DeployedQuery, deployed_chains
+from pipelines.plan import EVERY_RECORD, Query
+from pipelines.plan.flow import (
+    AS_OF,
+    SESSION,
+    STREAM_STREAM,
+    STREAM_TABLE,
+    Flow,
+    Group,
+    Join,
+    Node,
+    Read,
+    flow_of,
+    nodes_of,
+)
+from pipelines.plan.query import EARLIEST, LATEST, Window, query_from_json, query_to_json
+from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.stage import Stage
+from pipelines.plan.trees import columns_of
+from pipelines.registry import PipelineDefinition
+from pipelines.sources.idle_inputs import Lateness
+from pipelines.sources.time_order import TimeOrder
+
+# The aggregates whose result shows the order of a key's records.
+_BY_OFFSET = frozenset((LATEST, EARLIEST, "latest_n", "earliest_n", "collect_list"))
+
+
+@dataclass(frozen=True)
+class QueryNode:
+    """A deployed query. The id of its first batches topic tells it from an earlier query of its name."""
+
+    pipeline: str
+    name: str
+    batches_topic_id: str
+    stages: tuple[DeployedQuery, ...] = field(compare=False)
+
+    def __str__(self) -> str:
+        return f"query {self.name} of pipeline {self.pipeline}"
+
+    @property
+    def first(self) -> Stage:
+        return self.stages[0].stage
+
+    @property
+    def inputs(self) -> list[str]:
+        return [each.topic for each in self.first.inputs]
+
+    @property
+    def output(self) -> str:
+        """The result topic; empty if it has none, or if each row names its own."""
+        return self.stages[-1].stage.output.topic
+
+    @cached_property
+    def flow(self) -> Flow | None:
+        return flow_of(self.first)
+
+    @property
+    def query(self) -> Query | None:
+        """The SQL query that writes the result; None for a script."""
+        return self.stages[-1].sql if self.flow is None else self.flow.query
+
+    @property
+    def tables(self) -> set[str]:
+        """The topics that it reads as tables."""
+        if self.flow is not None:
+            return {read.source.topic for read in self.flow.reads if read.identity}
+        return set(self.inputs) if self.query is not None and self.query.changelog else set()
+
+    def lateness(self) -> Iterator[tuple[str, Lateness]]:
+        """Each input stream with each window or join for which its records can be late."""
+        if self.flow is None:
+            if self.query is not None and self.query.window is not None:
+                yield self.inputs[0], _lateness_of(self.query.window)
+            return
+        for node in self.flow.stateful:
+            if isinstance(node, Group) and node.window is not None:
+                rule = _lateness_of(node.window)
+            elif isinstance(node, Join) and node.kind == STREAM_STREAM:
+                rule = Lateness(node.grace_ms)
+            else:
+                continue
+            yield from ((read.source.topic, rule) for read in _reads(node) if not read.identity)
+
+    def lookups(self) -> set[str]:
+        """The topics behind the tables that it joins a stream with."""
+        nodes = () if self.flow is None else self.flow.stateful
+        joins = (node for node in nodes if isinstance(node, Join) and node.kind in (STREAM_TABLE, AS_OF))
+        return {read.source.topic for join in joins for read in _reads(join.inputs[1].rows)}
+
+    @property
+    def aggregates_by_offset(self) -> bool:
+        groups = [self.query] if self.flow is None else [n for n in self.flow.stateful if isinstance(n, Group)]
+        return any(call.function in _BY_OFFSET for each in groups if each is not None for call in each.aggregates)
+
+    @property
+    def skips_changes(self) -> bool:
+        """Whether it is a SQL query that writes only each key's last result of a batch."""
+        return self.query is not None and self.query.emission != EVERY_RECORD
+
+    @property
+    def keeps_keys(self) -> bool:
+        """Whether all results of one key come from one task, in their order."""
+        query = self.query
+        if query is None or not query.stateless:
+            return query is not None
+        keys = {column.name for column in query.source.columns if column.key}
+        return all(columns_of(key.expression) <= keys for key in query.group_by)
+
+
+class QueryGraph:
+    """Queries, joined by the topics that one writes and another reads. Sinks feed no query and are left out."""
+
+    def __init__(self, nodes: Iterable[QueryNode]) -> None:
+        self.nodes = list(nodes)
+        self._writers: dict[str, list[QueryNode]] = defaultdict(list)
+        for node in self.nodes:
+            self._writers[node.output].append(node)
+        self._upstream: dict[QueryNode, list[QueryNode]] = {}
+
+    def writers(self, topic: str) -> Sequence[QueryNode]:
+        return self._writers.get(topic, ())
+
+    def upstream(self, node: QueryNode) -> list[QueryNode]:
+        """All queries whose results reach this one, writers before their readers. A query on a cycle is among its own."""
+        if node not in self._upstream:
+            found: list[QueryNode] = []
+            seen: set[QueryNode] = set()
+
+            def visit(reader: QueryNode) -> None:
+                for writer in (each for topic in reader.inputs for each in self.writers(topic) if each not in seen):
+                    seen.add(writer)
+                    visit(writer)
+                    found.append(writer)
+
+            visit(node)
+            self._upstream[node] = found
+        return self._upstream[node]
+
+    def _in_order(self, nodes: Collection[QueryNode]) -> list[QueryNode]:
+        """Writers before their readers. On a cycle, the order of definition decides."""
+        return sorted(nodes, key=lambda node: (len({node, *self.upstream(node)}), self.nodes.index(node)))
+
+    def _foreign(self, node: QueryNode) -> set[QueryNode]:
+        return {each for each in self.upstream(node) if each.pipeline != node.pipeline}
+
+    def groups(self, pipeline: str) -> list[list[QueryNode]]:
+        """The pipeline's queries, in the groups that advance together.
+
+        A query is in the group of a query that it reads, if both depend on the same queries of other pipelines. So no
+        query is held for an upstream that it does not need, and two groups cannot wait for each other.
+        """
+        group_of = {node: {node} for node in self.nodes if node.pipeline == pipeline}
+        for node in list(group_of):
+            for writer in (each for topic in node.inputs for each in self.writers(topic)):
+                if writer in group_of and self._foreign(writer) == self._foreign(node):
+                    merged = group_of[writer] | group_of[node]
+                    group_of |= dict.fromkeys(merged, merged)
+        return [self._in_order(group) for group in dict.fromkeys(map(frozenset, group_of.values()))]
+
+    def awaited(self, group: Sequence[QueryNode]) -> list[QueryNode]:
+        """The queries outside the group that it must not run ahead of, writers first. None of them is on a cycle.
+
+        A query that was deployed after the group was formed counts only if it feeds all members.
+        """
+        found = {each for node in group for each in self.upstream(node)}.difference(group)
+        common = set.intersection(*map(self._foreign, group))
+        found = {each for each in found if each in common or each.pipeline == group[0].pipeline}
+        return self._in_order([each for each in found if each not in self.upstream(each)])
+
+    def looked_up(self, pipeline: str) -> set[QueryNode]:
+        """The pipeline's queries whose every change a stream of the same pipeline must see."""
+        own = [node for node in self.nodes if node.pipeline == pipeline]
+        topics, found = [topic for node in own for topic in node.lookups()], set[QueryNode]()
+        while topics:
+            for writer in set(self.writers(topics.pop())).intersection(own) - found:
+                found.add(writer)
+                topics += writer.tables
+        return found
+
+    def lateness(self, group: Sequence[QueryNode]) -> dict[tuple[QueryNode, str], set[Lateness]]:
+        """By query and input stream, the windows and joins of the group that its records reach."""
+        found: dict[tuple[QueryNode, str], set[Lateness]] = defaultdict(set)
+        for node in reversed(group):
+            for topic, rule in node.lateness():
+                found[node, topic].add(rule)
+            later = {rule for reader in group for rule in found.get((reader, node.output), ())}
+            for topic in set(node.inputs) - node.tables:
+                found[node, topic] |= later
+        return found
+
+    def orders(self, node: QueryNode) -> dict[int, TimeOrder]:
+        """By input number, how the query sorts a topic that several tasks write. Empty if order cannot matter to it."""
+        query = node.query
+        if query is None or not (node.flow or query.in_record_order or node in self.looked_up(node.pipeline)):
+            return {}
+        found = {}
+        for number, topic in enumerate(node.inputs):
+            writers = self.writers(topic)
+            feeding = {*writers, *(each for writer in writers for each in self.upstream(writer))}
+            if any(each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding):
+                has_key_order = len(writers) == 1 and writers[0].keeps_keys
+                needs_it = topic in node.tables or (node.aggregates_by_offset and has_key_order)
+                found[number] = TimeOrder.WITHIN_KEYS if needs_it else TimeOrder.STRICT
+        return found
+
+
+def query_nodes(pipeline: PipelineDefinition) -> list[QueryNode]:
+    """The pipeline's queries, without the sinks of SQL."""
+    return [
+        QueryNode(pipeline.name, name, stages[0].batches_topic_id, tuple(stages))
+        for name, stages in deployed_chains(pipeline).items()
+        if stages[0].stage.kind != SQL_SINK
+    ]
+
+
+def with_every_change(stage: Stage) -> Stage:
+    """A stage of a SQL query as it is with `emit='every-record'`. Its stores are the same."""
+    if isinstance(stage.definition, Query):
+        return replace(stage, definition=replace(stage.definition, emission=EVERY_RECORD))
+    query = replace(query_from_json(json.dumps(stage.definition["query"])), emission=EVERY_RECORD)
+    return replace(stage, definition={**stage.definition, "query": json.loads(query_to_json(query))})
+
+
+def _lateness_of(window: Window) -> Lateness:
+    if window.kind == SESSION:
+        return Lateness(window.grace_ms)
+    return Lateness(window.grace_ms, window.size_ms, window.advance_ms)
+
+
+def _reads(node: Node) -> list[Read]:
+    return [each for each in nodes_of(node) if isinstance(each, Read)]

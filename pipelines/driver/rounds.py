@@ -1,0 +1,238 @@
+"""Lets the queries of a pipeline that feed each other advance together, in rounds.
+
+    round n:   sources up to one event time ─► first layer ─► second layer ─► ...
+
+A query's turn comes when the queries that it reads have finished the round. It then takes its share of the sources, with
+all that those queries have written, in one batch. Nothing about a round is stored: after a crash, the first round finds
+the results that were not read yet, and ends at a time that covers them.
+
+A query that reads no other query and feeds none of its group has no rounds. Its gate only holds records back.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from pipelines.driver.input_gate import InputGate, shifted
+from pipelines.driver.query_graph import QueryGraph, QueryNode
+from pipelines.driver.stage import StageDriver
+from pipelines.settings import Settings
+from pipelines.sources.time_order import TimeOrder
+from statestore.log.batch_log import slot_of, split_slot
+
+# The first pause while brokers write the markers of an upstream's commit. It doubles up to the batch interval.
+_MARKERS_S = 0.005
+
+
+@dataclass(frozen=True)
+class Turn:
+    """What a query may take now, by slot. With `whole`, it takes all of it in one batch, whatever the pace allows."""
+
+    ends: Mapping[int, int]
+    whole: bool = False
+
+
+@dataclass
+class _Share:
+    """A query's part of a round. The `growing` slots also get what the round's earlier queries write to them."""
+
+    ends: dict[int, int]
+    growing: list[int]
+    written: dict[int, int] | None = None
+    has_begun: bool = False
+
+
+class Rounds:
+    """The rounds of one group. The member that finds a round due plans it, in its own thread.
+
+    graph: gives the queries that are deployed now.
+    """
+
+    def __init__(
+        self, group: Sequence[QueryNode], graph: Callable[[], QueryGraph], settings: Settings, *, until_end: bool
+    ) -> None:
+        self.group, self.settings, self.until_end = group, settings, until_end
+        self._current_graph = graph
+        self.gate = InputGate(group, graph(), settings, until_end=until_end)
+        self.members = [Member(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
+        self._lock = threading.Lock()
+        # Of the members that have not finished the open round.
+        self._shares: dict[Member, _Share] = {}
+        self._is_last = False
+        # When the next round may begin, by the monotonic clock, and whether the last one left released records.
+        self.next_at, self._has_more = 0.0, True
+        # Each member's offsets in the last round, and all offsets that were planned for it.
+        self._taken: dict[Member, int] = {}
+        self._planned = 0
+        self._follow(graph())
+
+    def _follow(self, graph: QueryGraph) -> None:
+        self._graph = graph
+        self.gate.follow(graph)
+        for member in self.members:
+            member.orders = graph.orders(member.node)
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the group is one query that reads no results, and so sizes its own batches."""
+        return len(self.members) == 1 and not self.gate.derived and not self._shares
+
+    def share_of(self, member: Member, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
+        """Note where the member stands, plan a round if one is due, and give the member's share if it is its turn."""
+        with self._lock:
+            if (graph := self._current_graph()) is not self._graph:
+                self._follow(graph)
+            first.sources.orders = member.orders
+            member.note(first, ends)
+            if self.is_single:
+                return None
+            if not self._shares and self._is_due():
+                self._plan()
+            earlier = self.members[: self.members.index(member)]
+            is_waiting = any(each in self._shares and each.node.output in member.node.inputs for each in earlier)
+            return None if is_waiting else self._shares.get(member)
+
+    def _is_due(self) -> bool:
+        if self._is_last or any(member.at is None for member in self.members):
+            return False
+        has_work = self.until_end or any(member.has_input for member in self.members)
+        return self._has_more or (has_work and time.monotonic() >= self.next_at)
+
+    def _plan(self) -> None:
+        gate, size = self.gate, self._size()
+        self.next_at = time.monotonic() + self.settings.batch_interval_s
+        at = {slot: end for each in self.members for slot, end in shifted(each.at or {}, each.first_input).items()}
+        ends = gate.ends(at)
+        released = gate.released(at, ends, size)
+        cut = gate.sized(at, released, size)
+        self._has_more = cut != released
+        self._is_last = gate.is_final and not self._has_more
+        if cut == at and not self._is_last:
+            return
+        self._planned, self._taken = sum(cut.values()) - sum(at.values()), {}
+        for member in self.members:
+            base = slot_of(member.first_input, 0)
+            mine = {slot: cut[base + slot] for slot in member.at or {}}
+            internal = (slot for slot in mine if split_slot(base + slot)[0] in gate.internal)
+            self._shares[member] = _Share(mine, [slot for slot in internal if mine[slot] >= ends[base + slot]])
+        self.wake()
+
+    def _size(self) -> int:
+        """So many offsets that the member with the largest part of them gets about a full batch."""
+        sizes = [each.size * self._planned / taken for each in self.members if (taken := self._taken.get(each))]
+        size = min(sizes or [each.size for each in self.members])
+        return max(1, int(min(size, self.settings.max_records_per_batch // 2)))
+
+    def took(self, member: Member, offsets: int) -> None:
+        """Note the size of the member's share, once it is known."""
+        self._taken[member] = offsets
+
+    def finish(self, member: Member, first: StageDriver) -> bool:
+        """End the member's turn. Returns whether this was its last."""
+        with self._lock:
+            member.note(first, {})
+            del self._shares[member]
+            if self._shares or self._has_more:
+                self.wake()
+            return self._is_last
+
+    def wake(self) -> None:
+        """End every member's pause."""
+        for member in self.members:
+            member.woken.set()
+
+
+class Member:
+    """One query's place in its group. Only the query's thread calls it. `first_input` numbers its inputs in the group."""
+
+    def __init__(self, rounds: Rounds, node: QueryNode, first_input: int) -> None:
+        self.node, self.first_input = node, first_input
+        # As `StageSources.orders`.
+        self.orders: Mapping[int, TimeOrder] = {}
+        # What the query last reported: its position, whether it had more to read, and the size of its batches.
+        self.at: dict[int, int] | None = None
+        self.has_input = False
+        self.size = 1
+        self.woken = threading.Event()
+        # Whether a run to the end of the input is over.
+        self.is_finished = False
+        self._rounds, self._settings = rounds, rounds.settings
+        self._share: _Share | None = None
+        self._markers_s = _MARKERS_S
+
+    def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
+        self.at, self.has_input = first.intake.ends, first.intake.left(ends) > 0
+        self.size = min(first.pace.offsets, first.stager.most or first.pace.offsets)
+
+    def turn(self, first: StageDriver, ends: Mapping[int, int]) -> Turn:
+        """What the query may take of the records up to `ends`. Call `pause` after the batch."""
+        self.woken.clear()
+        share = self._share = self._rounds.share_of(self, first, ends)
+        at = first.intake.ends
+        # Spark takes a while to start, and a round may be small only because it has not.
+        first.stager.expect(first.intake.left(ends))
+        if self._rounds.is_single:
+            known = {slot: max(ends.get(slot, 0), offset) for slot, offset in at.items()}
+            return Turn(self._rounds.gate.released(at, known, first.pace.offsets) if self.has_input else ends)
+        if share is None or not self._has_results(first, share):
+            return Turn(at)
+        if first.intake.is_cut:
+            # A source was truncated, so the share may end after its log.
+            share.ends = {slot: min(end, ends[slot]) for slot, end in share.ends.items()}
+        # A plan names every partition, also one that was added since the round began.
+        goal = {slot: max(offset, share.ends.get(slot, 0)) for slot, offset in at.items()}
+        if share.has_begun:
+            return Turn(goal)
+        share.has_begun = True
+        self._rounds.took(self, first.intake.left(goal))
+        return Turn(goal, self._fits(first, goal))
+
+    def _has_results(self, first: StageDriver, share: _Share) -> bool:
+        """Extend the share by what the earlier queries wrote. False while a transaction hides some of that."""
+        if not share.growing:
+            return True
+        if share.written is None:
+            share.written, self._markers_s = first.sources.lags({}), _MARKERS_S
+        stable = first.sources.stable_ends()
+        if any(stable[slot] < share.written[slot] for slot in share.growing):
+            return False
+        share.ends |= {slot: share.written[slot] for slot in share.growing}
+        share.growing = []
+        return True
+
+    def _fits(self, first: StageDriver, goal: Mapping[int, int]) -> bool:
+        """Whether the share has results of other queries, which cannot be cut by time, and one batch can take it."""
+        derived, at, left = self._rounds.gate.derived, first.intake.ends, first.intake.left(goal)
+        if not any(end > at[slot] and self.first_input + split_slot(slot)[0] in derived for slot, end in goal.items()):
+            return False
+        if first.pace.is_guess(left):
+            first.pace.expect(first.sources.value_bytes(first.intake.up_to(goal)))
+        settings = self._settings
+        if left <= settings.max_records_per_batch and first.pace.bytes_of(left) <= settings.max_bytes_per_batch:
+            return True
+        if first.sources.orders:
+            first.log.warning(
+                "upstream results exceed the limits of one batch; records may be late or miss matches", offsets=left
+            )
+        return False
+
+    def pause(self, first: StageDriver, *, is_due: bool) -> bool:
+        """Wait until the query may have more to do. False at once if it has no rounds, and so keeps its own interval."""
+        share, rounds, interval_s = self._share, self._rounds, self._settings.batch_interval_s
+        if share is None and rounds.is_single:
+            return False
+        if share is not None and share.growing:
+            first.stopping.wait(self._markers_s)
+            self._markers_s = min(2 * self._markers_s, interval_s)
+            return True
+        if share is not None and (is_due or first.intake.left(share.ends)):
+            return True
+        if share is not None and rounds.finish(self, first):
+            self.is_finished = True
+        elif not first.stopping.is_set():
+            wait_s = rounds.next_at - time.monotonic()
+            self.woken.wait(max(wait_s, 0.0) if wait_s > 0 or share is not None else interval_s)
+        return True

@@ -1,0 +1,154 @@
+"""Waits until other queries have finished the input that they have now. It follows their batches topics."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from pipelines.driver.query_graph import QueryNode
+from pipelines.engine.clock import is_unfinished
+from pipelines.engine.flow.clock import FlowClock
+from statestore.config import KafkaConfig
+from statestore.errors import InvalidConfig, RollforwardError, text_of
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+from statestore.kafka.reader import Reader, Record
+from statestore.log.batch_log import BatchesLog, slot_of
+
+
+class _Tail(Reader):
+    """Follows one partition. It reads each committed record once, and does not wait for open transactions."""
+
+    def __init__(self, admin: Admin) -> None:
+        super().__init__(admin.config, admin)
+        self._records_by_key: dict[bytes, Record] = {}
+        self._next = 0
+
+    def newest(
+        self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
+    ) -> dict[int, dict[bytes, Record]]:
+        (partition,) = partitions
+        end = self.stable_end(topic, partition)
+        if end < self._next:
+            self._records_by_key, self._next = {}, 0
+        if end > self._next:
+            start = self._next or self.begin_and_end(topic, partition)[0]
+            for block in BlockReader(self.config).read(topic, partition, start=start, end=end):
+                columns = (each.to_pylist() for each in (block.keys, block.values, block.offsets, block.times))
+                self._records_by_key |= {record.key or b"": record for record in map(Record, *columns)}
+            self._next = end
+        return {partition: self._records_by_key}
+
+
+@dataclass
+class _Goal:
+    """The source offsets that a query has to reach, by slot, and the batch with which it did."""
+
+    ends: dict[int, int]
+    batch: int | None = None
+
+
+@dataclass(frozen=True)
+class Blocker:
+    """The query that is waited for, since when by the monotonic clock, and why its progress is unknown, if it is."""
+
+    query: QueryNode
+    since: float
+    error: str = ""
+
+
+class UpstreamWait:
+    """One wait at a time. `blocker` is None unless the last check found a query behind."""
+
+    def __init__(self, kafka: KafkaConfig) -> None:
+        self.blocker: Blocker | None = None
+        self._admin = Admin(kafka)
+        self._tails: dict[QueryNode, list[BatchesLog]] = {}
+        self._left: dict[QueryNode, _Goal | None] = {}
+        self._written: set[str] = set()
+        self._unsettled: dict[str, dict[int, int] | None] = {}
+        self._since = 0.0
+
+    def begin(self, queries: Sequence[QueryNode], topics: Collection[str]) -> None:
+        """Wait for these queries, writers first, and then until their results in `topics` can be read."""
+        self._tails = {q: self._tails.get(q) or self._logs_of(q) for q in queries}
+        self._left, self._written = dict.fromkeys(queries), {query.output for query in queries}
+        self._unsettled = dict.fromkeys(self._written.intersection(topics))
+        self._since, self.blocker = time.monotonic(), None
+
+    def _logs_of(self, query: QueryNode) -> list[BatchesLog]:
+        return [BatchesLog(_Tail(self._admin), each.batches_topic, tasks=each.stage.tasks) for each in query.stages]
+
+    def is_over(self) -> bool:
+        """Check once, without blocking."""
+        blocker = None
+        for query in list(self._left):
+            # A query's goal must include what its own upstreams had still to write.
+            if any(other.output in query.inputs for other in self._left):
+                continue
+            try:
+                if self._has_finished(query):
+                    del self._left[query]
+                else:
+                    blocker = blocker or Blocker(query, self._since)
+            except RollforwardError as error:
+                # Its topics may be gone because it was dropped, which the driver learns later.
+                blocker = blocker or Blocker(query, self._since, text_of(error)[:300])
+        for topic in () if self._left else list(self._unsettled):
+            if self._is_settled(topic):
+                del self._unsettled[topic]
+            else:
+                blocker = Blocker(next(query for query in self._tails if query.output == topic), self._since)
+        self.blocker = blocker
+        return blocker is None
+
+    def _has_finished(self, query: QueryNode) -> bool:
+        goal = self._left[query] = self._left[query] or _Goal(self._ends(query))
+        # The last stage first: whatever it has finished, the first stage's plan is at least as new.
+        logs = [tail.driver_log() for tail in reversed(self._tails[query])]
+        done, planned = logs[0].done, logs[-1].planned
+        if goal.batch is None:
+            at = {r.slot: r.end if planned.batch <= done else r.start for r in planned.ranges} if planned else {}
+            if any(slot not in at for slot in goal.ends):
+                at = {**self._starts(query, is_new=planned is None), **at}
+            if any(at.get(slot, 0) < end for slot, end in goal.ends.items()):
+                return False
+            goal.batch = done
+        progress = [each.finished.progress for each in logs]
+        if any(map(is_unfinished, progress)):
+            return False
+        # The tasks close their windows together, in the batch after the one that moved stream time.
+        return done > goal.batch or not any(FlowClock(follows=False).is_due(each, 0) for each in progress)
+
+    def _ends(self, query: QueryNode) -> dict[int, int]:
+        found: dict[int, int] = {}
+        for number, topic in enumerate(query.inputs):
+            # Brokers write a transaction's markers after its commit, so the stable end of a result topic may be behind.
+            ends = self._admin.ends if topic in self._written else self._admin.stable_ends
+            found |= _by_slot(number, ends(topic, partitions=self._partitions(topic)))
+        return found
+
+    def _starts(self, query: QueryNode, *, is_new: bool) -> dict[int, int]:
+        """Where the query begins in a partition that none of its batches names."""
+        found: dict[int, int] = {}
+        for number, each in enumerate(query.first.inputs):
+            found |= _by_slot(number, self._admin.begins(each.topic, partitions=self._partitions(each.topic)))
+            found |= _by_slot(number, {int(p): offset for p, offset in each.start.items() if is_new})
+        return found
+
+    def _is_settled(self, topic: str) -> bool:
+        ends = self._unsettled[topic] or self._admin.ends(topic, partitions=self._partitions(topic))
+        self._unsettled[topic] = ends
+        stable = self._admin.stable_ends(topic, partitions=len(ends))
+        return all(stable[partition] >= end for partition, end in ends.items())
+
+    def _partitions(self, topic: str) -> int:
+        found = self._admin.describe([topic]).get(topic)
+        if found is None:
+            raise InvalidConfig("topic does not exist", topic=topic)
+        return found.partitions
+
+
+def _by_slot(number: int, offsets: Mapping[int, int]) -> dict[int, int]:
+    return {slot_of(number, partition): offset for partition, offset in offsets.items()}

@@ -1,0 +1,87 @@
+"""Cuts inputs at one event time when some of them are result topics, whose partitions are out of time order.
+
+    offset  0  1  2  3  4  5  6  7
+    time    1  4  2  3  5  8  6  7        two upstream batches, each written by two tasks
+
+A time is clean if an offset divides the earlier records from the others in every such partition. Here 2 and 5 are clean
+and 3 is not. The driver finds clean times by reading the timestamps of these partitions ahead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from pipelines.sources.batch_sizer import shares
+from pipelines.sources.inputs import StageSources
+from pipelines.sources.timestamp_search import Timed
+from statestore.log.batch_log import split_slot
+
+Offsets = Mapping[int, int]
+
+
+class CleanCuts:
+    """The unread records from `at` up to `ends`, by slot.
+
+    derived: the numbers of the inputs that queries write.
+    limit: the most offsets of those that are read ahead, and that one cut may take.
+    """
+
+    def __init__(self, sources: StageSources, derived: frozenset[int], at: Offsets, ends: Offsets, limit: int) -> None:
+        self._sources, self._at, self._ends, self._limit = sources, at, ends, limit
+        backlog = {slot: end - at[slot] for slot, end in ends.items() if end > at[slot]}
+        ahead = shares({slot: left for slot, left in backlog.items() if split_slot(slot)[0] in derived}, limit)
+        self._ordered = [slot for slot in backlog if slot not in ahead]
+        # By slot: each record's offset, then the end of what was read, and the earliest time from each record on.
+        self._derived: dict[int, Timed] = {}
+        self._newest = -1
+        lows, highs = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
+        for slot, count in ahead.items():
+            offsets, times = sources.times_ahead(slot, at[slot], at[slot] + count)
+            self._derived[slot] = np.append(offsets, at[slot] + count), np.minimum.accumulate(times[::-1])[::-1]
+            self._newest = max(self._newest, int(times.max(initial=-1)))
+            latest = np.maximum.accumulate(times)
+            lows.append(times[times < latest])
+            highs.append(latest[times < latest])
+        self._lows, self._highs = _merged(np.concatenate(lows), np.concatenate(highs))
+
+    def newest(self) -> int:
+        """The largest event time at the end of the unread records; -1 if there is none."""
+        tails = (self._sources.newest_time(slot, self._ends[slot], since=self._at[slot]) for slot in self._ordered)
+        return max([self._newest, *tails])
+
+    def clean_before(self, time_ms: int) -> int:
+        """The latest clean time that is not after this one."""
+        span = self._span(time_ms)
+        return time_ms if span is None else int(self._lows[span])
+
+    def clean_after(self, time_ms: int) -> int:
+        """The earliest clean time that is not before this one."""
+        span = self._span(time_ms)
+        return time_ms if span is None else int(self._highs[span]) + 1
+
+    def _span(self, time_ms: int) -> int | None:
+        span = int(np.searchsorted(self._lows, time_ms)) - 1
+        return span if span >= 0 and time_ms <= self._highs[span] else None
+
+    def cut(self, time_ms: int, most: int | None = None) -> dict[int, int]:
+        """By slot, the end of a batch that takes every record before this time. It is exact up to `most` offsets."""
+        found = dict(self._ends)
+        if self._ordered:
+            starts = {slot: self._at[slot] for slot in self._ordered}
+            first = self._sources.first_record_at(time_ms, starts, most or self._limit, self._ends)
+            found |= {slot: min(max(first[slot], start), self._ends[slot]) for slot, start in starts.items()}
+        for slot, (offsets, earliest) in self._derived.items():
+            found[slot] = int(offsets[np.searchsorted(earliest, time_ms)])
+        return found
+
+
+def _merged(lows: np.ndarray, highs: np.ndarray) -> Timed:
+    """The union of the spans from `lows`, exclusive, to `highs`, inclusive, in order."""
+    if not len(lows):
+        return lows, highs
+    order = np.argsort(lows, kind="stable")
+    lows, highs = lows[order], np.maximum.accumulate(highs[order])
+    gaps = np.flatnonzero(lows[1:] > highs[:-1])
+    return lows[np.append(0, gaps + 1)], highs[np.append(gaps, -1)]
