@@ -8,8 +8,10 @@ input (`SETTINGS`), and its results then depend on neither the batches nor the s
 import json
 import random
 import threading
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from itertools import count
+from operator import itemgetter
 from typing import NamedTuple
 
 import confluent_kafka as ck
@@ -156,7 +158,9 @@ class JoinLoad:
 
     def row(self, table, key, time):
         """The row as of that time; empty if there is none."""
-        return next((row for since, row in reversed(self.versions[table].get(key, ())) if since <= time), None) or {}
+        versions = self.versions[table].get(key, ())
+        count = bisect_right(versions, time, key=itemgetter(0))
+        return (versions[count - 1][1] if count else None) or {}
 
     def rows(self, table):
         """The table now."""
