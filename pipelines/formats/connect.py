@@ -14,7 +14,7 @@ from pipelines.plan.types import SqlType
 
 CONNECT = "org.apache.kafka.connect.data."
 DECIMAL, PRECISION = f"{CONNECT}Decimal", "connect.decimal.precision"
-_TIMES = {
+TIMES = {
     **{f"{CONNECT}{kind.title()}": (kind, 1) for kind in ("timestamp", "date", "time")},
     "io.debezium.time.Date": ("date", 1),
     **{
@@ -46,8 +46,8 @@ def scalar_shape(type_: SqlType, name: object, parameters: object) -> Shape:
     if name == DECIMAL and isinstance(parameters, Mapping) and "scale" in parameters:
         precision = parameters.get(PRECISION)
         return decimal_shape(None if precision is None else int(precision), int(parameters["scale"]))
-    if isinstance(name, str) and name in _TIMES and type_.is_integer:
-        return Shape(SCALAR, SqlType(_TIMES[name][0]) if name.startswith(CONNECT) else type_, time=_TIMES[name])
+    if isinstance(name, str) and name in TIMES and type_.is_integer:
+        return Shape(SCALAR, SqlType(TIMES[name][0]) if name.startswith(CONNECT) else type_, time=TIMES[name])
     return Shape(SCALAR, type_)
 
 

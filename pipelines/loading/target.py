@@ -41,7 +41,8 @@ def newest_records(topic: str, kafka: KafkaConfig) -> tuple[list[Sampled], int]:
 
 def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
     """`conventions_of` the topic as it is now."""
-    matters = keys.layout.columns or format_named(target.value_format).schema_type
+    has_one_spelling = target.key_format == "kafka" and target.partitioner
+    matters = (keys.layout.columns and not has_one_spelling) or format_named(target.value_format).schema_type
     records, partitions = newest_records(target.topic, kafka) if matters else ([], 0)
     return conventions_of(target, keys, values, records, partitions, is_table=is_table)
 

@@ -252,3 +252,45 @@ def test_an_unknown_partitioner_is_rejected():
     records = [Sampled(n % 4, key, None) for n, key in enumerate(KEYS)]
     with pytest.raises(InvalidInput, match=r"unknown way.*PARTITIONER"):
         detected(source_of("k STRING KEY, v INT", "value_format='json'"), records)
+
+
+EVENTS = [record(field("amount", "int"), name=name) for name in ("Opened", "Refunded")]
+UNIONS = {
+    "avro": (Schema("AVRO", json.dumps(record(field("e", ["null", *EVENTS, "string"])))), "E", "REFUNDED", "STRING"),
+    "protobuf": (
+        Schema(
+            "PROTOBUF",
+            'syntax = "proto3"; message E { oneof e { R r = 4; string s = 2; } } message R { int32 amount = 1; }',
+        ),
+        *("E_0", "R", "S"),
+    ),
+    "json_sr": (
+        Schema(
+            "JSON",
+            json.dumps(
+                {
+                    "properties": {
+                        "e": {
+                            "oneOf": [
+                                {"type": "object", "properties": {"amount": {"type": "integer"}}},
+                                {"type": "string"},
+                            ]
+                        }
+                    }
+                }
+            ),
+        ),
+        *("E", "CONNECT_UNION_FIELD_0", "CONNECT_UNION_FIELD_1"),
+    ),
+}
+
+
+@pytest.mark.parametrize("form", UNIONS)
+def test_a_union_is_written_from_a_struct_with_one_field_set(registry, form):
+    schema, column, nested, text = UNIONS[form]
+    registry.register("s-value", schema)
+    source = source_of(f"{column} STRUCT<{nested} STRUCT<amount INT>, {text} STRING>", f"value_format='{form}'")
+    for value in ({nested: {"AMOUNT": 5}, text: None}, {nested: None, text: "x"}, None):
+        assert [value] == value_codec(source).read(value_bytes(source, {column: value}, detected(source)))
+    with pytest.raises(ValueError, match=r"2 of its fields are set|only one of"):
+        value_bytes(source, {column: {nested: {"AMOUNT": 5}, text: "x"}}, detected(source))

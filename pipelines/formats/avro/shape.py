@@ -45,18 +45,18 @@ class AvroShapes:
             shape = Shape(MAP, parts={"key": Shape(SCALAR), "value": self.of(part["values"])})
         else:
             shape = _scalar(part)
-        shape.aliases = _names(part)
+        shape.aliases = branch_names(part)
         return shape
 
     def branches(self, union: dict[str, Any]) -> dict[str, Any]:
         """A union's branches other than null, by the names of their fields in a STRUCT."""
         parts = [each for each in union["branches"] if self._schema.resolved(each)["type"] != "null"]
-        names = [_names(self._schema.resolved(each)) for each in parts]
+        names = [branch_names(self._schema.resolved(each)) for each in parts]
         at = -1 if alike([each[0] for each in names]) else 0
         return {each[at]: part for each, part in zip(names, parts, strict=True)}
 
     def _record(self, part: dict[str, Any]) -> Shape:
-        shape = self._records[part["name"]] = Shape(RECORD, name=part["name"], aliases=_names(part))
+        shape = self._records[part["name"]] = Shape(RECORD, name=part["name"], aliases=branch_names(part))
         shape.parts |= {field["name"]: self.of(field["type"]) for field in part["fields"]}
         shape.defaults = {field["name"]: field[DEFAULT] for field in part["fields"] if field.get(DEFAULT) is not None}
         shape.is_renamed = any(field.get("aliases") for field in part["fields"])
@@ -71,7 +71,8 @@ class AvroShapes:
         return shape.parts["key"].kind == SCALAR and shape.parts["key"].type == t.STRING
 
 
-def _names(part: dict[str, Any]) -> tuple[str, ...]:
+def branch_names(part: dict[str, Any]) -> tuple[str, ...]:
+    """The names that a STRUCT's field may have for this branch of a union, the usual one first."""
     full = part["name"] if part["type"] in ("record", "enum", "fixed") else part["type"]
     return full.rpartition(".")[2], full, full.replace(".", "_")
 

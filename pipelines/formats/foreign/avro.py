@@ -13,26 +13,20 @@ import fastavro
 from fastavro.schema import SchemaParseException
 
 from pipelines.formats.avro.schema import is_raw
+from pipelines.formats.avro.shape import branch_names
+from pipelines.formats.connect import TIMES
 from pipelines.formats.foreign import fields
 from pipelines.formats.foreign.fields import Convert, Mismatch, Write
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import Schema
 
 _BITS = {"int": 31, "long": 63}
-_UNITS = (("millis", "", 1), ("micros", "Micro", 1_000), ("nanos", "Nano", 1_000_000))
 # The SQL kind and the ticks per millisecond, by logical type or by Kafka Connect's name.
 _TIMES = {
-    **{f"{kind}-{unit}": (kind, ticks) for kind in ("timestamp", "time") for unit, _, ticks in _UNITS},
-    **{f"local-timestamp-{unit}": ("timestamp", ticks) for unit, _, ticks in _UNITS},
-    **{
-        f"io.debezium.time.{prefix}{kind.title()}": (kind, ticks)
-        for kind in ("timestamp", "time")
-        for _, prefix, ticks in _UNITS
-    },
-    **{f"org.apache.kafka.connect.data.{kind.title()}": (kind, 1) for kind in ("timestamp", "date", "time")},
-    "date": ("date", 1),
-    "io.debezium.time.Date": ("date", 1),
-}
+    f"{name}-{unit}": (name.removeprefix("local-"), ticks)
+    for name in ("timestamp", "local-timestamp", "time")
+    for unit, ticks in (("millis", 1), ("micros", 1_000), ("nanos", 1_000_000))
+} | {"date": ("date", 1), **TIMES}
 _VARIABLE_DECIMAL = "io.debezium.data.VariableScaleDecimal"
 # In a union, a column goes to the branch that loses nothing before any other.
 _PREFERRED = {"int": "int", "bigint": "long", "double": "double", "string": "string"}
@@ -86,10 +80,13 @@ class _Compiler:
 
     def _union(self, branches: list[dict[str, Any]], type_: SqlType, path: str) -> Convert:
         others = [each for each in branches if each["type"] != "null"]
+        if len(others) > 1 and (by_name := _by_branch(others, type_)):
+            converts = {n: self._branch(part, inner, fields.child(path, n)) for n, (part, inner) in by_name.items()}
+            return fields.of_branches(converts, len(others) < len(branches), path)
         choices, problems = [], []
         for branch in sorted(others, key=lambda each: each["type"] != _PREFERRED.get(type_.kind)):
             try:
-                choices.append((branch.get("name", branch["type"]), self.of(branch, type_, path)))
+                choices.append(self._branch(branch, type_, path))
             except Mismatch as problem:
                 problems.append(problem)
         if not choices:
@@ -100,12 +97,17 @@ class _Compiler:
         def convert(value: Any) -> Any:
             if value is None and len(others) < len(branches):
                 return None
-            for name, choice in choices[:-1]:
+            for choice in choices[:-1]:
                 with suppress(ValueError):
-                    return name, choice(value)
-            return choices[-1][0], choices[-1][1](value)
+                    return choice(value)
+            return choices[-1](value)
 
         return convert
+
+    def _branch(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert:
+        """fastavro takes a union's value with the name of its branch."""
+        name, convert = part.get("name", part["type"]), self.of(part, type_, path)
+        return lambda value: (name, convert(value))
 
     def _nested(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:
         match type_.kind, part["type"]:
@@ -141,6 +143,14 @@ class _Compiler:
 
     def _is_binary(self, schema: Any) -> bool:
         return self.resolved(schema[0] if isinstance(schema, list) else schema)["type"] in ("bytes", "fixed")
+
+
+def _by_branch(branches: list[dict[str, Any]], type_: SqlType) -> dict[str, tuple[dict[str, Any], SqlType]]:
+    """The branch and type of each field, if the type is a STRUCT whose fields are all named after branches."""
+    named = {name.upper(): part for part in branches for name in branch_names(part)}
+    if any(name.upper() not in named for name in type_.names):
+        return {}
+    return {name: (named[name.upper()], inner) for name, inner in zip(type_.names, type_.inner, strict=False)}
 
 
 def _scalar(part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:

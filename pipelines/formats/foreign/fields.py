@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -55,6 +55,18 @@ def not_null(convert: Convert, path: str) -> Convert:
         return convert(value)
 
     return checked
+
+
+def of_branches(branches: Mapping[str, Convert], is_nullable: bool, path: str) -> Convert:
+    """The conversion of a STRUCT that has a field per branch of a union."""
+
+    def convert(value: dict[str, Any] | None) -> Any:
+        given = [(name, each) for name, each in (value or {}).items() if each is not None]
+        if len(given) > 1 or not (given or is_nullable):
+            raise ValueError(f"{path} is a union in the topic's schema, but {len(given)} of its fields are set")
+        return branches[given[0][0]](given[0][1]) if given else None
+
+    return convert
 
 
 def within(low: int, high: int, path: str, factor: int = 1) -> Convert:

@@ -24,6 +24,7 @@ _Part = tuple[dict[str, Any], Any]
 _NUMBERS = {"integer", "number"}
 _JSON_TYPES = {"boolean": {"boolean"}, "string": {"string"}, "bytes": {"string"}, "array": {"array"}}
 _REFERENCES_MAX = 32
+_UNION_FIELD = "CONNECT_UNION_FIELD_"
 
 
 def writer(schema: Schema, root: SqlType, lone: str) -> Write:
@@ -74,6 +75,10 @@ def _of(given: list[_Part], type_: SqlType, path: str) -> Convert:
     allowed, kind = _types(parts) - {"null"}, type_.kind
     wanted = _NUMBERS if type_.is_number or type_.is_time else _JSON_TYPES.get(kind, {"object"})
     convert: Convert
+    if type_.names and all(name.upper().startswith(_UNION_FIELD) for name in type_.names):
+        # A value does not say which branch it is of, so each is matched with all of them.
+        converts = {name: _of(given, inner, path) for name, inner in zip(type_.names, type_.inner, strict=True)}
+        return fields.of_branches(converts, True, path)
     if allowed and not allowed & wanted:
         if not (type_.is_time and "string" in allowed):
             raise fields.mismatch(path, type_, " or ".join(sorted(allowed)))

@@ -16,7 +16,9 @@ from pipelines.formats.foreign.fields import Convert, Mismatch, Write
 from pipelines.formats.framing import HEADER_SIZE, schema_id
 from pipelines.formats.protobuf.codec import message_indexes
 from pipelines.formats.protobuf.schema import MESSAGES, Field, file_of, is_map, is_wrapper, message_at
-from pipelines.plan.types import SqlType
+from pipelines.formats.protobuf.shape import UNSIGNED_64, oneofs_of
+from pipelines.formats.shapes import oneof_members
+from pipelines.plan.types import SqlType, alike
 from statestore.kafka.schema_registry import Schema
 
 _RANGES = {
@@ -58,6 +60,10 @@ def writer(message: Any, root: SqlType) -> Write:
 
 
 def _message(message: Any, struct: SqlType, path: str) -> Convert:
+    for at, (name, type_) in enumerate(zip(struct.names, struct.inner, strict=True)):
+        is_field = fields.spelling(name, message.fields_by_name) is not None
+        if type_.kind == "struct" and not is_field and oneof_members(oneofs_of(message), name):
+            return _with_oneof(message, struct, at, path)
     columns, converts = fields.matched(struct, message.fields_by_name, path), []
     for field in message.fields:
         if field.name in columns:
@@ -76,6 +82,17 @@ def _message(message: Any, struct: SqlType, path: str) -> Convert:
         return given
 
     return convert_all
+
+
+def _with_oneof(message: Any, struct: SqlType, at: int, path: str) -> Convert:
+    """The STRUCT's field at this position holds the members of a oneof, which are fields of the message itself."""
+    name, oneof = struct.names[at], struct.inner[at]
+    names = (*struct.names[:at], *oneof.names, *struct.names[at + 1 :])
+    inner = (*struct.inner[:at], *oneof.inner, *struct.inner[at + 1 :])
+    if alike(names):
+        raise Mismatch(f"a member of {fields.child(path, name)} is declared twice")
+    convert = _message(message, SqlType("struct", inner=inner, names=names), path)
+    return lambda value: convert(value | (value[name] or dict.fromkeys(oneof.names)))
 
 
 def _field(field: Any, type_: SqlType, path: str) -> Convert:
@@ -113,6 +130,12 @@ def _single(field: Any, type_: SqlType, path: str) -> Convert:
 
 
 def _scalar(field: Any, type_: SqlType, path: str) -> Convert:
+    if field.type in UNSIGNED_64 and type_.kind == "bigint":
+        # A BIGINT reads the values from 2^63 as negative.
+        return lambda value: value % 2**64
+    if field.type in _RANGES and type_.kind == "decimal":
+        check = fields.within(*_RANGES[field.type], path)
+        return lambda value: check(fields.unscaled(value, 0, path))
     if field.type in _RANGES and (type_.is_integer or type_.is_time):
         return fields.within(*_RANGES[field.type], path)
     if field.type in (Field.TYPE_FLOAT, Field.TYPE_DOUBLE) and type_.is_number:
