@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from pipelines.plan.editions import read_by
+from pipelines.plan.flow import flow_of, result_query
 from pipelines.plan.stage import Stage
+from pipelines.plan.table_stages import by_row_query
 from pipelines.settings import Settings
 from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.parts import Part, SourcePart
@@ -36,8 +39,11 @@ class StageSources:
             for number, each in enumerate(stage.inputs)
             for partition, offset in each.start.items()
         }
+        query = flow.query if (flow := flow_of(stage)) else result_query(stage) or by_row_query(stage)
         self._times = [
-            topic if each.source is None or each.source.timestamp is None else ColumnTimes(each.source, topic)
+            topic
+            if each.source is None or each.source.timestamp is None
+            else ColumnTimes(each.source if query is None else read_by(query, each.source), topic)
             for each, topic in zip(stage.inputs, self.topics, strict=True)
         ]
         self._ahead = [each if isinstance(each, ColumnTimes) else _kafka_times(each) for each in self._times]

@@ -102,7 +102,8 @@ def test_every_kind_of_query_reads_by_its_edition(served, unique, monkeypatch, i
     if is_earlier:
         monkeypatch.setattr(validate, "stored_editions", lambda _: ALL_ORIGINAL)
     fill(served, f"{unique}.rows", avro("row", f"{unique}.rows-value"))
-    sql = f"""CREATE STREAM s (id INT, micros TIMESTAMP) WITH (kafka_topic='{unique}.rows', value_format='avro');
+    sql = f"""CREATE STREAM s (id INT, micros TIMESTAMP) WITH (kafka_topic='{unique}.rows', value_format='avro',
+        timestamp='micros');
     CREATE STREAM a WITH (format='json') AS SELECT micros FROM s;
     CREATE TABLE b WITH (format='json') AS SELECT id, MAX(micros) AS micros FROM s GROUP BY id;
     CREATE TABLE c WITH (format='json') AS SELECT id, MAX(micros) AS micros FROM s WINDOW SESSION (1 MINUTE) GROUP BY id;"""
