@@ -159,9 +159,14 @@ class InputGate:
             return dict(ends)
         self._cuts = self._cuts_of(at, ends)
         taken = self._by_time.search(at, backlog, size)
-        clean = self._cuts.cut(self._cuts.clean_after(self._by_time.time_ms))
-        if 0 < _count(at, clean) < self._limit:
-            return clean
+        times = [self._by_time.time_ms]
+        if unread := {slot: ends[slot] for slot in backlog if split_slot(slot)[0] in self.internal}:
+            # The round's results go behind these records, so their reader gets them in time only if it takes all.
+            times.insert(0, max(times[0], self._cuts_of(at, unread).newest() + 1))
+        for time_ms in times:
+            clean = self._cuts.cut(self._cuts.clean_after(time_ms))
+            if 0 < _count(at, clean) < self._limit:
+                return clean
         if any(split_slot(slot)[0] in self.derived for slot in backlog):
             log.warning(
                 "input cannot be cut at one event time within max_records_per_batch; records may be late or miss matches",

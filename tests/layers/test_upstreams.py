@@ -93,6 +93,18 @@ def test_a_stream_joins_a_table_that_its_own_file_derives(world, unique, until_e
     assert int(configs["min.compaction.lag.ms"]) == 24 * HOUR_MS and int(configs["segment.ms"]) > 10 * START_MS
 
 
+def test_rows_inserted_into_a_stream_with_a_backlog_of_its_own_are_not_late(world, kafka, unique):
+    for number in range(1500):
+        world.send("back" if number % 3 else "rides", 0, 20 * number, dock="d", n=number)
+    # A string in the state makes the first round smaller than the backlog.
+    counts = """CREATE TABLE counts WITH (kafka_topic='@_counts') AS SELECT dock, COUNT(*) AS n, MAX(dock) AS top
+      FROM rides WINDOW TUMBLING (SIZE 1 SECOND, GRACE PERIOD 0 SECONDS) GROUP BY dock;"""
+    pipeline = world.deploy("p", RIDES, RIDES.replace("rides", "back"), "INSERT INTO rides SELECT * FROM back;", counts)
+    assert pipeline.run_until_end() == 0, pipeline.tail()
+    windows = {each.key(): json.loads(each.value())["N"] for each in read_topic(kafka, f"{unique}_counts")}
+    assert ([50] * 30, []) == (list(windows.values()), world.letters(pipeline))
+
+
 def test_an_upstream_with_unread_input_holds_its_reader_and_is_named(world):
     world.send_docks()
     world.send_rides()
