@@ -68,6 +68,8 @@ RECOMPUTE_POINTS = ("driver.backfill-indexed", "driver.recomputed", "driver.slic
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")
 # Met only where an expression fails of a record.
 REFUSE_POINTS = ("driver.refused",)
+# Met only where a script's code fails on a row after routing: its dead letter is staged, and not committed.
+ISOLATE_POINTS = ("driver.isolated",)
 # Of the command that replays dead letters.
 REPLAY_POINTS = ("replay.owned", "replay.before-commit", "replay.committed")
 # Of a store of any task, in the order of one transaction that spills and one recovery.
@@ -196,6 +198,7 @@ ALL_POINTS = (
     *LARGE_BATCH_POINTS,
     *SMALL_POINTS,
     *REFUSE_POINTS,
+    *ISOLATE_POINTS,
     *REPLAY_POINTS,
     *RECOMPUTE_POINTS,
     *ARCHIVE_POINTS,

@@ -6,9 +6,12 @@ Nothing that is staged counts before its commit, so a batch can be staged again,
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from itertools import count
 
 import structlog
 from py4j.protocol import Py4JJavaError
@@ -23,10 +26,11 @@ from pipelines.engine.attempt import Fetched, ServedAttempts
 from pipelines.engine.backfill_job import Compared, run_backfill
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.exchange import Exchange
+from pipelines.engine.isolation import Isolation, NotIsolated
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import ATTEMPT, NotComputed, TooLarge
 from pipelines.engine.record_size import ANY, ResultLimit
-from pipelines.engine.runners import Runner
+from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.operators.base import BatchTime
@@ -34,6 +38,7 @@ from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import Replays
 from pipelines.spark.background import early
 from pipelines.spark.job_queue import LINE
+from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
 from statestore.failpoints import reach
 from statestore.log.batch_log import Planned, Range, Recompute, Refused, count_offsets
@@ -41,6 +46,8 @@ from statestore.log.batch_log import Planned, Range, Recompute, Refused, count_o
 log = structlog.get_logger()
 # How often a batch is begun again without Spark by a driver that finds it unfinished.
 _RESTARTS_MAX = 1
+# A search for failing rows that takes long is logged at this interval.
+_PROGRESS_S = 60.0
 
 
 class Stager:
@@ -50,7 +57,13 @@ class Stager:
     """
 
     def __init__(
-        self, deployed: DeployedQuery, runner: Runner, sources: StageSources, replays: Replays, services: Services
+        self,
+        deployed: DeployedQuery,
+        runner: Runner,
+        sources: StageSources,
+        replays: Replays,
+        services: Services,
+        aborted: threading.Event,
     ) -> None:
         self.runner = runner
         self.epoch = -1
@@ -64,7 +77,8 @@ class Stager:
         self._small_bytes = services.settings.small_batch_bytes
         self._sources, self._replays, self._masked = sources, replays, services.masked
         self._servers = services.servers
-        self._spark = services.spark
+        self._spark, self._aborted = services.spark, aborted
+        self._isolated_attempts = count(ATTEMPT, -1)
         self._session: SparkSession | None = None
         self._warming = threading.Lock()
         self._warm = threading.Event()
@@ -87,6 +101,7 @@ class Stager:
         with self._claiming:
             if self._session is None:
                 self._session = self._spark.stage_session()
+                hide_task_failures(self._session.sparkContext._gateway)
         context = self._session.sparkContext
         if not hasattr(self._claimed, "done"):
             # The stages of a query share a thread, and so a job group.
@@ -189,6 +204,62 @@ class Stager:
             at=self._servers.at,
         )
 
+    @property
+    def isolates(self) -> bool:
+        """Whether the stage runs a script's code, whose failing rows can be isolated (`engine/isolation.py`)."""
+        return isinstance(self.runner, ProgramRunner) and self.runner.isolates
+
+    def failing_records(self, planned: Planned, most: int) -> list[Refused]:
+        """The batch's first source records on which the script's code fails before routing. Nothing is staged."""
+        with self._isolating(planned) as (runner, isolation):
+            return runner.failing_records(self._batch(planned, planned.ranges), isolation, most)
+
+    def isolated(self, planned: Planned) -> StagedBatch:
+        """Stage the batch with a dead letter for each row on which the script's code fails after routing."""
+        staged, reasons = self._run_isolated(planned, planned.ranges, self._attempts(planned, self._exchange(planned)))
+        if reasons:
+            self._log.error(
+                "sending failed rows to the dead-letter topic", batch=planned.batch, rows=len(reasons), first=reasons[0]
+            )
+        else:
+            self._log.warning("no row failed when the failed batch ran again", batch=planned.batch)
+        reach("driver.isolated")
+        return staged
+
+    def _run_isolated(
+        self, planned: Planned, ranges: tuple[Range, ...], attempts: ServedAttempts
+    ) -> tuple[StagedBatch, list[str]]:
+        batch, attempt = self._batch(planned, ranges), next(self._isolated_attempts)
+        with self._isolating(planned) as (runner, isolation):
+            return runner.run_isolated(batch, attempts, isolation, attempt=attempt, at=self._servers.at)
+
+    @contextmanager
+    def _isolating(self, planned: Planned) -> Iterator[tuple[ProgramRunner, Isolation]]:
+        assert isinstance(self.runner, ProgramRunner)
+        logged, newest = time.monotonic(), ""
+
+        def reason_of(error: BaseException) -> str | None:
+            nonlocal newest
+            reason = data_error(error, self._masked)
+            newest = reason or newest
+            return reason
+
+        def before_job() -> None:
+            nonlocal logged
+            if self._aborted.is_set():
+                raise Unavailable("the search for failing rows was cancelled", batch=planned.batch)
+            if time.monotonic() > logged + _PROGRESS_S:
+                logged = time.monotonic()
+                self._log.warning("still searching for failing rows", batch=planned.batch, error=newest)
+
+        try:
+            with self._own_session(long=True) as session:
+                yield self.runner, Isolation(session, reason_of, not self._stage.upstream, before_job)
+        except (PySparkException, Py4JJavaError, Fenced, Unavailable):
+            raise
+        except Exception as error:
+            raise NotIsolated("computing the batch in the driver failed", batch=planned.batch, error=error) from error
+
     def period(self, planned: Planned, recompute: Recompute, *, dry_run: bool = False) -> StagedBatch:
         """A batch that computes a period again; with `dry_run` it is compared and not staged."""
         self.compared = Compared()
@@ -215,15 +286,28 @@ class Stager:
             return None
 
     def failure(self, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
-        """Why the batch fails of records in these ranges, staging nothing; None where it does not."""
+        """Why the batch fails on the records in these ranges; None if it does not. Nothing is staged.
+
+        A row that `isolated` can leave out is no failure.
+        """
+        reason = self._reason(partial(self._try_job, planned, ranges))
+        if reason is None or not self.isolates:
+            return reason
+        attempts = ServedAttempts(self._exchange(planned), self._kafka, trial=True)
+        return self._reason(partial(self._run_isolated, planned, ranges, attempts))
+
+    def _try_job(self, planned: Planned, ranges: tuple[Range, ...]) -> None:
+        with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as exchange:
+            batch, attempts = self._batch(planned, ranges), ServedAttempts(exchange, self._kafka, trial=True)
+            if planned.recompute is None:
+                self.runner.run(session, batch, attempts)
+            else:
+                run_backfill(self._effective, period_of(planned.recompute), session, batch, attempts)
+
+    def _reason(self, trial: Callable[[], object]) -> str | None:
         try:
-            with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as exchange:
-                batch, attempts = self._batch(planned, ranges), ServedAttempts(exchange, self._kafka, trial=True)
-                if planned.recompute is None:
-                    self.runner.run(session, batch, attempts)
-                else:
-                    run_backfill(self._effective, period_of(planned.recompute), session, batch, attempts)
-        except (PySparkException, Py4JJavaError) as error:
+            trial()
+        except (PySparkException, Py4JJavaError, NotIsolated) as error:
             reason = data_error(error, self._masked)
             if reason is None:
                 raise
@@ -232,7 +316,7 @@ class Stager:
 
     def _batch(self, planned: Planned, ranges: tuple[Range, ...]) -> Batch:
         topics = tuple(each.topic for each in self._stage.inputs)
-        time = BatchTime(planned.processing_ms, planned.all_marks)
+        now = BatchTime(planned.processing_ms, planned.all_marks)
         if planned.replay is not None and planned.is_replay:
             corrections = self._replays.corrections(planned.replay)
             reasons = {each.offset: each.reason for each in planned.refused}
@@ -241,10 +325,10 @@ class Stager:
                 for each in corrections
                 if (reason := reasons.get(each.record.offset)) is not None
             )
-            return Batch(topics, self._replays.parts(corrections), time, refused)
+            return Batch(topics, self._replays.parts(corrections), now, refused)
         parts = self._sources.parts(ranges)
         parts = parts if planned.recompute is None else self._replays.corrected(parts)
-        return Batch(topics, parts, time, planned.refused, planned.text_routing)
+        return Batch(topics, parts, now, planned.refused, planned.text_routing)
 
     def _attempts(self, planned: Planned, exchange: Exchange) -> ServedAttempts:
         corrected: dict[tuple[str, int], Fetched] = {}

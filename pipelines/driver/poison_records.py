@@ -16,12 +16,14 @@ ends the search.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import structlog
 
 from pipelines.driver.user_errors import user_error, user_frames
+from pipelines.engine.isolation import NotIsolated
 from pipelines.engine.record_size import ResultTooLarge
 from pipelines.operators.aggregate.failures import KeysFailed
 from pipelines.operators.base import UserCodeFailed
@@ -64,6 +66,9 @@ def data_error(error: BaseException, masked: Callable[[str], str] = str) -> str 
 
     The text is `masked` before it is shortened, since a secret that is cut in two would not be recognized.
     """
+    raised = error.__cause__ if isinstance(error, NotIsolated) else error
+    if raised is not error or isinstance(raised, UserCodeFailed):
+        return _python_error(masked("".join(traceback.format_exception_only(raised))))
     cause = getattr(error, "_origin", None) or getattr(error, "java_exception", None)
     while cause is not None:
         kind, text = str(cause.getClass().getName()), masked(str(cause.getMessage()))
@@ -81,9 +86,9 @@ def data_error(error: BaseException, masked: Callable[[str], str] = str) -> str 
     return None
 
 
-def _python_error(traceback: str) -> str | None:
+def _python_error(text: str) -> str | None:
     """The line that names the exception of a worker. The traceback's own lines are indented."""
-    lines = [line for line in traceback.splitlines() if line and not line.startswith(" ")]
+    lines = [line for line in text.splitlines() if line and not line.startswith(" ")]
     last = lines[-1] if lines else ""
     if last.startswith(_USER_CODE):
         message, mark, places = last.removeprefix(_USER_CODE).partition(" (traceback: ")
@@ -112,6 +117,22 @@ Failure = Callable[[Planned, tuple[Range, ...]], str | None]
 Trial = Callable[[tuple[Range, ...], tuple[Refused, ...]], str | None]
 # The first so many of some offsets.
 Cut = Callable[[tuple[Range, ...], int], tuple[Range, ...]]
+
+
+def excluding(planned: Planned, found: Sequence[Refused], *, is_cut: bool) -> Planned:
+    """The batch without these records too. If the search `is_cut`, the batch ends with the last of them.
+
+    The search must have read the ranges by input, and those of one input in their order.
+    """
+    ranges = planned.ranges
+    if is_cut:
+        last = found[-1]
+        searched = [r.slot for r in sorted(ranges, key=lambda r: r.input)]
+        ends = {r.slot: r.end if r.slot in searched[: searched.index(last.slot)] else r.start for r in ranges}
+        ranges = _up_to(ranges, ends | {last.slot: last.offset + 1})
+    ends = {r.slot: r.end for r in ranges}
+    refused = tuple(r for r in (*planned.refused, *found) if r.offset < ends[r.slot])
+    return replace(planned, ranges=ranges, refused=refused)
 
 
 def replay_without_refused(planned: Planned, failure: Failure, *, most: int, stateless: bool) -> Planned:

@@ -24,7 +24,7 @@ from pyspark.errors import PySparkException
 from pipelines.deploy import DeployedQuery
 from pipelines.driver.batch_log import Journal
 from pipelines.driver.batch_runner import Stager
-from pipelines.driver.poison_records import cause_of, data_error, replay_without_refused, without_refused
+from pipelines.driver.poison_records import cause_of, data_error, excluding, replay_without_refused, without_refused
 from pipelines.driver.prefetch import Ahead
 from pipelines.driver.services import Services
 from pipelines.driver.shrink_batch import offsets_that_fit, shortened
@@ -41,7 +41,7 @@ from pipelines.sources.offset_tracker import Intake
 from pipelines.sources.replays import Replays
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.spark.session import SparkNotStarted
-from statestore.errors import Unavailable
+from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Done, DriverLog, Planned, Range, Recompute, count_offsets
@@ -52,6 +52,7 @@ log = structlog.get_logger()
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
 # Above this commit load, a batch of twice the size would be close to the transaction timeout.
 _NEAR_LIMIT = 0.35
+_DETAILS_MAX = 4_000
 
 
 class BatchAborted(Exception):
@@ -89,6 +90,7 @@ class StageDriver:
         self.done = Done()
         # Why a sink cannot take the open batch; empty otherwise.
         self.waiting_for = ""
+        self._searched_s = 0.0
         self.services, self._settings, self._traces = services, services.settings, services.traces
         self._kafka = self._settings.kafka_config()
         self._admin = Admin(self._kafka)
@@ -100,7 +102,7 @@ class StageDriver:
         self.cut = None if by_time is None else by_time.shortened
         self.intake = Intake(self.sources, self.pace, by_time)
         self.replays = Replays(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
-        self.stager = Stager(deployed, runner, self.sources, self.replays, services)
+        self.stager = Stager(deployed, runner, self.sources, self.replays, services, aborted)
         self.tasks = StageTasks(self.stage.name, self.stage.tasks, services.servers, self._traces)
         self.ahead = Ahead(self.stage.name, self.stager.cancel)
         self.log = log.bind(pipeline=deployed.pipeline, query=self.stage.name)
@@ -181,7 +183,7 @@ class StageDriver:
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
         """3 to 6, again until the batch is done or the attempts are used up."""
         attempts = self._settings.batch_attempts
-        poisoned, is_replanned, searched_s = False, True, 0.0
+        poisoned, is_replanned, self._searched_s = False, True, 0.0
         small = self.pace.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
         small = small and self.stager.is_small(planned)
         # A small batch gets an extra attempt, so that Spark has as many as ever.
@@ -191,22 +193,27 @@ class StageDriver:
                 raise BatchAborted
             try:
                 if not is_replanned:
-                    # The shorter plan may or may not be in the log.
+                    # The changed plan may or may not be in the log.
                     self.plan(planned)
                     is_replanned = True
                 if poisoned:
                     search_started = time.monotonic()
                     planned, poisoned = self._refuse(planned), False
-                    searched_s += time.monotonic() - search_started
-                with self._traces.span("stage", batch=planned.batch, attempt=attempt):
-                    begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
-                    staged = begun or self._stage(planned)
-                while (shorter := self._shorter(planned, staged)) is not None:
-                    planned, is_replanned = shorter, False
+                    self._searched_s += time.monotonic() - search_started
+                while True:
+                    with self._traces.span("stage", batch=planned.batch, attempt=attempt):
+                        outcome = self._stage_or_exclude(planned, attempt, small=small)
+                    if isinstance(outcome, Planned):
+                        planned, point = outcome, "driver.refused"
+                    elif (shorter := self._shorter(planned, outcome)) is not None:
+                        planned, point = shorter, "driver.shortened"
+                    else:
+                        staged = outcome
+                        break
+                    is_replanned = False
                     self.plan(planned)
                     is_replanned = True
-                    reach("driver.shortened")
-                    staged = (self.stager.small(planned, attempt) if small else None) or self._stage(planned)
+                    reach(point)
                 before_commit(staged)
                 commit_started = time.monotonic()
                 self.tasks.commit(planned, staged)
@@ -223,10 +230,33 @@ class StageDriver:
                 small &= attempt + 1 < attempts and self.stager.most is not None
                 small &= reason is None and not isinstance(error, NotComputed)
                 # A search that has itself failed, as when a server is gone, is repeated.
-                poisoned |= reason is not None and self._searches_poison(planned)
+                poisoned |= reason is not None and self.may_shorten and self._writes_dead_letters(planned)
         figures = self.finish(planned)
         letters = staged.letters(is_retry=planned.restarts > 0 or attempt > first_attempt)
-        return StageRun(planned, staged, figures, letters, commit_seconds, searched_s)
+        return StageRun(planned, staged, figures, letters, commit_seconds, self._searched_s)
+
+    def _stage_or_exclude(self, planned: Planned, attempt: int, *, small: bool) -> StagedBatch | Planned:
+        """Stage the batch. If a script's code fails on source records, give a new plan that excludes them instead."""
+        started = time.monotonic()
+        try:
+            begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
+            return begun or self._stage(planned)
+        except (PySparkException, Py4JJavaError) as error:
+            if not (self.stager.isolates and self._writes_dead_letters(planned) and data_error(error)):
+                raise
+        try:
+            # A replay's plan names offsets of the replay topic, so it is left to `_refuse`.
+            most, is_searched = self._settings.poisoned_records_max, self.may_shorten and not planned.is_replay
+            found = self.stager.failing_records(planned, most) if is_searched else []
+            if not found:
+                self._look_at_results()
+                return self.stager.isolated(planned)
+            self.tasks.require_uncommitted(planned)
+            left = excluding(planned, found, is_cut=len(found) == most)
+            self._log_poison_records(left)
+            return left
+        finally:
+            self._searched_s += time.monotonic() - started
 
     def _shorter(self, planned: Planned, staged: StagedBatch) -> Planned | None:
         """A shorter batch, if a task could not commit the staged one within the transaction timeout.
@@ -250,10 +280,9 @@ class StageDriver:
         self.log.warning("shortening a batch to fit the transaction timeout", batch=planned.batch, offsets=offsets)
         return shorter
 
-    def _searches_poison(self, planned: Planned) -> bool:
+    def _writes_dead_letters(self, planned: Planned) -> bool:
         """A wrong correction of a dead letter never stops the query."""
-        on_error = self.stage.on_error or self._settings.on_error
-        return self.may_shorten and (on_error == "dead-letter" or planned.is_replay)
+        return (self.stage.on_error or self._settings.on_error) == "dead-letter" or planned.is_replay
 
     def _stage(self, planned: Planned) -> StagedBatch:
         """Stage the batch, and wait for as long as a sink is unavailable."""
@@ -281,8 +310,12 @@ class StageDriver:
         if self.stager.is_sink and not isinstance(error, Unavailable):
             raise error
         cause, reason = cause_of(error), data_error(error, self.services.masked)
-        self.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt, error=cause)
-        if attempt == self._settings.batch_attempts:
+        is_last, fields = attempt == self._settings.batch_attempts, {"error": reason or cause}
+        if not isinstance(error, Unavailable) and (reason is None or is_last):
+            # Spark's own report of the failed task is not logged.
+            fields["details"] = self.services.masked(text_of(error))[:_DETAILS_MAX]
+        self.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt, **fields)
+        if is_last:
             raise Unavailable(
                 "batch failed",
                 query=self.stage.name,
@@ -312,6 +345,12 @@ class StageDriver:
             # An earlier search's plan may be in the log though its answer was lost.
             self.plan(planned)
             return planned
+        self._log_poison_records(left)
+        self.plan(left)
+        reach("driver.refused")
+        return left
+
+    def _log_poison_records(self, left: Planned) -> None:
         self.log.error(
             "sending poison records to the dead-letter topic",
             batch=left.batch,
@@ -319,9 +358,6 @@ class StageDriver:
             offsets=count_offsets(left.ranges),
             first=asdict(left.refused[0]) if left.refused else None,
         )
-        self.plan(left)
-        reach("driver.refused")
-        return left
 
     def finish(self, planned: Planned) -> Figures:
         """6 Finish a batch that every task with rows has committed. Gives the tasks' figures."""

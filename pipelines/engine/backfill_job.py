@@ -27,6 +27,7 @@ from pipelines.operators.aggregate.elements import group_of
 from pipelines.operators.aggregate.operator import AggregateOperator
 from pipelines.operators.base import BatchTime, Inputs, TaskContext
 from pipelines.operators.columns import ERROR, KEY, TIME
+from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState, Store
 from pipelines.plan import ON_COMMIT, Query
@@ -225,6 +226,7 @@ class _Scratch:
     notes: dict[str, int] = field(default_factory=dict)
     stream_time_ms: int = -1
     late: int = 0
+    failed_rows: FailedRows | None = None
     primary: RawState = field(default_factory=lambda: Overlay(None))
 
     def store(self, name: str) -> Store:

@@ -98,13 +98,14 @@ class BranchReader:
         blocks: Iterator[Records] = chain.from_iterable(part.records() for part in parts)
         count = count if number in self.counted else uncounted
         if refused and not self.branch.handles_refused:
-            blocks, refused = _without(blocks, set(refused), count), {}
+            blocks, refused = without_records(blocks, set(refused), count), {}
         yield from self.branch.decode(
             blocks, Reading(batch.topics[number], count, batch.time, refused, batch.text_routing)
         )
 
 
-def _without(blocks: Iterable[Records], places: set[tuple[int, int]], count: Count) -> Iterator[Records]:
+def without_records(blocks: Iterable[Records], places: set[tuple[int, int]], count: Count) -> Iterator[Records]:
+    """The records except those at these partitions and offsets, which are counted as bad."""
     for records in blocks:
         offsets = pa.array([offset for partition, offset in places if partition == records.partition], pa.int64())
         kept = pc.invert(pc.is_in(records.offsets, value_set=offsets))

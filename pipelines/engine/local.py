@@ -16,6 +16,7 @@ from pipelines.engine.routing import by_key
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime
+from pipelines.operators.failed_rows import FailedRows
 from statestore.errors import InvariantBroken, Unavailable
 
 if TYPE_CHECKING:
@@ -68,36 +69,48 @@ class LocalExecutor:
 
     def _run(self, inputs: TaskRows, batch: Batch, attempts: Attempts, task: int, attempt: int) -> list[TaskResult]:
         results: list[TaskResult] = []
+        failed = self._failed_rows(task)
         for step in self._groups:
             if isinstance(step, StepGroup):
-                found: Iterable[pa.RecordBatch] = step.run(inputs, batch, attempts, task, attempt, results.append)
+                found: Iterable[pa.RecordBatch] = step.run(
+                    inputs, batch, attempts, task, attempt, results.append, failed
+                )
             else:
-                found = self._through([step], (rows for _, rows in inputs), batch.time)
+                found = self._through([step], (rows for _, rows in inputs), batch.time, failed)
             inputs = [(0, rows) for rows in found]
         return results
 
+    def _failed_rows(self, task: int) -> FailedRows | None:
+        """Where the task records the rows that fail; None if such a row fails the batch."""
+        return None
+
     def _through(
-        self, segments: Iterable[Segment], rows: Iterable[pa.RecordBatch], time: BatchTime
+        self,
+        segments: Iterable[Segment],
+        rows: Iterable[pa.RecordBatch],
+        time: BatchTime,
+        failed: FailedRows | None = None,
     ) -> Iterable[pa.RecordBatch]:
         in_spark: list[SparkSegment] = []
         for segment in segments:
             if isinstance(segment, SparkSegment):
                 in_spark.append(segment)
             else:
-                rows, in_spark = segment.function(self._spark(in_spark, rows, time), time), []
-        return self._spark(in_spark, rows, time)
+                rows, in_spark = segment.function(self._spark(in_spark, rows, time, failed), time), []
+        return self._spark(in_spark, rows, time, failed)
 
     def _spark(
-        self, segments: list[SparkSegment], rows: Iterable[pa.RecordBatch], time: BatchTime
+        self, segments: list[SparkSegment], rows: Iterable[pa.RecordBatch], time: BatchTime, failed: FailedRows | None
     ) -> Iterable[pa.RecordBatch]:
         if not segments:
             return rows
         batches = [each for each in rows if each.num_rows]
-        if not batches:
-            return []
+        return self._in_spark(segments, pa.Table.from_batches(batches), time) if batches else []
+
+    def _in_spark(self, segments: list[SparkSegment], rows: pa.Table, time: BatchTime) -> list[pa.RecordBatch]:
         if self._session is None:
             raise InvariantBroken("a program with a Spark segment was run without Spark")
-        frame = self._session().createDataFrame(pa.Table.from_batches(batches)).coalesce(1)
+        frame = self._session().createDataFrame(rows).coalesce(1)
         for segment in segments:
             frame = segment.function(frame, time)
         return list(frame.toArrow().to_batches())

@@ -45,6 +45,28 @@ class ArrowSegment:
 
 
 @dataclass(frozen=True)
+class RowView:
+    """Turns a segment's input into the columns that a script knows: first `segment`, then `named`."""
+
+    segment: SparkSegment
+    named: Callable[[Iterable[pa.RecordBatch], BatchTime], Iterator[pa.RecordBatch]]
+
+
+@dataclass(frozen=True)
+class UserCode:
+    """Marks a segment that may fail on a row, and says how to isolate that row (`engine/isolation.py`).
+
+    view: for the dead letter. It gives None if the columns have no Arrow types.
+    row_wise: the input may be split, and the outputs concatenated.
+    merges: the input rows are partial aggregates, each of several records.
+    """
+
+    view: Callable[[], RowView | None]
+    row_wise: bool = True
+    merges: bool = False
+
+
+@dataclass(frozen=True)
 class SparkSegment:
     """Stateless code that Spark evaluates. It must not shuffle, except as `Routing.SPARK` says.
 
@@ -54,6 +76,7 @@ class SparkSegment:
     function: Callable[[DataFrame, BatchTime], DataFrame]
     uses_time: bool = False
     label: str = "Spark"
+    user_code: UserCode | None = None
 
 
 Segment = ArrowSegment | SparkSegment

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
+from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
+from pipelines.engine.isolation import IsolatingExecutor, Isolation
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import At, LocalExecutor, TooLarge
 from pipelines.engine.program import Program
@@ -19,6 +22,7 @@ from pipelines.plan.flow import SQL_FLOW
 from pipelines.plan.stage import SQL_QUERY, Stage
 from pipelines.plan.table_stages import SQL_BY_ROW
 from statestore.errors import FormatUnsupported
+from statestore.log.batch_log import Refused
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -57,11 +61,13 @@ class Runner(Protocol):
 
 
 class ProgramRunner:
-    """The runner of a program."""
+    """The runner of a program. `isolates`: it has a script's code, whose failing rows can be isolated."""
 
     def __init__(self, stage: Stage, program: Program) -> None:
         self.clock = program.clock
         self.is_local = not program.spark_segments
+        self.isolates = any(segment.user_code is not None for segment in program.spark_segments)
+        self._isolating = partial(IsolatingExecutor, program, stage.tasks, stage.output.topic)
         self._every_task = program.every_task
         self._job = SparkJob(program, stage.tasks, stage.output.topic)
         self._local = LocalExecutor(program, stage.tasks, stage.output.topic)
@@ -77,6 +83,25 @@ class ProgramRunner:
         self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
     ) -> StagedBatch:
         return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, most_bytes, at))
+
+    def failing_records(self, batch: Batch, isolation: Isolation, most: int) -> list[Refused]:
+        """See `IsolatingExecutor.failing_records`."""
+        return self._isolating(isolation).failing_records(batch, most)
+
+    def run_isolated(
+        self, batch: Batch, attempts: ServedAttempts, isolation: Isolation, *, attempt: int, at: At
+    ) -> tuple[StagedBatch, list[str]]:
+        """Stage the batch with a dead letter for each row that fails after routing. Also gives those rows' reasons."""
+        executor, totals = self._isolating(isolation), [0, 0, 0, 0]
+
+        def count(*figures: int) -> None:
+            totals[:] = map(sum, zip(totals, figures, strict=True))
+
+        tasks = executor.tasks(batch, attempts, attempt, count)
+        results = tuple(chain.from_iterable(at(attempts.exchange.sockets[task], work) for task, work in tasks.items()))
+        records, bad, values, read_bytes = totals
+        reasons = [reason for task in executor.failed for reason, _ in task.rows]
+        return StagedBatch(records, bad, results, values, read_bytes), reasons
 
     def _with_fallback(self, stage: Callable[[ProgramRunner], StagedBatch]) -> StagedBatch:
         if self._fallback is None:

@@ -13,6 +13,7 @@ from pipelines.engine.attempt import Attempt
 from pipelines.engine.job import TaskResult
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.operators.base import BatchTime
+from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.stores import RawState, Store
 from statestore.log.batch_log import Order
 from statestore.server.staging import ADDRESSED, DELETED, EMIT_NOTHING, EMIT_VALUE
@@ -23,8 +24,17 @@ _ADDRESS = {"partition": program.PARTITION, "headers": program.HEADERS}
 class AttemptContext:
     """A task's context in one part of an attempt. `topic` is the stage's output topic."""
 
-    def __init__(self, attempt: Attempt, task: int, tasks: int, time: BatchTime, topic: str) -> None:
+    def __init__(
+        self,
+        attempt: Attempt,
+        task: int,
+        tasks: int,
+        time: BatchTime,
+        topic: str,
+        failed_rows: FailedRows | None = None,
+    ) -> None:
         self.task, self.tasks, self.time = task, tasks, time
+        self.failed_rows = failed_rows
         self.notes = dict(attempt.notes)
         self.stream_time_ms = attempt.stream_time_ms
         self.late = 0

@@ -14,6 +14,7 @@ from pipelines.engine.job import TaskResult
 from pipelines.engine.program import ArrowSegment, Program, SparkSegment
 from pipelines.engine.task_context import AttemptContext
 from pipelines.operators.base import Inputs, Operator
+from pipelines.operators.failed_rows import FailedRows
 
 
 @dataclass(frozen=True)
@@ -47,8 +48,9 @@ class StepGroup:
         task: int,
         attempt: int,
         on_staged: Callable[[TaskResult], None],
+        failed: FailedRows | None = None,
     ) -> Iterator[pa.RecordBatch]:
-        """Run the steps over one task's rows."""
+        """Run the steps over one task's rows. The last group stages the dead letters of the `failed` rows."""
         rest = (each for each in inputs if each[1].num_rows)
         first = next(rest, None)
         refused = [r for r in batch.refused if r.input in self.unhandled and r.partition % self.tasks == task]
@@ -56,7 +58,7 @@ class StepGroup:
         if not has_work and not refused and self.groups == 1:
             return
         with attempts.open(task, attempt, self.number, self.groups) as opened:
-            context = AttemptContext(opened, task, self.tasks, batch.time, self.topic)
+            context = AttemptContext(opened, task, self.tasks, batch.time, self.topic, failed)
             if has_work and not opened.is_committed:
                 yield from self._process(rest if first is None else chain([first], rest), context)
             # Upstream counts the records that it reads, also for a task that discards them.
@@ -66,6 +68,8 @@ class StepGroup:
                 for number in {r.input for r in refused}:
                     places = [(r.partition, r.offset, r.reason) for r in refused if r.input == number]
                     context.reject(batch.topics[number], *zip(*places, strict=True))
+                if failed is not None and self.is_last:
+                    context.dead_letters(failed.letters(batch.topics[0], batch.time.processing_ms))
             result = context.close()
         if result is not None:
             on_staged(result)

@@ -12,6 +12,7 @@ records are many objects that live for a moment and make no cycles.
 from __future__ import annotations
 
 import gc
+from socket import socket
 
 import pyarrow.compute
 import pyarrow.flight
@@ -27,6 +28,21 @@ from pipelines.engine import jit_warmup
 from pipelines.operators.aggregate.registry import AGGREGATES, aggregator_class
 from statestore.runtime.no_pandas import keep_pandas_out
 
+
+def serve() -> None:
+    """Run Spark's daemon. A worker whose task has failed or been cancelled ends without a traceback."""
+    run_task = pyspark.daemon.worker
+
+    def worker(sock: socket, authenticated: bool) -> int:
+        try:
+            return run_task(sock, authenticated)
+        except (BrokenPipeError, ConnectionResetError):
+            return 1
+
+    pyspark.daemon.worker = worker
+    pyspark.daemon.manager()
+
+
 if __name__ == "__main__":
     keep_pandas_out()
     jit_warmup.ready()
@@ -35,4 +51,4 @@ if __name__ == "__main__":
     gc.disable()
     gc.collect()
     gc.freeze()
-    pyspark.daemon.manager()
+    serve()

@@ -11,6 +11,7 @@ from typing import Protocol
 
 import pyarrow as pa
 
+from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.stores import RawState, Store
 from statestore.log.batch_log import PARTIAL
 
@@ -62,6 +63,7 @@ class TaskContext(Protocol):
         them in place. After each batch the stage's clock sees the notes of all tasks.
     stream_time_ms: the committed stream time, -1 at first. Set it to advance it.
     late: add the number of late rows to it.
+    failed_rows: set while the driver isolates the rows on which user code fails. Add those rows to it.
     """
 
     task: int
@@ -70,6 +72,7 @@ class TaskContext(Protocol):
     notes: dict[str, int]
     stream_time_ms: int
     late: int
+    failed_rows: FailedRows | None
 
     @property
     def primary(self) -> RawState:

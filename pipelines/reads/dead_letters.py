@@ -33,6 +33,7 @@ def read_letters(row: PipelineDefinition, kafka: KafkaConfig, *, settled: bool =
             yield {
                 "offset": record.offset,
                 "query": stage and queries.get(stage, stage),
+                "stage": stage,
                 "reason": headers.get("reason", ""),
                 "source_topic": headers.get("source-topic"),
                 "source_partition": _number(headers.get("source-partition", "")),

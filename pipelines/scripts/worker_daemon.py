@@ -8,13 +8,11 @@ from __future__ import annotations
 import gc
 
 import pandas  # noqa: F401
-import pyspark.daemon
 
-import pipelines.engine.worker_daemon  # noqa: F401
-from pipelines.engine import jit_warmup
+from pipelines.engine import jit_warmup, worker_daemon
 
 if __name__ == "__main__":
     jit_warmup.ready()
     gc.collect()
     gc.freeze()
-    pyspark.daemon.manager()
+    worker_daemon.serve()

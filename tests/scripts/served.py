@@ -27,8 +27,10 @@ class ServedStage:
             ServerConfig("s", self._address, world.kafka, RocksConfig(), states=folder / "states")
         )
         self.client = StoreClient(self._address)
+        self.dead_letters = world.admin.create(f"{name}-dead", partitions=1, settings={}).name
+        spec = replace(world.spec, output_topic=stage.output.topic, dead_letter_topic=self.dead_letters)
         for task in range(stage.tasks):
-            self.client.open_task(replace(world.spec, number=task, output_topic=stage.output.topic), self._epoch)
+            self.client.open_task(replace(spec, number=task), self._epoch)
         self._read = {}
 
     def new_ranges(self, topic, partitions, reader=None):

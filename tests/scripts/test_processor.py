@@ -9,6 +9,8 @@ import pytest
 from pyspark.sql import Row, types
 from pyspark.sql.streaming import StatefulProcessor
 
+from pipelines.driver.poison_records import data_error
+from pipelines.engine.isolation import IsolatingExecutor, Isolation
 from pipelines.engine.program import Branch, Program, Routing
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.canonical import encode_keys, encode_rows
@@ -54,7 +56,7 @@ class World:
         output = pa.schema([("c0", pa.string())])
         fields = (declared.variables, RowForm("UTC"), NUMBER, [pa.int64()], [NUMBER], TEXT, output, PROCESSING_TIME)
         operator = Process("p", self.processor, *fields, Watermarks(1), fired_max=fired_max)
-        program = Program((Branch((0,), self._decode, output),), Routing.KEY, (operator,), True, True)
+        self.program = program = Program((Branch((0,), self._decode, output),), Routing.KEY, (operator,), True, True)
         self.query = MemoryQuery([(Stage("q", "q", "script", {}, (StageInput("in"),), StageOutput("o"), 1), program)])
 
     @staticmethod
@@ -175,8 +177,31 @@ def test_an_exception_keeps_none_of_the_changes_and_says_where_it_was_raised():
         world.run(lambda state, _: state.handle.registerTimer(1))
 
 
+def isolating(world):
+    """Runs the next batch as the driver runs a later stage's after its job has failed."""
+    executor = IsolatingExecutor(world.program, 1, "o", Isolation(None, data_error, has_source_records=False))
+    world.query.stages[0]._executor = executor
+    return executor.failed[0]
+
+
+def test_an_isolated_call_that_fails_leaves_no_state_or_timer():
+    def fails(state, key):
+        fill(state, key)
+        state.handle.registerTimer(10)
+        return 1 // (key - 2)
+
+    world, clean = World(), World()
+    failed = isolating(world)
+    assert clean.run(fails, keys=[1, 3]) == world.run(fails, keys=[1, 2, 2, 3])
+    assert len(clean.entries) == len(world.entries)
+    assert clean.run(contents, keys=[1, 2, 3], now_ms=10) == world.run(contents, keys=[1, 2, 3], now_ms=10)
+    assert ['{"n": 2}'] * 2 == [row for _, row in failed.rows]
+    assert all(reason.startswith("user code failed: ZeroDivisionError") for reason, _ in failed.rows)
+
+
+@pytest.mark.parametrize("isolated", [True, False])
 @pytest.mark.parametrize("swallowed", [True, False])
-def test_a_failed_read_fails_the_batch_whatever_the_processor_does(swallowed):
+def test_a_failed_read_fails_the_batch_whatever_the_processor_does(swallowed, isolated):
     def reads(state, _key):
         try:
             state.value.get()
@@ -184,5 +209,8 @@ def test_a_failed_read_fails_the_batch_whatever_the_processor_does(swallowed):
             if not swallowed:
                 raise ValueError("wrapped") from error
 
+    world = World()
+    if isolated:
+        isolating(world)
     with patch.object(Store, "get", side_effect=Unavailable("server is gone")), pytest.raises(Unavailable):
-        World().run(reads)
+        world.run(reads)

@@ -1,15 +1,17 @@
 """Calls a user's processor: with the initial state in the first batch, then with each key's rows, then for each due timer.
 
-An exception fails the batch, so none of its state changes is kept. The driver then looks for the record to blame.
+An exception fails the batch, so none of its state changes is kept. The driver then runs it again to isolate the row.
 """
 
 from __future__ import annotations
 
 import copy
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from pyspark.sql.types import StructType
 from pipelines.operators.base import DUE_MS, PENDING, Inputs, TaskContext, UserCodeFailed
 from pipelines.operators.canonical import decode_rows
 from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times
+from pipelines.operators.failed_rows import FailedRows, bisect_rows, failure_of
 from pipelines.operators.keys import codes_of
 from pipelines.operators.processor.frames import RowForm
 from pipelines.operators.processor.state import Handle, Variable
@@ -101,21 +104,55 @@ class _Run:
         return self._started
 
     def initial(self, table: pa.Table) -> None:
-        for calls in self._waves(table, INITIAL):
-            processor = self._processor
+        for wave in self._waves(table, INITIAL):
+            processor, calls = self._processor, self._calls(*wave)
             with self._user_code("handleInitialState"):
                 for self._wave.group, key, rows in calls:
                     for each in rows:
                         processor.handleInitialState(key, each, self._time)
 
     def rows(self, table: pa.Table) -> Iterator[pa.RecordBatch]:
-        for calls in self._waves(table, ROWS):
+        failed = self._context.failed_rows
+        for keys, typed, bounds in self._waves(table, ROWS):
             handle, found = self._processor.handleInputRows, list[Any]()
+            if failed is not None and not failed.has_source_records:
+                for group, key, (start, end) in zip(self._wave.groups, keys, pairwise(bounds), strict=True):
+                    yield from self._isolated(group, key, typed.slice(start, end - start), failed)
+                continue
+            calls = self._calls(keys, typed, bounds)
             with self._user_code(None):
                 for self._wave.group, key, rows in calls:
                     found.extend(handle(key, rows, self._time))
                 results = self._results(found)
             yield from results
+
+    def _isolated(self, group: bytes, key: Any, rows: pa.RecordBatch, failed: FailedRows) -> list[pa.RecordBatch]:
+        """The results of one key's rows, without the rows that fail. A call that fails leaves no state or timer."""
+        handle, results = self._processor.handleInputRows, list[pa.RecordBatch]()
+
+        def call(some: pa.RecordBatch, start: int, end: int) -> None:
+            self._wave.group, roll_back = group, self._wave.savepoint(group)
+            try:
+                with self._user_code(None):
+                    given = self._spec.form.slices(some.slice(start, end - start))(0, end - start)
+                    results.extend(self._results(list(handle(key, given, self._time))))
+            except UserCodeFailed:
+                roll_back()
+                raise
+
+        start_over = self._wave.savepoint(group)
+        while len(rows) and failure_of(partial(call, rows), 0, len(rows), failed.reason_of) is not None:
+            # Each part sees the state that the parts before it left, as if they were batches of their own.
+            reasons = dict(bisect_rows(len(rows), partial(call, rows), failed.reason_of))
+            if not reasons:
+                break
+            for at, reason in reasons.items():
+                failed.add(rows.slice(at, 1), reason)
+            # The key gets one call with its good rows, as in any other batch.
+            rows = rows.filter(pa.array([at not in reasons for at in range(len(rows))]))
+            start_over()
+            results.clear()
+        return results
 
     def timers(self) -> Iterator[pa.RecordBatch]:
         spec, timers = self._spec, self._timers
@@ -154,8 +191,8 @@ class _Run:
             if self._context.notes.get(name, 0 if name == PENDING else -1) != value:
                 self._context.notes[name] = value
 
-    def _waves(self, table: pa.Table, side: int) -> Iterator[Iterable[tuple[bytes, Any, Iterator[Any]]]]:
-        """Group, key and rows of each call. A key's rows keep their order."""
+    def _waves(self, table: pa.Table, side: int) -> Iterator[tuple[list[Any], pa.RecordBatch, list[int]]]:
+        """Each wave's keys, its rows by key, and the positions between the keys' rows. A key's rows keep their order."""
         spec = self._spec
         codes, groups = codes_of(flat(table.columns[-1]))
         table, starts = table.take(np.argsort(codes, kind="stable")), np.cumsum([0, *np.bincount(codes)])
@@ -164,9 +201,13 @@ class _Run:
             columns = table.slice(bounds[0], bounds[-1] - bounds[0]).columns
             bounds = bounds - bounds[0]
             keys = self._keys([column.take(bounds[:-1]) for column in columns[: len(spec.key)]])
-            slices = spec.form.slices(spec.form.typed(columns[len(spec.key) : -1], spec.inputs[side]))
             self._wave.groups = groups[first : first + _WAVE].to_pylist()
-            yield zip(self._wave.groups, keys, map(slices, bounds[:-1].tolist(), bounds[1:].tolist()), strict=True)
+            yield keys, spec.form.typed(columns[len(spec.key) : -1], spec.inputs[side]), bounds.tolist()
+
+    def _calls(self, keys: list[Any], rows: pa.RecordBatch, bounds: list[int]) -> Iterator[tuple[bytes, Any, Any]]:
+        """Group, key and rows of each call of a wave."""
+        slices = self._spec.form.slices(rows)
+        return zip(self._wave.groups, keys, map(slices, bounds[:-1], bounds[1:]), strict=True)
 
     def _keys(self, columns: Sequence[pa.Array]) -> list[tuple[Any, ...]]:
         return self._spec.form.keys(self._spec.form.typed(columns, self._spec.key))

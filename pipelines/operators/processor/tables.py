@@ -27,6 +27,17 @@ class Wave:
         self.groups: Sequence[bytes] = ()
         self.group: bytes | None = None
         self.failure: Exception | None = None
+        self.tables: list[Table] = []
+
+    def savepoint(self, group: bytes) -> Callable[[], None]:
+        """A function that undoes the group's writes from now on, in all tables."""
+        saved = [(table, table.writes_of(group)) for table in self.tables]
+
+        def roll_back() -> None:
+            for table, writes in saved:
+                table.set_writes(group, writes)
+
+        return roll_back
 
     def current(self) -> bytes:
         """The running call's group."""
@@ -52,6 +63,7 @@ class Table:
         self._pages: dict[bytes, dict[bytes, bytes]] = {}
         self._partial: set[bytes] = set()
         self._changes: dict[bytes, dict[bytes, bytes | None]] = {}
+        wave.tables.append(self)
 
     def get(self, element: bytes = b"") -> bytes | None:
         """The value of an element of the current group."""
@@ -93,6 +105,14 @@ class Table:
     def changes(self) -> Iterator[tuple[bytes, bytes, bytes | None]]:
         """Group, element and value of every write so far."""
         return ((group, *change) for group, changes in self._changes.items() for change in changes.items())
+
+    def writes_of(self, group: bytes) -> dict[bytes, bytes | None]:
+        """A copy of the group's writes so far."""
+        return dict(self._changes.get(group, {}))
+
+    def set_writes(self, group: bytes, writes: dict[bytes, bytes | None]) -> None:
+        """Replace the group's writes."""
+        self._changes[group] = dict(writes)
 
     def flush(self) -> None:
         """Stage the writes."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache, partial
 
+from pipelines.engine.program import UserCode
 from pipelines.operators import canonical
 from pipelines.operators.base import Operator
 from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
@@ -14,7 +16,7 @@ from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key, sql_fingerprint
 from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
-from pipelines.scripts.catalyst.segments import physical_segment
+from pipelines.scripts.catalyst.segments import physical_segment, row_view
 from pipelines.scripts.catalyst.stored_aggregate import described
 
 
@@ -31,6 +33,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     feed = cutter.feed(plan.child(), [*keys, *(argument for call in calls for argument in arguments_of(call))])
     arguments = feed.columns[len(keys) :]
     unused, sources = list(arguments), [sql_fingerprint([call]) for call in calls]
+    names = [call.resultAttribute().name() for call in calls]
     calls = [over_columns(call, unused) for call in calls]
     aggregation = Aggregation.of(cutter.session, feed.columns[: len(keys)], calls, arguments, [*feed.maxima.values()])
 
@@ -51,10 +54,17 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     stores = (store, f"{store}-expiry") if sessions and time is not None else (store,)
     if sessions:
         restore = RestoreSessions(buffers, stores[-1], drops_late=jvm.watermark_delay_ms(groups[-1]) is not None)
+    output = [*groups, *(call.resultAttribute().withName(name) for call, name in zip(calls, names, strict=True))]
+
+    def evaluated(below: Plan) -> Plan:
+        return aggregation.evaluated(wire.received(below, columns), groups)
+
+    view = partial(row_view, cutter.session, evaluated, output)
     merge = physical_segment(
         cutter.session,
         lambda below: wire.sent(aggregation.merged(wire.received(below, columns)), buffers.schema.names),
         "merge buffers",
+        UserCode(cache(view), row_wise=False, merges=True),
     )
     functions = [call.aggregateFunction().prettyName() for call in calls]
     node = Node(
@@ -75,8 +85,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         watermarks=watermarks,
         evicts=time is not None,
     )
-    output = [*groups, *(call.resultAttribute() for call in calls)]
-    strand = cutter.after(node, output, lambda below: aggregation.evaluated(wire.received(below, columns), groups))
+    strand = cutter.after(node, output, evaluated)
     return replace(strand, plan=jvm.project(results, strand.plan))
 
 

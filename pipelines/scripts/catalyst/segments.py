@@ -6,13 +6,15 @@ and the result becomes a frame again. So Spark never plans a shuffle between the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 
+import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.engine.program import SparkSegment
+from pipelines.engine.program import RowView, SparkSegment, UserCode
 from pipelines.operators.base import BatchTime
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.jvm import Attribute, Plan, Unsupported
@@ -23,6 +25,8 @@ Physical = Callable[[Plan], Plan]
 _REPARTITIONING = ("Exchange", "Coalesce", "Union", "CartesianProduct", "CollectLimit", "TakeOrdered")
 # Static sides are among them because Spark reads those anew for every batch.
 _PER_BATCH = ("CURRENT_LIKE", "EXPRESSION_WITH_RANDOM_SEED", "JOIN", "PLAN_EXPRESSION")
+# Catalyst puts expression ids into the names that it generates.
+_EXPRESSION_ID = re.compile(r"#\d+L?")
 
 
 def placeholder(session: SparkSession, attributes: Sequence[Attribute]) -> Plan:
@@ -51,9 +55,25 @@ def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
     return _dataset(session, jvm.sql_class("execution.adaptive.LogicalQueryStage")(columns, physical))
 
 
-def physical_segment(session: SparkSession, build: Physical, label: str) -> SparkSegment:
+def physical_segment(session: SparkSession, build: Physical, label: str, code: UserCode | None = None) -> SparkSegment:
     """A segment that puts physical nodes on top of its input."""
-    return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label)
+    return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label, user_code=code)
+
+
+def row_view(session: SparkSession, head: Physical, columns: Sequence[Attribute]) -> RowView | None:
+    """Shows wire rows as the `columns` that `head` makes of them, without the engine's own columns."""
+    names = [_EXPRESSION_ID.sub("", each.name()) for each in columns]
+    try:
+        typed = wire.Typed.of(names, columns)
+    except Unsupported:
+        return None
+
+    def named(batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
+        shown = [at for at, name in enumerate(names) if not name.startswith("__")]
+        return (rows.select(shown) for rows in typed(batches, time))
+
+    sent = wire.schema_of(columns).names
+    return RowView(physical_segment(session, lambda below: wire.sent(head(below), sent), "show a row"), named)
 
 
 def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFrame:
@@ -77,15 +97,18 @@ class Replay:
     tail: Physical
     names: Sequence[str]
 
-    def segment(self, label: str) -> SparkSegment:
-        """Raises `Unsupported` if Spark would move the stream's rows between partitions."""
+    def segment(self, label: str, *, row_wise: bool = True) -> SparkSegment:
+        """Raises `Unsupported` if Spark would move the stream's rows between partitions. See `UserCode.row_wise`."""
         physical, scan = self._template
         executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
         path = _path(executed, scan.rdd().id())
         moving = [name for name in map(jvm.kind, path) if any(part in name for part in _REPARTITIONING)]
         if moving:
             raise Unsupported(f"a stateless step needs to repartition the stream ({moving[0]})")
-        return SparkSegment(self._run, self._uses_time, label)
+        return SparkSegment(self._run, self._uses_time, label, UserCode(cache(self._view), row_wise))
+
+    def _view(self) -> RowView | None:
+        return row_view(self.session, self.head, jvm.items(self.leaf.output()))
 
     @cached_property
     def _uses_time(self) -> bool:

@@ -136,7 +136,8 @@ class Layout:
         label = ", ".join(dict.fromkeys(strand.steps)) or "Project"
         draft.labels.append(f"Spark ({label})")
         names = _sent_schema(feed).names
-        return Replay(self._cutter.session, strand.leaf, strand.plan, head, feed.tail, names).segment(label)
+        replay = Replay(self._cutter.session, strand.leaf, strand.plan, head, feed.tail, names)
+        return replay.segment(label, row_wise="Sort" not in strand.steps)
 
     def stages(self, output: StageOutput | None) -> tuple[tuple[Stage, Program], ...]:
         """`output` is the last stage's; None for its internal topic."""

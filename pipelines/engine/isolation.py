@@ -1,0 +1,195 @@
+"""Isolates the rows on which a script's code fails, after the batch's Spark job has failed.
+
+Spark does not say which row failed. So the driver runs the program one segment at a time, as `LocalExecutor` does, and
+bisects the input of a segment that fails. A trial is a small job over rows in memory; it reads neither Kafka nor a store.
+
+    before routing   `failing_records` names the source records. The driver excludes them in the batch's plan, because a
+                     record's dead letter and its rows may belong to different tasks.
+    after routing    the row's task leaves it out and stages a dead letter. Both commit in that task's transaction, so a
+                     rerun cannot lose or repeat the row, whatever the code does the second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from pipelines.engine.batch_input import Batch, uncounted, without_records
+from pipelines.engine.local import LocalExecutor
+from pipelines.engine.program import Program, Reading, SparkSegment
+from pipelines.formats.records import Records
+from pipelines.operators.base import BatchTime
+from pipelines.operators.failed_rows import FailedRows, ReasonOf, bisect_rows, failure_of, likely_rows
+from statestore.errors import Unavailable
+from statestore.log.batch_log import Refused
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+# The most input of one job, where a segment's rows can be split. Spark holds it in the driver's heap.
+_JOB_ROWS, _JOB_BYTES = 50_000, 16 * 1024 * 1024
+
+
+class NotIsolated(Unavailable):
+    """Python code raised while the driver isolated rows. The cause is that exception."""
+
+
+@dataclass(frozen=True)
+class Isolation:
+    """What the driver provides. `before_job` raises to end the search. `has_source_records` is as in `FailedRows`."""
+
+    session: SparkSession
+    reason_of: ReasonOf
+    has_source_records: bool
+    before_job: Callable[[], None] = lambda: None
+
+
+class IsolatingExecutor(LocalExecutor):
+    """Runs one batch. `failed` has the rows that each task has left out."""
+
+    def __init__(self, program: Program, tasks: int, topic: str, isolation: Isolation) -> None:
+        super().__init__(program, tasks, topic, lambda: isolation.session)
+        self._isolation, self._reason_of = isolation, isolation.reason_of
+        self.failed = [FailedRows(isolation.reason_of, isolation.has_source_records) for _ in range(tasks)]
+
+    def failing_records(self, batch: Batch, most: int) -> list[Refused]:
+        """The first `most` source records that fail alone before routing, by input and then in the order of the parts."""
+        found: list[Refused] = []
+        for number in range(len(batch.topics)):
+            excluded = {(r.partition, r.offset) for r in batch.refused if r.input == number}
+            blocks = chain.from_iterable(each.part.records() for each in batch.parts if each.input == number)
+            for some in _grouped(without_records(blocks, excluded, uncounted)):
+                found += self._failing_in(some, number, batch, most - len(found))
+                if len(found) == most:
+                    return found
+        return found
+
+    def _failing_in(self, blocks: list[Records], number: int, batch: Batch, most: int) -> list[Refused]:
+        reasons: dict[int, str] = {}
+        reading = Reading(batch.topics[number], uncounted, batch.time)
+        for reader, segments in self._readers:
+            if number not in reader.branch.inputs:
+                continue
+            # A script's branch decodes one row from each record, and hands it straight to a Spark segment.
+            segment = segments[0]
+            assert isinstance(segment, SparkSegment) and not reader.branch.segments
+            rows = pa.Table.from_batches(reader.branch.decode(blocks, reading))
+            reasons = dict(islice(self._split(segment, rows, batch.time, lambda _: None), most)) | reasons
+        places = [(each.partition, offset) for each in blocks for offset in each.offsets.to_pylist()] if reasons else []
+        return [Refused(*places[at], reasons[at], number) for at in sorted(reasons)[:most]]
+
+    def _failed_rows(self, task: int) -> FailedRows:
+        return self.failed[task]
+
+    def _spark(
+        self, segments: list[SparkSegment], rows: Iterable[pa.RecordBatch], time: BatchTime, failed: FailedRows | None
+    ) -> Iterable[pa.RecordBatch]:
+        for segment in segments:
+            rows = self._isolated(segment, rows, time, failed)
+        return rows
+
+    def _isolated(
+        self, segment: SparkSegment, rows: Iterable[pa.RecordBatch], time: BatchTime, failed: FailedRows | None
+    ) -> Iterator[pa.RecordBatch]:
+        code = segment.user_code
+        is_row_wise = code is not None and code.row_wise
+        for table in _tables(rows, split=is_row_wise):
+            output: list[pa.RecordBatch] = []
+            if code is None or failed is None or (code.merges and failed.has_source_records):
+                output = self._evaluate(segment, table, time)
+            else:
+                search = self._split if is_row_wise else self._by_prefix
+                for at, reason in search(segment, table, time, output.extend):
+                    failed.add(self._shown(segment, table.slice(at, 1), time), reason)
+            yield from output
+
+    def _evaluate(self, segment: SparkSegment, rows: pa.Table, time: BatchTime) -> list[pa.RecordBatch]:
+        self._isolation.before_job()
+        return self._in_spark([segment], rows, time)
+
+    def _split(
+        self, segment: SparkSegment, rows: pa.Table, time: BatchTime, emit: Callable[[list[pa.RecordBatch]], None]
+    ) -> Iterator[tuple[int, str]]:
+        """Yields the rows that fail alone, and emits the results of the others."""
+
+        def call(start: int, end: int) -> None:
+            emit(self._evaluate(segment, rows.slice(start, end - start), time))
+
+        if (reason := failure_of(call, 0, len(rows), self._reason_of)) is not None:
+            self._require_cause_in_rows(segment, rows, time)
+            yield from bisect_rows(len(rows), call, self._reason_of, likely_rows(rows, reason))
+
+    def _by_prefix(
+        self, segment: SparkSegment, rows: pa.Table, time: BatchTime, emit: Callable[[list[pa.RecordBatch]], None]
+    ) -> Iterator[tuple[int, str]]:
+        """As `_split`, for a segment that needs all rows at once. A row fails if it does so after the good ones before it."""
+        kept, passing = np.arange(len(rows)), 0
+
+        def call(_start: int, end: int) -> None:
+            found = self._evaluate(segment, rows.take(kept[:end]), time)
+            if end == len(kept):
+                emit(found)
+
+        while len(kept) and (reason := failure_of(call, 0, len(kept), self._reason_of)) is not None:
+            if len(kept) == len(rows):
+                self._require_cause_in_rows(segment, rows, time)
+            failing = len(kept)
+            passing = min(passing, failing - 1)
+            while failing - passing > 1:
+                middle = (passing + failing) // 2
+                if (shorter := failure_of(call, 0, middle, self._reason_of)) is None:
+                    passing = middle
+                else:
+                    failing, reason = middle, shorter
+            yield int(kept[passing]), reason
+            kept = np.delete(kept, passing)
+
+    def _require_cause_in_rows(self, segment: SparkSegment, rows: pa.Table, time: BatchTime) -> None:
+        """Raises if the segment fails without input, as it does for an error in the static side of a join."""
+        self._evaluate(segment, rows.slice(0, 0), time)
+
+    def _shown(self, segment: SparkSegment, row: pa.Table, time: BatchTime) -> pa.RecordBatch:
+        """The row as the script's code sees it, or else as the segment gets it."""
+        assert segment.user_code is not None
+        view, found = segment.user_code.view(), row.combine_chunks().to_batches()
+        if view is None:
+            return found[0]
+
+        def call(_start: int, _end: int) -> None:
+            found[:] = view.named(self._evaluate(view.segment, row, time), time)
+
+        failure_of(call, 0, 1, self._reason_of)
+        return found[0]
+
+
+def _grouped(blocks: Iterable[Records]) -> Iterator[list[Records]]:
+    held: list[Records] = []
+    rows = size = 0
+    for block in filter(len, blocks):
+        held.append(block)
+        rows, size = rows + len(block), size + block.values.nbytes
+        if rows >= _JOB_ROWS or size >= _JOB_BYTES:
+            yield held
+            held, rows, size = [], 0, 0
+    if held:
+        yield held
+
+
+def _tables(batches: Iterable[pa.RecordBatch], *, split: bool) -> Iterator[pa.Table]:
+    """All rows as one table, or if `split` as several of a job's size."""
+    held: list[pa.RecordBatch] = []
+    rows = size = 0
+    for batch in batches:
+        for start in range(0, batch.num_rows, _JOB_ROWS):
+            held.append(batch.slice(start, _JOB_ROWS))
+            rows, size = rows + held[-1].num_rows, size + held[-1].nbytes
+            if split and (rows >= _JOB_ROWS or size >= _JOB_BYTES):
+                yield pa.Table.from_batches(held)
+                held, rows, size = [], 0, 0
+    if held:
+        yield pa.Table.from_batches(held)

@@ -1,0 +1,129 @@
+"""Finds the rows on which user code fails, and makes dead letters of those that are not source records."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import date, time
+from itertools import pairwise
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+# Why a row made the code fail; None if no row can have caused the error.
+ReasonOf = Callable[[BaseException], str | None]
+# Runs the code on the rows from one position to another. It must leave no effect if it raises.
+Call = Callable[[int, int], object]
+_QUOTED = re.compile(r"'([^']+)'")
+# A wrong guess costs two calls. A text that more rows hold is probably not the value that failed.
+_GUESSES_MAX = 8
+
+
+def failure_of(call: Call, start: int, end: int, reason_of: ReasonOf) -> str | None:
+    """Why the call fails on these rows; None if it succeeds. An error that no row can have caused is raised."""
+    try:
+        call(start, end)
+    except Exception as error:
+        reason = reason_of(error)
+        if reason is None:
+            raise
+        return reason
+    return None
+
+
+def likely_rows(rows: pa.Table, reason: str) -> list[int]:
+    """A guess at the rows that failed: those that hold the value which the error quotes, as parsing errors do."""
+    quoted, found = _QUOTED.search(reason), set[int]()
+    for column in rows.columns:
+        if quoted and (pa.types.is_string(column.type) or pa.types.is_binary(column.type)):
+            matches = pc.match_substring(column.cast(pa.binary()), quoted[1].encode(errors="replace"))
+            found.update(pc.indices_nonzero(matches).to_pylist())
+    return sorted(found) if len(found) <= _GUESSES_MAX else []
+
+
+def bisect_rows(count: int, call: Call, reason_of: ReasonOf, likely: Sequence[int] = ()) -> Iterator[tuple[int, str]]:
+    """The positions of the rows that fail alone, with the reasons, after a call on all `count` rows has failed.
+
+    Every other row is in exactly one successful call, and those calls are made in row order. The input is first split
+    around the `likely` rows, which changes only the number of calls.
+    """
+
+    def search(start: int, end: int, *, suspect: bool) -> Iterator[tuple[int, str]]:
+        if end - start == 1:
+            if (reason := failure_of(call, start, end, reason_of)) is not None:
+                yield start, reason
+        elif suspect or failure_of(call, start, end, reason_of) is not None:
+            yield from halves(start, end)
+
+    def halves(start: int, end: int) -> Iterator[tuple[int, str]]:
+        middle, is_clean = (start + end) // 2, True
+        for found in search(start, middle, suspect=False):
+            is_clean = False
+            yield found
+        # If the first half is clean, the second one probably fails, so it is split without a call.
+        yield from search(middle, end, suspect=is_clean)
+
+    for start, end in pairwise(sorted({0, *likely, *(row + 1 for row in likely), count})):
+        yield from search(start, end, suspect=not likely)
+
+
+@dataclass
+class FailedRows:
+    """The rows that one task has left out of one batch, each as its reason and its JSON.
+
+    has_source_records: the task is in a query's first stage. If an operator's input fails there, the error is raised, so
+    that the driver finds the source record, which can be replayed.
+    """
+
+    reason_of: ReasonOf
+    has_source_records: bool
+    rows: list[tuple[str, str]] = field(default_factory=list)
+
+    def add(self, row: pa.RecordBatch, reason: str) -> None:
+        """Record a batch of one row."""
+        self.rows.append((reason, row_json(row)))
+
+    def letters(self, topic: str, time_ms: int) -> pa.StringArray:
+        """The dead letters. They name the stage's input topic, but no partition or offset."""
+        place = {"topic": topic, "partition": -1, "offset": -1, "timestamp_ms": time_ms}
+        letters = ({"reason": reason, **place, "value": b64encode(row.encode()).decode()} for reason, row in self.rows)
+        return pa.array(map(json.dumps, letters), pa.string())
+
+
+def row_json(row: pa.RecordBatch) -> str:
+    """A batch of one row as a JSON object. A repeated column name gets a number."""
+    fields: dict[str, Any] = {}
+    for name, column in zip(row.schema.names, row.columns, strict=True):
+        unique, number = name, 1
+        while unique in fields:
+            number += 1
+            unique = f"{name}_{number}"
+        fields[unique] = _json_value(column[0])
+    return json.dumps(fields, ensure_ascii=False)
+
+
+def _json_value(value: pa.Scalar) -> Any:
+    """It must not raise: a failing row may well hold invalid UTF-8, or a time that Python cannot represent."""
+    kind = value.type
+    if not value.is_valid:
+        return None
+    if pa.types.is_struct(kind):
+        return {each.name: _json_value(value[at]) for at, each in enumerate(kind)}
+    if pa.types.is_nested(kind):
+        return [_json_value(each) for each in value.values]
+    if pa.types.is_string(kind):
+        return value.as_buffer().to_pybytes().decode(errors="backslashreplace")
+    if pa.types.is_binary(kind):
+        return b64encode(value.as_py()).decode()
+    try:
+        found = value.as_py()
+    except (OverflowError, ValueError):
+        return value.value
+    if isinstance(found, date | time):
+        return found.isoformat()
+    return found if isinstance(found, int) or (isinstance(found, float) and math.isfinite(found)) else str(found)

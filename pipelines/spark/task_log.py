@@ -1,0 +1,31 @@
+"""Keeps Spark's reports of failed tasks out of the log.
+
+Spark logs a failed task with its stack trace in the executor and again in the scheduler, and masks no secret in
+it. Tasks are not retried, so the same error reaches whoever ran the job, who either handles it or logs it.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+_LOG4J = "org.apache.logging.log4j."
+_MESSAGES = (
+    r"Exception in task ",
+    r"Lost task ",
+    r"Task \S+ in stage \S+ failed ",
+    r"Incomplete task ",
+    r"Error deleting \S+/temp_shuffle_",
+    # The driver sends the rows that it isolates with the task.
+    r"Stage \d+ contains a task of very large size",
+)
+
+
+@cache
+def hide_task_failures(gateway: Any) -> None:
+    """Install the filter in the JVM behind a Py4J gateway, once."""
+    result = getattr(gateway.jvm, f"{_LOG4J}core.Filter$Result")
+    matching = getattr(gateway.jvm, f"{_LOG4J}core.filter.RegexFilter").createFilter(
+        f"(?s)({'|'.join(_MESSAGES)}).*", None, False, result.DENY, result.NEUTRAL
+    )
+    getattr(gateway.jvm, f"{_LOG4J}LogManager").getRootLogger().get().addFilter(matching)

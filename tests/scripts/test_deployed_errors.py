@@ -1,0 +1,119 @@
+"""Errors in a deployed script's code: the dead letters, the log, and kills."""
+
+import json
+import signal
+from collections import Counter
+
+import pytest
+
+from pipelines.names import dead_letter_topic
+from statestore.failpoints import ISOLATE_POINTS, arm, is_armed
+from tests.support.scripts import ScriptWorld
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+READ = """
+import os
+from pyspark.sql import Row, SparkSession, functions as F
+from pyspark.sql.streaming import StatefulProcessor
+
+spark = SparkSession.builder.getOrCreate()
+kafka = {"kafka.bootstrap.servers": os.environ["BROKERS"]}
+records = spark.readStream.format("kafka").options(**kafka, subscribe=os.environ["TOPIC"], startingOffsets="earliest").load()
+texts = records.select(F.col("value").cast("string").alias("text"))
+"""
+WRITE = """
+(result.writeStream.format("kafka").queryName("q").options(**kafka, topic=os.environ["TOPIC"] + "-out")
+    .outputMode("update").start().awaitTermination())
+"""
+HOURS = """
+spark.sparkContext.setLogLevel("WARN")
+hours = texts.groupBy(F.hour(F.to_timestamp("text")).alias("hour")).count()
+result = hours.select(F.concat_ws(" ", "hour", "count").alias("value"))
+"""
+NUMBERED = """
+OUTAGE = os.environ["OUTAGE"]
+
+class Numbered(StatefulProcessor):
+    def init(self, handle):
+        self.count = handle.getValueState("count", "n long")
+
+    def handleInputRows(self, key, rows, timerValues):
+        for row in rows:
+            self.count.update(((self.count.get() or (0,))[0] + 1,))
+            if row.text.endswith("bad") or (row.text.endswith("flaky") and os.path.exists(OUTAGE)):
+                raise ValueError(f"{row.text} password='hunter22'")
+            yield Row(text=row.text, n=self.count.get()[0])
+
+keyed = texts.select("text", F.udf(lambda text: text[0])("text").alias("key"))
+numbered = keyed.groupBy("key").transformWithState(Numbered(), "text string, n long", "update", "None")
+result = numbered.select(F.expr("if(text = 'a later', raise_error('too late'), concat(text, ':', n))").alias("value"))
+"""
+
+
+@pytest.fixture
+def world(settings, unique, tmp_path):
+    world = ScriptWorld(settings, unique, tmp_path / "project")
+    yield world
+    world.close()
+
+
+def letters_of(world):
+    return [
+        (each.value, {k: v.decode() for k, v in each.headers}) for each in world.records(dead_letter_topic(world.name))
+    ]
+
+
+def results_of(world):
+    return [each.value.decode() for each in world.records(f"{world.name}-out")]
+
+
+def test_one_malformed_timestamp_is_one_dead_letter_and_one_log_line(world):
+    world.write("job.py", READ + HOURS + WRITE)
+    times = [f"2026-01-01 0{number % 3}:00:00" for number in range(201)]
+    world.send(*times[:150], "yesterday", *times[150:])
+    world.deploy()
+    log = world.run_until_end().stderr
+    print(log)
+    assert ["0 67", "1 67", "2 67"] == sorted(results_of(world))
+    ((value, headers),) = letters_of(world)
+    assert (b"yesterday", "0", "75") == (value, headers["source-partition"], headers["source-offset"])
+    assert "CAST_INVALID_INPUT" in headers["reason"]
+    (line,) = [line for line in log.splitlines() if "yesterday" in line or "fail" in line.lower()]
+    assert "sending poison records to the dead-letter topic" in line
+    assert not [line for line in log.splitlines() if line.startswith(("\t", "Traceback")) or " ERROR " in line]
+
+
+def test_a_row_of_a_later_stage_is_a_result_or_a_dead_letter_once_despite_kills(world, points, tmp_path):
+    world.write("job.py", READ + NUMBERED + WRITE)
+    # The flaky rows fail until the store server is killed, so they fail in one of the three runs of the batch.
+    world.variables["OUTAGE"] = str(points / "commit.committed")
+    sent = ["a later", *(f"{key} {word}" for key in "abcd" for word in ("one", "bad", "flaky", "two"))]
+    world.send(*sent)
+    world.deploy()
+    (point,) = ISOLATE_POINTS
+    arm(points, point)
+    log = world.run_until_end(-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points)).stderr
+    print(log)
+    assert 1 == log.count("sending failed rows to the dead-letter topic")
+    assert "hunter22" not in log and "Traceback" not in log
+    assert [] == letters_of(world)
+    arm(points, "commit.committed")
+    print(world.run_until_end(ROLLFORWARD_FAILPOINTS=str(points)).stderr)
+    assert not is_armed(points, point) and not is_armed(points, "commit.committed")
+
+    letters, results = letters_of(world), dict(each.split(":") for each in results_of(world))
+    failed = [json.loads(value)["text"] for value, _ in letters]
+    assert Counter(sent) == Counter([*failed, *(each.split(":")[0] for each in results_of(world))])
+    assert {"a later", "a bad", "b bad", "c bad", "d bad"} == {text for text in failed if "flaky" not in text}
+    assert any("flaky" in text for text in failed)
+    for key in "bcd":
+        numbers = sorted(int(n) for text, n in results.items() if text[0] == key)
+        assert list(range(1, len(numbers) + 1)) == numbers, "a failed call has left its state behind"
+    assert {"q-s2"} == {headers["query"] for _, headers in letters}
+    reasons = "\n".join(headers["reason"] for _, headers in letters)
+    assert "user code failed: ValueError: b bad password='***' (traceback: job.py:" in reasons
+
+    world.command("dead-letters", world.name, "--export", str(tmp_path / "letters.jsonl"))
+    assert {"q-s2"} == {json.loads(line)["stage"] for line in (tmp_path / "letters.jsonl").read_text().splitlines()}
+    replayed = world.command("dead-letters", world.name, "--replay", str(tmp_path / "letters.jsonl"))
+    assert "no single source record caused it" in replayed.stdout + replayed.stderr
