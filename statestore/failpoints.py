@@ -1,8 +1,8 @@
-"""Named points between the steps of a protocol, where a test may kill or stop the process.
+"""Named points between the steps of a protocol, at which a test can kill or pause the process.
 
-A point is armed by a file of its name in the folder `ROLLFORWARD_FAILPOINTS` names; the file holds how often to pass
-before firing, and the signal. Reaching an armed point takes the file away first, so a point fires once however many
-processes reach it and however often they are restarted. Without that variable a point costs one comparison.
+A point is armed by a file with its name in the directory `ROLLFORWARD_FAILPOINTS`. The file holds the number of times
+to pass before firing, and the signal. It is deleted before the signal is sent, so a point fires only once, however many
+processes reach it or are restarted. Without that variable a point costs one comparison.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 FOLDER = os.environ.get("ROLLFORWARD_FAILPOINTS")
 
-# In the order in which one batch meets them. The crash test kills at every one.
+# In the order in which a batch reaches them. The crash test kills at every one.
 SERVER_POINTS = (
     "own.before-init",
     "own.after-init",
@@ -44,37 +44,37 @@ DRIVER_POINTS = (
     "driver.before-done-commit",
     "driver.done",
 )
-# Met only by a query of several stages.
+# Reached only by a query with several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
 # Before each batch of a trigger but its first is planned.
 TRIGGER_POINTS = ("trigger.continued",)
-# Of a script: around the registration of a query that deploy did not see, and before its end is recorded.
+# In a script: around the registration of a query that deploy did not see, and before the script's end is recorded.
 SCRIPT_POINTS = ("script.before-register", "script.registered", "script.ended")
-# Before each of a pipeline's stages is owned.
+# Before the driver takes ownership of each stage.
 START_POINTS = ("driver.before-own",)
-# Of a Spark worker: the server has the whole attempt, and Spark does not know it yet.
+# In a Spark worker, after the server has staged the whole attempt and before Spark learns of it.
 WORKER_POINTS = ("worker.staged",)
-# Met only where Spark segments split an attempt into parts.
+# Reached only when Spark segments split an attempt into parts.
 PART_POINTS = ("stage.part-closed",)
-# Met only by a batch that is larger than the memory budget. `SECONDARY_POINTS` follow the last.
+# Reached only by a batch that exceeds the memory budget. `SECONDARY_POINTS` follow the last one.
 LARGE_BATCH_POINTS = ("stage.spilled", "stage.in-secondary", "commit.queue-drained", "apply.marked")
-# Met only by a batch that is too large for the transaction timeout.
+# Reached only by a batch that is too large for the transaction timeout.
 SHORTEN_POINTS = ("driver.shortened",)
-# Met only where a driver computes a batch itself.
+# Reached only when the driver computes a batch itself.
 SMALL_POINTS = ("driver.small",)
-# Met only where a period is computed again.
+# Reached only by a backfill.
 RECOMPUTE_POINTS = ("driver.backfill-indexed", "driver.recomputed", "driver.slice-done", "driver.slice-recorded")
-# Of a run that archives a topic.
+# In a run that archives a topic.
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")
-# Met only where an expression fails of a record.
+# Reached only when an expression fails on a poison record.
 REFUSE_POINTS = ("driver.refused",)
 # Met only where a script's code fails on a row after routing: its dead letter is staged, and not committed.
 ISOLATE_POINTS = ("driver.isolated",)
-# Of the command that replays dead letters.
+# In the command that replays dead letters.
 REPLAY_POINTS = ("replay.owned", "replay.before-commit", "replay.committed")
-# Of a store of any task, in the order of one transaction that spills and one recovery.
+# In any task's store, in the order of a transaction that spills and then a recovery.
 SPILL_POINTS = ("spill.begun", "spill.in", "spill.done")
-# Of every space that goes, in whatever step it does.
+# Whenever a column family is dropped.
 DROP_POINTS = ("drop.unlisted", "drop.flushed", "drop.dropped")
 INDEXED_POINTS = ("indexed.before-write", "indexed.written", "indexed.dropped")
 SECONDARY_POINTS = (
@@ -99,7 +99,7 @@ STORE_POINTS = (
     *STORE_RESTORE_POINTS,
     *DROP_POINTS,
 )
-# In the order in which one snapshot, one restore, one collection meets them.
+# In the order in which a snapshot, a restore and a garbage collection reach them.
 SNAPSHOT_POINTS = (
     "snapshot.before-copy",
     "snapshot.copied",
@@ -117,9 +117,9 @@ RESTORE_POINTS = (
     "restore.before-rename",
     "restore.renamed",
 )
-# In the order in which loading a changelog meets them; only a program's task copies what it has.
+# In the order of a changelog bulk load. Only a `StreamTask` starts from a copy of its database.
 LOAD_COPY_POINTS = ("load.copied",)
-# And lets go of segments that what it has loaded has left behind.
+# Only a `StreamTask` drops the segments that have expired after the load.
 LOAD_EXPIRE_POINTS = ("load.expired",)
 LOAD_POINTS = ("load.in-build", "load.loaded", "load.built", "load.before-rename", "load.renamed")
 COLLECT_POINTS = (
@@ -132,9 +132,9 @@ COLLECT_POINTS = (
     "collect.files-deleted",
     "collect.uploads-aborted",
 )
-# In the order in which a version of the past is built.
+# In the order in which a point-in-time version is built.
 PAST_POINTS = ("past.in-tail", "past.built")
-# In the order in which another version is made the committed one.
+# In the order in which a reset, rewind or clone replaces the committed state.
 REWRITE_POINTS = (
     "rewrite.owned",
     "rewrite.opened",
@@ -143,14 +143,14 @@ REWRITE_POINTS = (
     "rewrite.before-commit",
     "rewrite.committed",
 )
-# Met only by a reset or rewind of a query with several stages.
+# Reached only by a reset or rewind of a query with several stages.
 REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
 REPLACE_POINTS = ("replace.stored", "replace.stopped")
-# In the order in which an agent's request to start a driver meets them. Any launch meets the second.
+# In the order of an agent's request to start a driver. Every launch reaches the second.
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
-# In the order in which one statement meets them, then those of rarer work on the log.
+# In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
 METASTORE_POINTS = (
     "statement.before-init",
     "statement.initialised",
@@ -165,7 +165,7 @@ METASTORE_POINTS = (
 )
 CHECKPOINT_POINTS = ("checkpoint.part-sent", "checkpoint.sent", "checkpoint.committed", "checkpoint.trimmed")
 LOG_RESTORE_POINTS = ("restore.deleted", "restore.created", "restore.sent", "restore.committed")
-# Of a program's own loop (`StreamTask`), in the order of one opening and one commit.
+# In a `StreamTask`, in the order of an open and a commit.
 PROGRAM_POINTS = (
     "program.before-init",
     "program.after-init",
@@ -185,9 +185,9 @@ PROGRAM_POINTS = (
     "program.in-apply",
     "program.applied",
 )
-# Of a delivery stage; "claimed" only where it writes to Spark's file sink.
+# In a delivery stage. "claimed" is reached only with Spark's file sink.
 DELIVERY_POINTS = ("delivery.before-write", "delivery.claimed", "delivery.written")
-# Of a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is JDBC's, and "in-publish" that of files.
+# In a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is for JDBC, and "in-publish" for files.
 WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
 ALL_POINTS = (
     *DELIVERY_POINTS,
@@ -230,9 +230,9 @@ ALL_POINTS = (
 
 
 def arm(folder: Path, name: str, *, passes: int = 0, with_signal: str = "SIGKILL") -> None:
-    """Make the point `name` send the signal to the process that reaches it for the `passes + 1`-th time.
+    """Make the point `name` send the signal to the process that reaches it after `passes` earlier visits.
 
-    SIGSTOP lets a test bring in a rival and then let the process go on (SIGCONT).
+    With SIGSTOP a test can start a competing process, and then resume the first with SIGCONT.
     """
     if name not in ALL_POINTS:
         raise ValueError(f"no failpoint is named {name}")
@@ -262,5 +262,5 @@ def reach(name: str) -> None:
 
 
 def die(by: signal.Signals = signal.SIGKILL) -> None:
-    """Send this process the signal; a state machine within one process puts an exception in its place."""
+    """Send this process the signal. In-process tests replace this function with one that raises."""
     os.kill(os.getpid(), by)
