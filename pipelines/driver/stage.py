@@ -35,6 +35,7 @@ from pipelines.engine.local import NotComputed
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import RetryLater
+from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import pace_of
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.offset_tracker import Intake
@@ -98,7 +99,8 @@ class StageDriver:
         self.sources = StageSources(self.stage, self._settings)
         self.pace = pace_of(self.stage, self._settings)
         is_join = len(self.stage.inputs) > 1
-        by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if self.stage.aligns_time else None
+        aligns_time = self.stage.aligns_time or orders_moved_keys(self.stage)
+        by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if aligns_time else None
         self.cut = None if by_time is None else by_time.shortened
         self.intake = Intake(self.sources, self.pace, by_time)
         self.replays = Replays(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
