@@ -14,7 +14,7 @@ from base64 import b64decode
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any
 
 from pipelines import names
@@ -50,6 +50,8 @@ _NEWER_LETTER = "a newer dead letter exists for the same record"
 _NOT_REACHED = "the query was reset or rewound, and will read the record again"
 _CUT = "the letter was truncated: put the whole value into the file"
 _NEWER_ROW = "the table has a newer record with this key"
+# Reading past more records takes longer than starting another read.
+_GAP_MAX = 20_000
 _NO_HEADERS = "the query reads headers, and Kafka has deleted the source record"
 # How the reasons begin with which a record is rejected before any operator sees it.
 _UNREAD = ("value does not fit the columns", "key does not fit column", "timestamp column", "record has no time")
@@ -242,6 +244,20 @@ def _is_table(stage: Stage, topic: str) -> bool:
     return stage.kind == SQL_BY_ROW or bool(getattr(stage.definition, "changelog", False))
 
 
+def _reads_headers(stage: Stage, topic: str) -> bool:
+    """Whether the query computes with the topic's headers. One that only passes them on can do without."""
+    own, flow = stage.inputs[_inputs(stage, topic)[0]], flow_of(stage)
+    if flow is not None:
+        return any(read.source.headers for read in flow.reads if read.source.topic == topic)
+    return own.headers if own.source is None else bool(own.source.headers)
+
+
+def _spans(offsets: list[int]) -> list[tuple[int, int]]:
+    """Ranges that hold these sorted offsets, without the long gaps between them."""
+    cuts = [0, *(at for at in range(1, len(offsets)) if offsets[at] - offsets[at - 1] > _GAP_MAX), len(offsets)]
+    return [(offsets[start], offsets[end - 1] + 1) for start, end in pairwise(cuts)]
+
+
 def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> list[_Chosen]:
     """Letters keep no headers, and a table's old row must not replace a newer one. The source topics tell of both."""
     groups: dict[tuple[str, str, int], list[_Chosen]] = {}
@@ -256,12 +272,14 @@ def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> li
         headers: dict[int, Headers] = {}
         newest: dict[bytes | None, int] = {}
         if is_table or has_headers:
-            start, end = (
-                max(min(offsets), reader.begin_and_end(topic, partition)[0]),
-                reader.stable_end(topic, partition),
+            first, last = reader.begin_and_end(topic, partition)[0], reader.stable_end(topic, partition)
+            spans = [(min(offsets), last)] if is_table else _spans(sorted(offsets))
+            reads = (
+                reader.read(topic, partition, start=max(start, first), end=min(end, last))
+                for start, end in spans
+                if end > first
             )
-            end = end if is_table else min(end, max(offsets) + 1)
-            for record in chain.from_iterable(reader.read(topic, partition, start=start, end=end)):
+            for record in chain.from_iterable(chain.from_iterable(reads)):
                 if has_headers and record.offset in offsets:
                     headers[record.offset] = list(record.headers)
                 if is_table and record.key in keys:
@@ -270,7 +288,7 @@ def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> li
             offset = each.letter["source_offset"]
             if newest.get(each.key, -1) > offset:
                 result.skip(each.letter, _NEWER_ROW)
-            elif has_headers and offset not in headers:
+            elif offset not in headers and _reads_headers(stage, topic):
                 result.skip(each.letter, _NO_HEADERS)
             else:
                 each.headers = headers.get(offset, [])

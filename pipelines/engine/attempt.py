@@ -17,6 +17,7 @@ from pipelines.engine.exchange import Exchange
 from pipelines.engine.job import TaskResult
 from pipelines.engine.record_size import ResultLimit
 from pipelines.operators.aggregate.state_codec import record_times
+from statestore.columnar.headers import with_header_bytes
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
@@ -117,7 +118,8 @@ class _Served:
         return self._exchange.task_name(self._task)
 
     def stage(self, rows: pa.RecordBatch) -> None:
-        self.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
+        values = with_header_bytes(rows.column("value"), rows.column("headers"))
+        self.results.require(rows.column("key"), values, rows.column("emit"))
         if rows.column("state").null_count < len(rows):
             self._exchange.states.require(rows.column("key"), rows.column("state"))
         if not self._trial:

@@ -10,7 +10,7 @@ from itertools import chain, compress, takewhile
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Segment
+from pipelines.engine.program import HEADERS, ArrowSegment, Branch, Program, Reading, Segment
 from pipelines.formats.decode import Count
 from pipelines.formats.internal import decode_rows
 from pipelines.formats.records import GivenRecords, Records
@@ -47,13 +47,21 @@ def _decode_internal(
     size = 0
     for rows in decode_rows(blocks, port):
         reading.count(rows.num_rows, 0, rows.num_rows, added := rows.nbytes)
-        held.append(rows if rows.schema == schema else rows.cast(schema))
+        held.append(rows if rows.schema == schema else _conformed(rows, schema))
         size += added
         if size >= _JOINED_BYTES:
             yield pa.concat_batches(held)
             held, size = [], 0
     if held:
         yield pa.concat_batches(held)
+
+
+def _conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """Rows that an earlier version left in the topic have no headers."""
+    if HEADERS in schema.names and HEADERS not in rows.schema.names:
+        field = schema.field(HEADERS)
+        rows = rows.add_column(schema.get_field_index(HEADERS), field, pa.nulls(len(rows), field.type))
+    return rows.cast(schema)
 
 
 @dataclass(frozen=True)

@@ -89,7 +89,7 @@ class AttemptContext:
         columns |= {name: rows.column(column) for name, column in _ADDRESS.items() if column in names}
         if program.TOPIC in names:
             columns["topic"] = rows.column(program.TOPIC).fill_null(self._topic)
-        elif columns.keys() & _ADDRESS.keys():
+        elif "partition" in columns:
             columns["topic"] = _repeated(self._topic, len(rows))
         self._stage(len(rows), EMIT_VALUE, **columns)
 

@@ -11,4 +11,6 @@ DEAD_TASK = "__dead_task"
 ROW = "__row"
 # Whether the filter accepted the row, where it drops none.
 PASSED = "__passed"
+# The headers of the record that caused the row; see `headers.py`.
+HEADERS = "__headers"
 ROWTIME = "ROWTIME"

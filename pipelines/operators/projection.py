@@ -15,6 +15,7 @@ from pipelines.operators.aggregate.groups import Bools, flags
 from pipelines.operators.base import Inputs, TaskContext
 from pipelines.operators.columns import ERROR, KEY, OFFSET, PASSED, ROW, ROWTIME, SOURCE_PARTITION, TIME, VALUE
 from pipelines.operators.dead_letters import BadRows
+from pipelines.operators.headers import headers_of, measured
 from pipelines.operators.windows import suffixed
 
 NO_TIME = "result has no time"
@@ -96,12 +97,14 @@ class Projection:
             raise ValueError(next(iter(reasons.values())))
         if self.needs_key:
             dropped = dropped | (flags(keys.is_null()) & ~np.isin(np.arange(len(rows)), list(bad_keys)))
-        reasons |= {} if self.stops else context.oversized(keys, values)
+        reasons |= {} if self.stops else context.oversized(keys, measured(values, rows))
         if places := sorted(row for row in reasons if not dropped[row]):
             bad.add(rows.take(places), [reasons[row] for row in places])
             dropped = dropped.copy()
             dropped[places] = True
         records = pa.record_batch([keys, values, times], schema=RECORDS)
+        for name, column in headers_of(rows).items():
+            records = records.append_column(name, column)
         return records.filter(~self._whole_records(rows, dropped)) if dropped.any() else records
 
     def _values(self, rows: pa.RecordBatch) -> pa.BinaryArray:

@@ -21,6 +21,8 @@ SQL_FLOW = "sql-flow"
 STREAM_TABLE, AS_OF, STREAM_STREAM = "stream-table", "as-of", "stream-stream"
 TABLE_TABLE, FOREIGN_KEY = "table-table", "foreign-key"
 SESSION = "session"
+# The store of the keys that a result has; see `Flow.tracks_shown`.
+SHOWN = "shown"
 
 
 @dataclass(frozen=True)
@@ -156,6 +158,15 @@ class Flow:
         return [node for node in nodes_of(self.rows) if not isinstance(node, Read | Compute)]
 
     @property
+    def tracks_shown(self) -> bool:
+        """Whether the last stage stores the result's keys. They must stay in one task, and not expire with a window."""
+        last = self.stateful[-1:] if self.query.edition else []
+        return any(
+            (isinstance(node, Join) and node.kind == TABLE_TABLE) or (isinstance(node, Group) and node.window is None)
+            for node in last
+        )
+
+    @property
     def reads(self) -> list[Read]:
         """From left to right."""
         return [node for node in nodes_of(self.rows) if isinstance(node, Read)]
@@ -196,13 +207,14 @@ def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
     """The chain. The last stage has the query's name, and the others a number after it."""
     query, nodes = flow.query, flow.stateful
     stored = {"query": json.loads(query_to_json(query)), "rows": _plain(flow.rows)}
-    inputs = tuple(_input(topic, flow.reads) for topic in flow.topics)
+    inputs = tuple(_input(topic, flow) for topic in flow.topics)
     is_timed = len(inputs) > 1 or any(_is_timed(node) for node in nodes)
     stages: list[Stage] = []
     for number, node in enumerate(nodes or [None]):
         is_last = number >= len(nodes) - 1
         name = query.name if is_last else f"{query.name}_{number + 1}"
         result = [query.key_format, query.key_delimiter, query.value_format, [key.type for key in query.group_by]]
+        stores = [] if node is None else [*stores_of(node), *[SHOWN] * (is_last and flow.tracks_shown)]
         stage = Stage(
             name=name,
             query=query.name,
@@ -214,7 +226,7 @@ def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
             else StageOutput(names.internal_topic(pipeline, name), internal=True),
             tasks=query.tasks,
             upstream=stages[-1].name if stages else "",
-            stores=() if node is None else tuple(NamedStore(store, flow.mechanism) for store in stores_of(node)),
+            stores=tuple(NamedStore(store, flow.mechanism) for store in stores),
             aligns_time=is_timed and not stages,
             on_error=query.on_error,
             state_schema="" if node is None else fingerprint_of([_state(node), is_last and result]),
@@ -248,9 +260,10 @@ def result_query(stage: Stage) -> Query | None:
     return replace(flow.query, source=replace(flow.reads[0].source, timestamp=of_column))
 
 
-def _input(topic: str, reads: list[Read]) -> StageInput:
-    sources = [read.source for read in reads if read.source.topic == topic]
-    return StageInput(topic, headers=any(source.headers for source in sources), source=sources[0])
+def _input(topic: str, flow: Flow) -> StageInput:
+    sources = [read.source for read in flow.reads if read.source.topic == topic]
+    headers = bool(flow.query.edition) or any(source.headers for source in sources)
+    return StageInput(topic, headers=headers, source=sources[0])
 
 
 def _is_timed(node: Stateful) -> bool:

@@ -125,7 +125,7 @@ def stage_of(plan: Query | Stage) -> Stage:
         None if window is None else asdict(window),
     ]
     parts = [*map(asdict, plan.group_by), *map(asdict, plan.aggregates)]
-    source = StageInput(plan.source.topic, start, bool(plan.source.headers), plan.source)
+    source = StageInput(plan.source.topic, start, bool(plan.source.headers or plan.edition), plan.source)
     return Stage(
         name=plan.name,
         query=plan.name,

@@ -49,6 +49,6 @@ def _message(topic: str, record: Stored, source: Source | None) -> Message:
 
 def _stored(message: Message, result: Source) -> Stored:
     if message.key is None or not result.window_type:
-        return Stored(message.key, message.value, message.time_ms)
+        return Stored(message.key, message.value, message.time_ms, headers=message.headers)
     key, start, end = split_key(message.key, result)
-    return Stored(key, message.value, message.time_ms, Window(start, end))
+    return Stored(key, message.value, message.time_ms, Window(start, end), message.headers)

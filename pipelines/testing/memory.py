@@ -24,6 +24,7 @@ from pipelines.formats.records import GivenRecords
 from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
 from pipelines.sources.parts import GivenPart, SourcePart
+from statestore.columnar.headers import with_header_bytes
 from statestore.log.batch_log import PARTIAL, Order
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
 
@@ -92,7 +93,8 @@ class _MemoryAttempt:
         return pa.Table.from_pylist(found, SCANNED)
 
     def stage(self, rows: pa.RecordBatch) -> None:
-        self.results.require(rows.column("key"), rows.column("value"), rows.column("emit"))
+        values = with_header_bytes(rows.column("value"), rows.column("headers"))
+        self.results.require(rows.column("key"), values, rows.column("emit"))
         self.rows.append(rows)
 
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:

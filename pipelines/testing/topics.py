@@ -63,7 +63,8 @@ class Topic:
         source = self.source
         key = _json(stored.key, source.key_format, self._codecs[0])
         value = _json(stored.value, source.value_format, self._codecs[1])
-        return Record(source.topic, key, value, stored.time_ms, stored.window)
+        headers = tuple((name, None if raw is None else base64.b64encode(raw).decode()) for name, raw in stored.headers)
+        return Record(source.topic, key, value, stored.time_ms, stored.window, headers or None)
 
 
 def topics_of(sources: Iterable[Source]) -> dict[str, Topic]:

@@ -18,8 +18,9 @@ from pipelines.engine.flow.reading import FlowSource
 from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, Step
 from pipelines.engine.segments import expression_segment, output_schema
 from pipelines.engine.sql.stateless import ordering_keys, stateless_program
-from pipelines.engine.sql.steps import STOP, SourceRows, columns_read
+from pipelines.engine.sql.steps import STOP, SourceRows, StoredKeys, columns_read
 from pipelines.operators.aggregate.aggregation import Aggregation
+from pipelines.operators.base import Operator
 from pipelines.operators.columns import ERROR, PASSED
 from pipelines.operators.flow import task
 from pipelines.operators.flow.group import GroupStep, arguments_of
@@ -28,7 +29,10 @@ from pipelines.operators.flow.join_condition import PairsStep, SettleJudged
 from pipelines.operators.flow.rank import RankStep
 from pipelines.operators.flow.rows import CARRIED, META, Reshape, Route, schema_of, with_meta
 from pipelines.operators.flow.sessions import SessionStep
+from pipelines.operators.flow.shown import DeletingShown
 from pipelines.operators.flow.top_rows import Candidates
+from pipelines.operators.headers import unless_empty
+from pipelines.operators.projection import Projection
 from pipelines.plan import EVERY_RECORD, ON_COMMIT
 from pipelines.plan.editions import read_by
 from pipelines.plan.flow import (
@@ -187,7 +191,11 @@ class _Builder:
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
         rows = SourceRows(
-            read_by(self.flow.query, base.source), used, tombstones_are_bad=not identity, record_times=self.orders_keys
+            read_by(self.flow.query, base.source),
+            used,
+            tombstones_are_bad=not identity,
+            record_times=self.orders_keys,
+            passes_headers=bool(self.flow.query.edition),
         )
         reports = next(read for read in self.flow.reads if read == base) is base
         number = self.flow.topics.index(base.source.topic)
@@ -249,7 +257,7 @@ class _Builder:
         step = self._step(position) if isinstance(node, Rank) and not rows.is_table else None
         if isinstance(node, Rank) and isinstance(step, RankStep) and step.is_columnar:
             segments.append(ArrowSegment(Candidates(node), route.schema))
-        return replace(branch, segments=tuple(segments)), route.schema
+        return replace(branch, segments=(*segments, ArrowSegment(unless_empty, route.schema))), route.schema
 
     def _result(self, schema: pa.Schema) -> list[Step]:
         """From the rows of the last stateful node to result records."""
@@ -257,8 +265,16 @@ class _Builder:
         segments, _ = self._computed(self.flow.rows, schema)
         program = stateless_program(query, self.on_error).program
         (branch,), (projection,) = program.branches, program.steps
-        assert not isinstance(projection, Segment)
+        assert isinstance(projection, Projection)
         keys = {f"__key_{n}": name for n, key in enumerate(query.group_by) for name in columns_read([key.expression])}
         reshape = Reshape(branch.schema, copies=tuple(each for each in keys.items() if each[0] in branch.schema.names))
-        rejecting = task.RejectingBySlot(projection, self.flow.topics)
+        rejecting = task.RejectingBySlot(self._deleting_shown(projection), self.flow.topics)
         return [*segments, ArrowSegment(reshape, branch.schema), *branch.segments, rejecting]
+
+    def _deleting_shown(self, projection: Projection) -> Operator:
+        if not self.flow.tracks_shown or not isinstance(projection.stored_keys, StoredKeys):
+            return projection
+        node, filters = self.flow.rows, [self.flow.query.where]
+        while isinstance(node, Compute):
+            node, filters = node.rows, [*filters, node.where]
+        return DeletingShown(projection, (*projection.stored_keys.names, *projection.bounds), any(filters))

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, Step
 from pipelines.engine.segments import expression_segment
-from pipelines.engine.sql.steps import RECORD_COLUMNS, STOP, Described, SourceRows, columns_read, how, key_columns
+from pipelines.engine.sql.steps import STOP, Described, SourceRows, columns_read, how, key_columns
 from pipelines.engine.sql.text_routing import TextRouting
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.encode import source_keys, value_encoder
@@ -27,7 +27,7 @@ from pipelines.operators.aggregate.retractions import RowChanges
 from pipelines.operators.aggregate.update import Updater
 from pipelines.operators.aggregate.updates import EARLIER, RECORDS, UpdateEncoder
 from pipelines.operators.base import BatchTime
-from pipelines.operators.columns import DEAD_TASK, KEY, PASSED, ROW, TIME
+from pipelines.operators.columns import DEAD_TASK, HEADERS, KEY, PASSED, ROW, TIME
 from pipelines.operators.table_keys import RowKeys
 from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.editions import read_by
@@ -63,12 +63,13 @@ class AggregationParts:
             tombstones_are_bad=not query.changelog,
             row_keys=(RowKeys if query.edition else source_keys)(query.source) if query.changelog else None,
             routing=TextRouting(query),
+            passes_headers=bool(query.edition),
         )
         self.before = expression_segment(
             self._source.schema,
             columns,
             where=query.where,
-            keep=(*RECORD_COLUMNS, DEAD_TASK, *([ROW] if query.changelog else [])),
+            keep=(*self._source.carried, DEAD_TASK, *([ROW] if query.changelog else [])),
             on_error=on_error,
             passed=PASSED if query.changelog else "",
         )
@@ -97,7 +98,7 @@ class AggregationParts:
         The state is staged by then. So by default a failing expression fails the batch, and the driver finds the record.
         """
         query = self.query
-        keep = [name for name in (KEY, TIME, EARLIER) if name in updates.names]
+        keep = [name for name in (KEY, TIME, EARLIER, HEADERS) if name in updates.names]
         passed = "" if query.having is None else PASSED
         select = expression_segment(
             updates, query.outputs, where=query.having, keep=keep, on_error=on_error, passed=passed

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.segments import expression_segment
-from pipelines.engine.sql.steps import RECORD_COLUMNS, STOP, Described, SourceRows, columns_read, how, key_columns
+from pipelines.engine.sql.steps import STOP, Described, SourceRows, columns_read, how, key_columns
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.encode import value_encoder
 from pipelines.formats.value_decoder import NULL_VALUE
@@ -54,13 +54,15 @@ def stateless_program(query: Query, on_error: str) -> Described:
     # The last step of a flow has no topic. Its rows are in order already.
     orders_keys = query.changelog and bool(query.edition and query.source.topic)
     row_keys = RowKeys(query.source) if orders_keys else _unchanged if query.copies_key else None
-    source = SourceRows(read_by(query), used, copies, row_keys=row_keys, record_times=orders_keys)
+    source = SourceRows(
+        read_by(query), used, copies, row_keys=row_keys, record_times=orders_keys, passes_headers=bool(query.edition)
+    )
     of_values = columns_read(key.expression for key in keys) & {c.name for c in query.source.columns if not c.key}
     bounds = _bounds(query)
     select = partial(
         expression_segment,
         columns=columns,
-        keep=(*RECORD_COLUMNS, *bounds, *copies, *([ROW] if query.copies_key else [])),
+        keep=(*source.carried, *bounds, *copies, *([ROW] if query.copies_key else [])),
         on_error=on_error,
         for_tombstones=() if of_values else [key.name for key in keys],
     )

@@ -17,15 +17,14 @@ from pipelines.formats.encode import KeyEncoder, key_encoder
 from pipelines.formats.headers import header_column
 from pipelines.formats.records import Records
 from pipelines.formats.value_decoder import NULL_VALUE
-from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
+from pipelines.operators import headers
+from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, HEADERS, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
 from pipelines.operators.dead_letters import dead_letters
 from pipelines.operators.table_keys import RECORD_TIME
 from pipelines.plan import Output, Query, Source
 from pipelines.plan.trees import columns_of
 
 STOP = "stop"
-# What every segment before the operator passes on.
-RECORD_COLUMNS = (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD)
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ def columns_read(expressions: Iterable[str | None]) -> frozenset[str]:
 
 @dataclass(frozen=True)
 class SourceRows:
-    """Decodes a source to the columns that are `used`, `RECORD_COLUMNS` and `ERROR`.
+    """Decodes a source to the columns that are `used`, those that are `carried`, and `ERROR`.
 
     copies: further columns, each a copy of a source column.
     null_is_bad: where one of these columns is null the row may become a dead letter, so its text is prepared.
@@ -56,6 +55,7 @@ class SourceRows:
     row_keys: makes `ROW` from the records' keys.
     record_times: adds `RECORD_TIME`.
     routing: adds `DEAD_TASK`.
+    passes_headers: adds `HEADERS`.
     """
 
     source: Source
@@ -66,6 +66,7 @@ class SourceRows:
     row_keys: Callable[[pa.BinaryArray], pa.BinaryArray] | None = None
     record_times: bool = False
     routing: TextRouting | None = None
+    passes_headers: bool = False
 
     @property
     def schema(self) -> pa.Schema:
@@ -77,7 +78,13 @@ class SourceRows:
         fields += [(SOURCE_PARTITION, pa.int32()), (OFFSET, pa.int64()), (DEAD, pa.string()), (ERROR, pa.string())]
         fields += [(ROW, pa.binary())] if self.row_keys else []
         fields += [(RECORD_TIME, pa.int64())] if self.record_times else []
+        fields += [(HEADERS, headers.FIELD.type)] if self.passes_headers else []
         return pa.schema([*fields, (DEAD_TASK, pa.int32())] if self.routing else fields)
+
+    @property
+    def carried(self) -> tuple[str, ...]:
+        """What every segment before the operator passes on."""
+        return (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD, *([HEADERS] if self.passes_headers else []))
 
     def branch(self, *segments: Segment) -> Branch:
         """The branch that reads the stage's first input."""
@@ -106,6 +113,8 @@ class SourceRows:
                     added[ROW] = self.row_keys(records.keys)
                 if self.record_times:
                     added[RECORD_TIME] = records.times
+                if self.passes_headers:
+                    added[HEADERS] = headers.passed_on(records)
                 if self.routing:
                     added[DEAD_TASK] = routing.tasks(rows) if routing else pa.nulls(count, pa.int32())
                 yield pa.record_batch([added[n] if n in added else rows[n] for n in schema.names], schema=schema)

@@ -27,6 +27,7 @@ from pipelines.operators.aggregate.updates import EARLIER, RECORDS
 from pipelines.operators.base import BatchTime, Inputs, TaskContext
 from pipelines.operators.columns import EMIT, ERROR, KEY, OFFSET, SOURCE_PARTITION, TIME, VALUE
 from pipelines.operators.dead_letters import BadRows
+from pipelines.operators.headers import measured
 from pipelines.operators.moves import to_their_tasks
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage
@@ -115,7 +116,7 @@ class _RejectResults:
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         for records in self.encode.function((self._reported(rows, context) for _, rows in inputs), context.time):
             records = records.filter(records[EMIT].to_numpy() != EMIT_NOTHING)
-            too_large = context.oversized(records[KEY], records[VALUE])
+            too_large = context.oversized(records[KEY], measured(records[VALUE], records))
             self._reject(records.take(pa.array(list(too_large), pa.int64())), list(too_large.values()), context)
             yield records.filter(~np.isin(np.arange(len(records)), list(too_large)))
 

@@ -29,6 +29,7 @@ from pipelines.operators.aggregate.retractions import netted
 from pipelines.operators.base import BatchTime, NeedsFallback
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TASK, TIME
 from pipelines.operators.dead_letters import NO_KEY
+from pipelines.operators.headers import headers_of, with_headers
 from pipelines.operators.windows import first_open, first_windows, last_windows
 from pipelines.plan import Query
 from statestore.columnar.murmur3 import tasks_of
@@ -133,13 +134,15 @@ class Keying:
         columns = {TIME: rows[ROWTIME], ORDER: pa.array(order)}
         columns |= {name: rows[name] for name in (SOURCE_PARTITION, OFFSET, *self.carried)}
         named = zip(self.query.aggregates, self._values(rows), strict=True)
-        return columns | {value_column(call.name): values for call, values in named if call.argument is not None}
+        columns |= {value_column(call.name): values for call, values in named if call.argument is not None}
+        return columns | headers_of(rows)
 
     def _changes(
         self, rows: pa.RecordBatch, keys: pa.BinaryArray, partition: int, reader: _Reader
     ) -> Iterator[pa.RecordBatch]:
         order = self._order(rows, np.zeros(len(rows), np.int32), partition, reader)
         changes = pa.record_batch({KEY: keys, ROW: rows[ROW], **self._record_columns(rows, order)})
+        changes = with_headers(changes) if self.query.edition else changes
         if self.nets:
             changes, steps = netted(changes)
             keys = changes[KEY]
@@ -188,7 +191,7 @@ class Keying:
             ]
         except RECORD_ERRORS as error:
             raise NeedsFallback(f"partial aggregation failed: {error}") from error
-        columns = {KEY: keys, **{name: rows[name] for name in self.carried}}
+        columns = {KEY: keys, **{name: rows[name] for name in self.carried}, **headers_of(rows)}
         if window is not None:
             columns |= {ORDER: pa.array(order), SOURCE_PARTITION: rows[SOURCE_PARTITION], OFFSET: rows[OFFSET]}
         if is_grouped:

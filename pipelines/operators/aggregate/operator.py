@@ -25,6 +25,7 @@ from pipelines.operators.aggregate.updates import RECORDS as RESULT_RECORDS
 from pipelines.operators.base import BatchTime, Inputs, NeedsFallback, TaskContext
 from pipelines.operators.columns import ERROR, KEY, TIME, VALUE
 from pipelines.operators.dead_letters import LATE, BadRows
+from pipelines.operators.headers import alike, measured
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.windows import SUFFIX_BYTES, first_open, first_windows, last_windows
 from pipelines.plan import Query, Window
@@ -88,7 +89,7 @@ class AggregateOperator:
                 (steps if UNDONE in rows.schema.names else batches).append(rows)
         computed = Computed(Overlay(context.primary))
         if batches:
-            rows = pa.concat_batches(batches) if self.is_combined else in_record_order(batches)
+            rows = pa.concat_batches(alike(batches)) if self.is_combined else in_record_order(alike(batches))
             batches.clear()
             newest_ms = pc.max(rows[TIME]).as_py()
             if self.query.window is not None:
@@ -189,7 +190,7 @@ class AggregateOperator:
         updates, records = found.to_batch(), None
         if self.render is not None:
             records = pa.concat_batches(list(self.render([updates], context.time)))
-            too_large = context.oversized(records[KEY], records[VALUE])
+            too_large = context.oversized(records[KEY], measured(records[VALUE], records))
             reasons |= {self._group(found.rows[KEY][row]): reason for row, reason in too_large.items()}
         if reasons:
             raise KeysFailed(reasons)

@@ -21,7 +21,7 @@ import pyarrow.compute as pc
 
 from pipelines.operators.aggregate.groups import Bools, Groups, Ints, flags, valid
 from pipelines.operators.aggregate.state_codec import StateCodec, record_times
-from pipelines.operators.columns import KEY, ROW, TIME
+from pipelines.operators.columns import HEADERS, KEY, ROW, TIME
 from pipelines.operators.stores import RawState
 from statestore.layouts.local import local_keys
 
@@ -89,11 +89,14 @@ class RowChanges:
         if _FIRST_TIME in rows.schema.names:
             times = np.where(undone, rows[_FIRST_TIME].to_numpy()[at], times)
         steps = _as_steps(steps, times, undone, half)
+        if HEADERS in rows.schema.names:
+            steps = steps.append_column(HEADERS, rows[HEADERS].take(at))
         return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
     def only(self, more: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         """`steps` of a task that has no rows."""
-        return pa.concat_batches([each.select([*self._schema.names, TIME, UNDONE, HALF]) for each in more])
+        names = [*self._schema.names, TIME, UNDONE, HALF, *({HEADERS} & set(more[0].schema.names))]
+        return pa.concat_batches([each.select(names) for each in more])
 
     def _store(
         self, new: pa.RecordBatch, times: pa.Array, groups: Groups, names: pa.Array, stored: pa.Array, state: RawState

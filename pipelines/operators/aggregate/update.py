@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.arrow_types import arrow_type
+from pipelines.operators import headers
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.aggregate.base import Rows, State, joined, taken
 from pipelines.operators.aggregate.elements import Elements
@@ -18,7 +19,7 @@ from pipelines.operators.aggregate.retractions import HALF, UNDONE
 from pipelines.operators.aggregate.state_codec import record_times
 from pipelines.operators.aggregate.updates import EARLIER, Updates
 from pipelines.operators.base import NeedsFallback
-from pipelines.operators.columns import KEY, TIME
+from pipelines.operators.columns import HEADERS, KEY, TIME
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.windows import expanded, store_keys, window_ends
 from pipelines.plan import EVERY_RECORD, Query
@@ -49,6 +50,7 @@ class Updater:
         fields += [(key.name, arrow_type(key.type)) for key in query.group_by if key.name in carried]
         fields += [(name, pa.int64()) for name in (WINDOW_BOUNDS if query.window else ())]
         fields += [(each.call.name, each.result_type) for each in aggregation.aggregators]
+        fields += [(HEADERS, headers.FIELD.type)] if query.edition else []
         self._fields = pa.schema(fields)
         # That of `Updates.to_batch`.
         self.schema = pa.schema([*fields, (EARLIER, pa.bool_())] if keeps_before else fields)
@@ -159,6 +161,7 @@ class Updater:
         self, rows: pa.RecordBatch, at: Ints, keys: pa.BinaryArray, starts: Ints | None, times: Ints
     ) -> dict[str, pa.Array]:
         columns = {KEY: keys, TIME: pa.array(times), **{name: pc.take(rows[name], at) for name in self._carried}}
+        columns |= {HEADERS: pa.nulls(len(at), headers.FIELD.type)} | headers.headers_of(rows, at)
         if self._window is not None and starts is not None:
             bounds = (starts, window_ends(starts, self._window.size_ms))
             columns |= dict(zip(WINDOW_BOUNDS, map(pa.array, bounds), strict=True))

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from pipelines.formats.encode import KeyEncoder, ValueEncoder
 from pipelines.operators.aggregate.groups import Groups, flags
 from pipelines.operators.base import BatchTime
-from pipelines.operators.columns import EMIT, ERROR, KEY, PASSED, TIME, VALUE
+from pipelines.operators.columns import EMIT, ERROR, HEADERS, KEY, PASSED, TIME, VALUE
 from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE
 
 EARLIER = "__earlier"
@@ -84,4 +84,7 @@ class UpdateEncoder:
             if not shown.all():
                 values = pc.if_else(pa.array(shown), values, pa.scalar(None, pa.binary()))
             emits = np.where(shown, EMIT_VALUE, np.where(was_shown, EMIT_TOMBSTONE, EMIT_NOTHING)).astype(np.int8)
-            yield pa.record_batch([self.keys.output(rows[KEY]), values, rows[TIME], pa.array(emits)], schema=RECORDS)
+            records = pa.record_batch(
+                [self.keys.output(rows[KEY]), values, rows[TIME], pa.array(emits)], schema=RECORDS
+            )
+            yield records.append_column(HEADERS, rows[HEADERS]) if HEADERS in names else records

@@ -36,6 +36,7 @@ from pipelines.operators.flow.rows import (
     with_meta,
 )
 from pipelines.operators.flow.task import NOW, due_keys, idle_keys, with_primary
+from pipelines.operators.headers import headers_of
 from pipelines.operators.keys import joined, number_at
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState
@@ -165,7 +166,7 @@ class GroupStep:
         columns = {name: rows[name] for name in (KEY, ROW, SOURCE_PARTITION, OFFSET, TURN)}
         named = zip(self._node.aggregates, values_of(self._aggregation, rows), strict=True)
         columns |= {value_column(call.name): values for call, values in named if call.argument is not None}
-        return pa.record_batch({**columns, TIME: rows[ROWTIME], ORDER: order})
+        return pa.record_batch({**columns, TIME: rows[ROWTIME], ORDER: order, **headers_of(rows)})
 
     def _close(self, state: Overlay, groups: _Windows, context: TaskContext) -> Iterator[pa.RecordBatch]:
         """Stage the windows that stay open, and delete the others. One that opens and closes in a batch is never stored."""

@@ -9,8 +9,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from pipelines.operators import headers
 from pipelines.operators.base import Operator, TaskContext
-from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
+from pipelines.operators.columns import ERROR, HEADERS, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
 from pipelines.operators.flow.rows import (
     GONE,
     SERIAL,
@@ -49,7 +50,7 @@ class JoinStep:
 
     @property
     def schema(self) -> pa.Schema:
-        own = [field for field in self.operators[-1].schema if field.name not in HEAD.names]
+        own = [field for field in self.operators[-1].schema if field.name not in (*HEAD.names, HEADERS)]
         return with_meta(own, self.key, [pa.field(WINDOW_BOUNDS[1], pa.int64())] if self.window_ms else [])
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
@@ -58,19 +59,21 @@ class JoinStep:
     def applied(
         self, operators: Sequence[Operator], sides: list[pa.RecordBatch], context: TaskContext
     ) -> Iterator[pa.RecordBatch]:
-        """The rows of the last of these operators, each with the turn of the row that caused it."""
+        """The rows of the last of these operators, each with the turn and the headers of the row that caused it."""
         both = pa.concat_batches([rows.select([TURN, SERIAL, SOURCE_PARTITION, OFFSET]) for rows in sides])
         sizes = [len(rows) for rows in sides]
         order = order_of(both, -np.repeat(np.arange(len(sides)), sizes))
         # The operators sort by turn, so each row gets its position as its turn.
         positions = np.split(np.argsort(order), np.cumsum(sizes)[:-1])
         turns = np.append(both[TURN].to_numpy()[order], last_turn(sides, context))
+        lists = _headers_in_order(sides, order)
         inputs = iter([(side, self._headed(rows, positions[side])) for side, rows in enumerate(sides)])
         for operator in operators:
             inputs = ((0, rows) for rows in operator.process(inputs, context))
         for _, rows in inputs:
             causes = np.minimum(rows[TURN].to_numpy(), len(order))
-            yield pa.record_batch(columns_of(rows) | {TURN: turns[causes]})
+            own = {} if lists is None else {HEADERS: lists.take(pa.array(causes, mask=causes == len(order)))}
+            yield pa.record_batch(columns_of(rows) | {TURN: turns[causes]} | own)
 
     def shaped(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         """The last operator's rows as rows of `schema`."""
@@ -86,6 +89,12 @@ class JoinStep:
         if self.foreign is not None:
             head[FOREIGN_KEY.name] = whole_keys([rows[name] for name in self.foreign.names], len(rows))
         return pa.record_batch(columns_of(rows) | head)
+
+
+def _headers_in_order(sides: list[pa.RecordBatch], order: np.ndarray) -> pa.ListArray | None:
+    if not any(map(headers.headers_of, sides)):
+        return None
+    return pa.concat_arrays([headers.with_headers(rows)[HEADERS] for rows in sides]).take(order)
 
 
 def last_turn(sides: list[pa.RecordBatch], context: TaskContext) -> int:
@@ -128,5 +137,5 @@ def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bo
             buffers_null_keys=False,
             conditional=node.condition is not None,
         )
-        operators = (FindPairs(join), SettlePairs(join))
+        operators = (FindPairs(join), SettlePairs(join, (headers.FIELD,) if join.conditional else ()))
     return JoinStep(operators, schema_of(node.key), node.window_ms)

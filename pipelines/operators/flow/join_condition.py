@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators import headers
 from pipelines.operators.base import Inputs, TaskContext
 from pipelines.operators.columns import ERROR, OFFSET, PASSED, ROWTIME, TIME
 from pipelines.operators.flow.join import JoinStep, last_turn
@@ -34,7 +35,7 @@ class PairsStep:
 
     @property
     def schema(self) -> pa.Schema:
-        return pa.schema([*self.join.operators[0].schema, (ROWTIME, pa.int64()), (ERROR, pa.string())])
+        return pa.schema([*self.join.operators[0].schema, headers.FIELD, (ROWTIME, pa.int64()), (ERROR, pa.string())])
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
         turn = last_turn(sides, context)

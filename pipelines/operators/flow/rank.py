@@ -19,7 +19,7 @@ from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ERROR, KEY, ROW, ROWTIME
 from pipelines.operators.flow.ranked_store import RankedStore
-from pipelines.operators.flow.rows import ORIGIN, assembled, key_columns, no_origin, schema_of, tombstones, with_meta
+from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, schema_of, tombstones, with_meta
 from pipelines.operators.flow.task import idle_keys
 from pipelines.operators.flow.top_rows import Changes, merge_top_rows, row_orders
 from pipelines.operators.keys import delimited, joined
@@ -57,7 +57,9 @@ class RankStep:
                 changes = merge_top_rows(rows, orders, node.most, codec, store)
             else:
                 changes = _as_columns(self._changes(rows, orders, codec, ranking, context))
-            yield self._rows(changes, codec, {name: rows[name].take(changes.causes) for name in (ROWTIME, *ORIGIN)})
+            yield self._rows(
+                changes, codec, {ROWTIME: rows[ROWTIME].take(changes.causes), **origin_of(rows, changes.causes)}
+            )
         if node.ttl_ms is not None:
             idle = delimited(idle_keys(context, rows[KEY], rows[ROWTIME].to_numpy(), node.ttl_ms)).to_pylist()
             ranking.load(dict.fromkeys(idle, 0))

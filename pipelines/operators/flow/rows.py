@@ -8,6 +8,7 @@ Beside its own columns a row has those of `META`:
     __turn               the largest event time so far in that partition, within the batch
     __o_serial           orders a task's changes of a table, whatever caused them; 0 elsewhere
     __row                the canonical bytes of a table row's identity
+    __headers            the headers of the record that caused it
     __dead, __error      as in a decoded source; a table's tombstone has the error `NULL_VALUE`, and its key columns
 """
 
@@ -22,6 +23,7 @@ import pyarrow.compute as pc
 
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.operators import headers
 from pipelines.operators.aggregate.groups import Bools, Ints, flags
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import decode_rows, encode_keys
@@ -42,6 +44,7 @@ META = pa.schema(
         (TURN, pa.int64()),
         (SERIAL, pa.int64()),
         (ROW, pa.binary()),
+        headers.FIELD,
         (DEAD, pa.string()),
         (ERROR, pa.string()),
     ]
@@ -93,6 +96,11 @@ def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
 def tombstones(deleted: Bools | pa.BooleanArray) -> pa.StringArray:
     """`ERROR` for rows of which these are deleted."""
     return pc.if_else(pa.array(deleted, pa.bool_()), NULL_VALUE, pa.scalar(None, pa.string()))
+
+
+def origin_of(rows: pa.RecordBatch, causes: Ints) -> dict[str, pa.Array]:
+    """`ORIGIN` and the headers for results that the rows at these positions cause."""
+    return {name: rows[name].take(causes) for name in ORIGIN} | headers.headers_of(rows, causes)
 
 
 def no_origin(count: int, turns: Ints) -> dict[str, np.ndarray]:

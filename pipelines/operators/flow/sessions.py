@@ -24,7 +24,7 @@ from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ERROR, KEY, ROW, ROWTIME
 from pipelines.operators.dead_letters import LATE, BadRows
 from pipelines.operators.flow.group import END, START, group_schema, key_schema, values_of
-from pipelines.operators.flow.rows import ORIGIN, assembled, key_columns, no_origin, tombstones
+from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, tombstones
 from pipelines.operators.flow.task import BY_SLOT, NOW, due_keys
 from pipelines.operators.keys import codes_of, delimited, number_at, sortable
 from pipelines.operators.keys import joined as concatenated
@@ -97,7 +97,7 @@ class SessionStep:
         changes = sorted(batch.changes, key=lambda change: change[0])
         if changes and not self.node.final:
             causes, names, values = zip(*changes, strict=True)
-            origin = {name: rows[name].take(list(causes)) for name in ORIGIN}
+            origin = origin_of(rows, np.array(causes, np.int64))
             yield self._rows(batch.stored_keys(list(names)), pa.array(values, pa.binary()), origin)
 
         last = {name: value for _, name, value in batch.changes if value is not None or name in batch.stored}

@@ -16,6 +16,7 @@ from pipelines.operators.columns import ERROR, ROWTIME
 from pipelines.operators.dead_letters import BadRows
 from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, order_of
+from pipelines.operators.headers import alike
 from pipelines.operators.keys import Ints, number_at, sortable
 from pipelines.operators.moves import to_their_tasks
 from pipelines.operators.stores import RawState
@@ -102,14 +103,16 @@ class FlowOperator:
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         context = flow_context(context, self.topics)
         bad = BadRows(BY_SLOT, context)
-        batches = [[pa.RecordBatch.from_pylist([], schema)] for schema in self.inputs]
+        batches: list[list[pa.RecordBatch]] = [[] for _ in self.inputs]
         for branch, rows in inputs:
             if ERROR in rows.schema.names:
                 bad.add(rows)
             else:
                 batches[branch].append(rows)
         bad.stage()
-        sides = [rows.take(order_of(rows)) for rows in map(pa.concat_batches, batches)]
+        empty = (pa.RecordBatch.from_pylist([], schema) for schema in self.inputs)
+        whole = (pa.concat_batches(alike(some) or [none]) for some, none in zip(batches, empty, strict=True))
+        sides = [rows.take(order_of(rows)) for rows in whole]
         batches.clear()
         if self.shares_time:
             context.stream_time_ms = max(context.stream_time_ms, context.time.marks.get(NOW, -1))

@@ -275,16 +275,20 @@ def _unless_matched(pairs: pa.RecordBatch, latest: pa.RecordBatch) -> pa.RecordB
 
 @dataclass(frozen=True)
 class SettlePairs:
-    """Emits the pairs that match, buffers the new rows, and expires old ones, with their results if they have any."""
+    """Emits the pairs that match, buffers the new rows, and expires old ones, with their results if they have any.
+
+    carried: further columns that a pair keeps. They are null in the result of an expired row.
+    """
 
     join: StreamJoin
+    carried: tuple[pa.Field, ...] = ()
 
     @property
     def schema(self) -> pa.Schema:
-        return with_head(*(side.payload for side in self.join.sides))
+        return with_head(*(side.payload for side in self.join.sides), pa.schema(self.carried))
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
-        sides, between = self.join.sides, FindPairs(self.join).schema
+        sides, between = self.join.sides, pa.schema([*FindPairs(self.join).schema, *self.carried])
         matched: list[set[bytes]] = [set(), set()]
         new: tuple[list[pa.RecordBatch], ...] = ([], [])
         latest = pa.RecordBatch.from_pylist([], between)
@@ -383,4 +387,5 @@ class SettlePairs:
         other = [pa.nulls(len(ids), field.type) for field in self.join.sides[1 - side].payload]
         columns = [*own, *other] if side == LEFT else [*other, *own]
         head = [keys, times, pa.repeat(False, len(ids)), turns, slots, offsets]
-        return pa.record_batch([*head, *columns], schema=self.schema)
+        carried = [pa.nulls(len(ids), field.type) for field in self.carried]
+        return pa.record_batch([*head, *columns, *carried], schema=self.schema)

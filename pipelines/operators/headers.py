@@ -1,0 +1,57 @@
+"""The column `HEADERS`, by which a result gets the headers of the record that caused it.
+
+A batch without any headers may lack the column between the shuffle and the operator, where it would cost most.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import pyarrow as pa
+
+from pipelines.formats.records import Records
+from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import HEADERS
+from pipelines.operators.keys import Ints
+from statestore.columnar import headers
+
+FIELD = pa.field(HEADERS, headers.HEADERS)
+# They describe the source record itself. On a result they would make its readers use the wrong schema or timestamp.
+_NOT_PASSED_ON = ("__key_schema_id", "__value_schema_id", "rollforward.timestamp")
+
+
+def passed_on(records: Records) -> pa.ListArray:
+    """The headers that the results of these records get."""
+    found = records.header_lists
+    return pa.nulls(len(records), FIELD.type) if found is None else headers.without(found, _NOT_PASSED_ON)
+
+
+def headers_of(rows: pa.RecordBatch, at: Ints | None = None) -> dict[str, pa.ListArray]:
+    """The column, at these positions if given; nothing if no row has headers."""
+    if HEADERS not in rows.schema.names or not headers.has_any(rows[HEADERS]):
+        return {}
+    return {HEADERS: rows[HEADERS] if at is None else rows[HEADERS].take(at)}
+
+
+def with_headers(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """The rows with the column as their last one."""
+    if HEADERS not in rows.schema.names:
+        return rows.append_column(FIELD, pa.nulls(len(rows), FIELD.type))
+    return rows.drop_columns(HEADERS).append_column(FIELD, rows[HEADERS].cast(FIELD.type))
+
+
+def alike(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """Batches that can be concatenated: all have the column if one does."""
+    has = {HEADERS in rows.schema.names for rows in batches}
+    return list(map(with_headers, batches) if len(has) > 1 else batches)
+
+
+def unless_empty(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+    """The function of an Arrow segment that drops the column from batches without headers."""
+    for rows in batches:
+        yield rows.drop_columns(HEADERS) if HEADERS in rows.schema.names and not headers_of(rows) else rows
+
+
+def measured(values: pa.BinaryArray, rows: pa.RecordBatch) -> pa.BinaryArray:
+    """What counts as each row's value against the size limit of a record."""
+    return headers.with_header_bytes(values, rows[HEADERS] if HEADERS in rows.schema.names else None)
