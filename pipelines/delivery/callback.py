@@ -1,16 +1,18 @@
 """Runs a `foreachBatch` function so that each of its appends takes effect once per query, batch and write.
 
-A write is identified by its kind, its destination and the number of earlier successful writes to that destination in
-the same call. So a replay recognizes it even if writes to other destinations were added, removed or retried.
+An append is identified by its destination and its rows. `writes.replay` decides whether a replay may skip it. In any
+doubt it is written again, as on Spark.
 """
 
 from __future__ import annotations
 
-import hashlib
 import threading
+import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import structlog
@@ -20,7 +22,9 @@ from pipelines.delivery.base import secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT, Guarantee, SeenWrite
 from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writes import capture, delta, files, jdbc, kafka
-from pipelines.delivery.writes.base import Once, Outcome, Write
+from pipelines.delivery.writes.base import Call, FrameTarget, Refused, Target, Write
+from pipelines.delivery.writes.replay import Appends
+from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
@@ -31,7 +35,12 @@ OnWrite = Callable[[SeenWrite], None]
 OPT_OUT = "rollforward.exactlyonce"
 # A function may write to a new path in every batch.
 _SEEN_MAX = 50
-_APPENDS = {"jdbc": jdbc.append, "delta": delta.append, "files": files.append, "kafka": kafka.append}
+_TARGETS: dict[str, Callable[[Write, Call], FrameTarget]] = {
+    "jdbc": jdbc.JdbcTarget,
+    "delta": delta.DeltaTarget,
+    "files": files.FilesTarget,
+    "kafka": kafka.KafkaTarget,
+}
 _this_thread = threading.local()
 
 
@@ -41,7 +50,7 @@ class GuardedCallback:
     owner: "pipeline/query".
     exactly_once: False leaves all writes to Spark. They are still reported.
     kafka: the service's cluster, whose settings are used for writes to it. `kafka_aliases`: its other addresses.
-    on_write: called when a write is first seen, and when its guarantee changes.
+    on_write: called when a write is first seen, when its guarantee changes, and when it is repeated in doubt.
     """
 
     def __init__(
@@ -59,6 +68,8 @@ class GuardedCallback:
         self.secrets: set[str] = set()
         # What the writers keep from batch to batch.
         self.kept: dict[object, Any] = {}
+        # By kind and target: how many writes were repeated in doubt.
+        self.repeats: Counter[tuple[str, str]] = Counter()
         self._function, self._on_write = function, on_write
         self._seen: dict[tuple[str, str], SeenWrite] = {}
         self._finished: tuple[str, int] | None = None
@@ -73,67 +84,100 @@ class GuardedCallback:
         query_id = frame.sparkSession.sparkContext.getLocalProperty("sql.streaming.queryId")
         if not query_id:
             raise InvariantBroken("a foreachBatch function was called outside a streaming query")
-        if self.run(frame, batch_id, identity_of(self.owner, query_id)).skipped:
+        if self.run(frame, batch_id, identity_of(self.owner, query_id), stamps_of_batch(frame, query_id)).skipped:
             # Spark's stateful operators commit their state only if the batch is evaluated.
             frame._jdf.write().format("noop").mode("append").save()
 
-    def run(self, frame: DataFrame, batch_id: int, identity: str) -> RunningBatch:
+    def run(self, frame: DataFrame, batch_id: int, identity: str, stamps: Stamps | None = None) -> RunningBatch:
         """Call the function with one batch."""
-        batch = RunningBatch(self, identity, batch_id, may_be_replay=self._finished != (identity, batch_id - 1))
-        self._finished = None
-        _this_thread.batch = batch
-        try:
-            with capture.capturing(frame.sparkSession, batch.write):
-                self._function(frame, batch_id)
-        finally:
-            _this_thread.batch = None
+        may_be_replay, self._finished = self._finished != (identity, batch_id - 1), None
+        cluster = (self.kafka, self.kafka_aliases)
+        call = Call(identity, self.owner, batch_id, _token(), may_be_replay, stamps or {}, *cluster, self.kept)
+        batch, undone = self._call(frame, call)
+        if undone:
+            log.warning(
+                "the rows of a skipped append changed before the function returned; calling it again",
+                query=self.owner,
+                batch=batch_id,
+                targets=without_secrets(", ".join(undone)),
+            )
+            batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
         self._finished = (identity, batch_id)
         return batch
 
+    def _call(self, frame: DataFrame, call: Call) -> tuple[RunningBatch, list[str]]:
+        with closing(RunningBatch(self, call)) as batch:
+            _this_thread.batch = batch
+            try:
+                with capture.capturing(frame.sparkSession, batch.write):
+                    self._function(frame, call.batch_id)
+            finally:
+                _this_thread.batch = None
+            return batch, batch.appends.undone()
+
     def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
         """Note a write and its guarantee."""
-        seen = SeenWrite(kind, without_secrets(target), guarantee.level, guarantee.reason)
-        if (kind, seen.target) not in self._seen and len(self._seen) >= _SEEN_MAX:
-            seen = SeenWrite(kind, f"other {guarantee.level} targets", guarantee.level, guarantee.reason)
+        seen = self._as_seen(kind, target, guarantee)
         if self._seen.get((kind, seen.target)) != seen:
             self._seen[kind, seen.target] = seen
             say = log.warning if guarantee.level == AT_LEAST_ONCE else log.info
-            say("write in foreachBatch", query=self.owner, **seen.to_json())
+            about = {"kind": kind, "target": seen.target, "guarantee": seen.guarantee, "reason": seen.reason}
+            say("write in foreachBatch", query=self.owner, **about)
             if self._on_write is not None:
                 self._on_write(seen)
+
+    def report_repeat(self, batch_id: int, kind: str, target: str, reason: str) -> None:
+        """Note a write that a replay has made although an earlier attempt may have made it too."""
+        seen = self._as_seen(kind, target, Guarantee(AT_LEAST_ONCE, reason))
+        self.repeats[kind, seen.target] += 1
+        about = {"query": self.owner, "batch": batch_id, "kind": kind, "target": without_secrets(target)}
+        log.warning("repeated a write, so the target may have duplicates", **about, reason=reason)
+        if self._on_write is not None:
+            self._on_write(replace(seen, is_repeat=True))
+
+    def _as_seen(self, kind: str, target: str, guarantee: Guarantee) -> SeenWrite:
+        target = without_secrets(target)
+        if (kind, target) not in self._seen and len(self._seen) >= _SEEN_MAX:
+            target = f"other {guarantee.level} targets"
+        return SeenWrite(kind, target, guarantee.level, guarantee.reason)
 
     def close(self) -> None:
         """Close the Kafka producers."""
         kafka.close_producers(self.kept)
 
 
-@dataclass
 class RunningBatch:
     """One call of the function. `skipped`: it has left out a write that an earlier call made."""
 
-    callback: GuardedCallback
-    identity: str
-    batch_id: int
-    may_be_replay: bool
-    skipped: bool = False
-    _thread: int = field(default_factory=threading.get_ident)
-    _written: Counter[tuple[str, str]] = field(default_factory=Counter)
-    _overwritten: set[str] = field(default_factory=set)
-    _weaker: set[str] = field(default_factory=set)
+    def __init__(self, callback: GuardedCallback, call: Call) -> None:
+        self.callback, self.call, self.skipped = callback, call, False
+        self.appends = Appends(call, partial(callback.report_repeat, call.batch_id))
+        self._thread = threading.get_ident()
+        self._overwritten: set[str] = set()
+        self._weaker: set[str] = set()
+        self._open = ExitStack()
 
-    def once(self, kind: str, name: str, target: str, write: Callable[[Once], Outcome]) -> Outcome:
-        """Make the next write to the destination `name`, which is shown as `target`."""
-        callback = self.callback
-        key = hashlib.sha256(f"{kind}\n{name}\n{self._written[kind, name]}".encode()).hexdigest()[:16]
-        cluster = (callback.kafka, callback.kafka_aliases)
-        outcome = write(
-            Once(self.identity, callback.owner, self.batch_id, key, self.may_be_replay, *cluster, callback.kept)
-        )
-        self._written[kind, name] += 1
-        self.skipped |= outcome.skipped
-        self.report(kind, target, outcome.guarantee)
+    def once(self, kind: str, name: str, shown: str, target: Target) -> bool:
+        """Make an append to the destination `name`, unless it can be skipped. Returns whether it was. Closes `target`."""
+        with ExitStack() as stack:
+            stack.callback(target.close)
+            try:
+                skipped, guarantee = self.appends.make(kind, name, shown, target), target.guarantee
+            except Refused as refusal:
+                self.appends.before_write(target.random_generators)
+                target.write_plainly()
+                skipped, guarantee = False, Guarantee(AT_LEAST_ONCE, str(refusal))
+            if skipped:
+                self._open.push(stack.pop_all())
+        self.skipped |= skipped
+        self.report(kind, shown, guarantee)
         reach("write.done")
-        return outcome
+        return skipped
+
+    def close(self) -> None:
+        """End the call."""
+        with self._open:
+            self.appends.close()
 
     def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
         """Of several writes to one target, an at-least-once write is the one to show."""
@@ -150,18 +194,25 @@ class RunningBatch:
             return
         kind, name, target = write.destination(self.callback.kept)
         guarantee = self._left_to_spark(write, kind, target)
-        if guarantee is None:
-            self.once(kind, name, target, lambda once: _APPENDS[kind](write, once))
+        if guarantee is None and kind == "delta" and delta.has_own_transaction(write):
+            self.skipped |= delta.append_with_own_transaction(write, self.call)
+            self.report(kind, target, delta.OWN_TRANSACTION)
+            reach("write.done")
             return
+        if guarantee is None:
+            self.once(kind, name, target, _TARGETS[kind](write, self.call))
+            return
+        if threading.get_ident() == self._thread:
+            self.appends.before_write(partial(random_generators, write.frame, self.call.stamps))
         write.plain()
         if write.mode == "overwrite":
             self._overwritten.add(target)
         self.report(kind, target, guarantee)
 
     def _left_to_spark(self, write: Write, kind: str, target: str) -> Guarantee | None:
-        if write.mode in ("overwrite", "ignore") and kind in _APPENDS:
+        if write.mode in ("overwrite", "ignore") and kind in _TARGETS:
             return Guarantee(IDEMPOTENT, f"a replay repeats the write in mode {write.mode}, with the same rows")
-        if kind not in _APPENDS:
+        if kind not in _TARGETS:
             reason = "only JDBC, Delta, Kafka and files by path are written once"
         elif write.mode != "append" and kind != "kafka":
             reason = "the write does not append, so a replay fails if the target exists"
@@ -170,7 +221,7 @@ class RunningBatch:
         elif write.option(OPT_OUT).lower() == "false":
             reason = "the write sets rollforward.exactlyOnce to false"
         elif threading.get_ident() != self._thread:
-            reason = "the write is made in another thread, so a replay could mistake it for another write"
+            reason = "the write is made in another thread than the function's"
         elif target in self._overwritten:
             reason = "the function overwrites the target first, so a replay must append again"
         else:
@@ -181,3 +232,7 @@ class RunningBatch:
 def running_batch() -> RunningBatch | None:
     """The batch whose function runs in this thread."""
     return getattr(_this_thread, "batch", None)
+
+
+def _token() -> str:
+    return uuid.uuid4().hex[:8]

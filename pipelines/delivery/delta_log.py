@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.delivery.hadoop import Folder
 
-_COMMITS_MAX = 100
+_COMMITS_MAX = 1000
 
 
 def delta_table(session: SparkSession, *, path: str = "", name: str | None = None) -> Any:
@@ -29,30 +29,31 @@ def committed_version(table: Any, application: str) -> int:
 
 @dataclass(frozen=True)
 class Commit:
-    """A commit's data files, and its `txnAppId`s. `deletes`: it may have deleted rows. `inserts`: or added new ones."""
+    """A commit's data files, and its `txnAppId`s.
+
+    changes_rows: False if it only rearranges them, as OPTIMIZE does.
+    rows: how many it wrote, if the log says.
+    """
 
     added: frozenset[str]
     removed: frozenset[str]
     applications: frozenset[str]
-    deletes: bool
-    inserts: bool
+    changes_rows: bool
+    rows: int | None
 
     @classmethod
     def parse(cls, lines: bytes) -> Commit:
         """From a JSON file of the log."""
         actions = [json.loads(line) for line in lines.splitlines() if line.strip()]
 
-        def values(action: str, field: str) -> frozenset[str]:
-            return frozenset(each[action][field] for each in actions if action in each)
+        def values(action: str, field: str) -> frozenset[Any]:
+            return frozenset(each[action].get(field) for each in actions if action in each)
 
         about: dict[str, Any] = next((each["commitInfo"] for each in actions if "commitInfo" in each), {})
-        operation, removed = about.get("operation", ""), values("remove", "path")
-        if operation == "MERGE":
-            deletes = str((about.get("operationMetrics") or {}).get("numTargetRowsDeleted")) != "0"
-        else:
-            deletes = operation not in ("UPDATE", "OPTIMIZE", "REORG")
-        inserts = operation not in ("DELETE", "UPDATE", "OPTIMIZE", "REORG")
-        return cls(values("add", "path"), removed, values("txn", "appId"), deletes and bool(removed), inserts)
+        rows = (about.get("operationMetrics") or {}).get("numOutputRows")
+        changes_rows = bool((values("add", "dataChange") | values("remove", "dataChange")) - {False})
+        files = values("add", "path"), values("remove", "path")
+        return cls(*files, values("txn", "appId"), changes_rows, None if rows is None else int(rows))
 
 
 def commits_since(session: SparkSession, table: Any, application: str) -> list[Commit]:
@@ -69,19 +70,17 @@ def commits_since(session: SparkSession, table: Any, application: str) -> list[C
     return commits[::-1]
 
 
-def are_rows_deleted(commits: list[Commit], application: str) -> bool | None:
-    """Whether all rows of the application's last commit were deleted since. None if the log alone does not tell.
+def are_rows_unchanged(commits: list[Commit], application: str) -> bool:
+    """Whether the log shows that no row of the application's last commit was deleted or updated since.
 
-    The rows are followed through the files that later commits wrote in place of theirs.
+    The rows are followed through compactions. A change that uses deletion vectors also removes the file in the log.
     """
     if not commits or application not in commits[0].applications:
-        return None if any(commit.deletes for commit in commits) else False
-    files, is_mixed, has_lost_rows = commits[0].added, False, False
+        return False
+    files = commits[0].added
     for commit in commits[1:]:
         if commit.removed & files:
-            has_lost_rows |= commit.deletes
-            is_mixed |= bool(commit.added) and (commit.inserts or not commit.removed <= files)
+            if commit.changes_rows:
+                return False
             files = (files - commit.removed) | commit.added
-    if has_lost_rows and files and is_mixed:
-        return None
-    return has_lost_rows and not files
+    return True

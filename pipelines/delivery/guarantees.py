@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from typing import Any
 
 from pipelines.delivery.base import without_secrets
 from pipelines.delivery.writer import Writer
@@ -33,14 +34,18 @@ class Guarantee:
 
 @dataclass(frozen=True)
 class SeenWrite:
-    """A write that a `foreachBatch` function has made. `target` holds no secrets."""
+    """A write that a `foreachBatch` function has made. `target` holds no secrets.
+
+    is_repeat: it was just made again in a replay, and may have duplicated rows.
+    """
 
     kind: str
     target: str
     guarantee: str
     reason: str
+    is_repeat: bool = False
 
-    def to_json(self) -> dict[str, str]:
+    def to_json(self) -> dict[str, Any]:
         """Plain values."""
         return asdict(self)
 
@@ -88,8 +93,8 @@ def guarantee_of(
             return Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off, so a replay repeats the function's writes")
         return Guarantee(
             PER_WRITE,
-            "appends through Spark's JDBC, Delta, Kafka and file writers take effect once; "
-            "a replay repeats whatever else the function does, with the same batch id",
+            "a replay skips a JDBC, Delta, Kafka or file append whose rows are already in the target, unchanged; "
+            "it repeats whatever else the function does, with the same batch id",
         )
     if name == "kafka" and writer.table is None:
         if on_engine and not delivered:

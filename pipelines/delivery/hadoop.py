@@ -50,6 +50,13 @@ class Folder:
                 else:
                     yield name
 
+    def size_and_time(self, name: str) -> tuple[int, int] | None:
+        """A file's bytes and its modification time in milliseconds; None if it is missing."""
+        if not self.exists(name):
+            return None
+        status = self._fs.getFileStatus(self._path(name))
+        return status.getLen(), status.getModificationTime()
+
     def read(self, name: str) -> bytes | None:
         """A small file's content; None if it is missing."""
         if not self.exists(name):

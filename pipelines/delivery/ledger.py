@@ -1,4 +1,4 @@
-"""The ledger: a table in the user's database that holds the last batch of each write. Version 1.
+"""The ledger: a table in the user's database that holds the last batch of each write.
 
 A write changes its entry in the transaction that makes its rows visible, and only if the entry is still as it read it.
 So of two processes that write one batch, only one commits.
@@ -6,6 +6,7 @@ So of two processes that write one batch, only one commits.
 
 from __future__ import annotations
 
+import json
 import time
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -17,6 +18,7 @@ COLUMNS = (
     "identity_id varchar(36) NOT NULL, write_id varchar(16) NOT NULL, owner_name varchar(255) NOT NULL, "
     "batch_id bigint NOT NULL, written_ms bigint NOT NULL, witness text, PRIMARY KEY (identity_id, write_id)"
 )
+_VERSION = "rollforward_witness"
 _KEPT_MS = 7 * 24 * 3600 * 1000
 
 
@@ -44,11 +46,22 @@ class WriteKey:
 
 @dataclass(frozen=True)
 class Entry:
-    """The last batch of a write. `witness` describes some of its rows, for those writes that need it."""
+    """The last batch of a write. `witness` describes its rows, for those writes that need it."""
 
     batch_id: int
     written_ms: int
     witness: str
+
+    @property
+    def details(self) -> dict[str, Any] | None:
+        """What `witness_text` was given. None for a witness of version 1, which is a sample of the rows or empty."""
+        found = json.loads(self.witness or "[]")
+        return found if isinstance(found, dict) and found.get(_VERSION) == 2 else None
+
+
+def witness_text(**details: object) -> str:
+    """A witness of version 2."""
+    return json.dumps({_VERSION: 2, **details})
 
 
 def later_batch_error(batch_id: int, later: int) -> SinkFailed:
@@ -68,6 +81,18 @@ class Ledger:
     def __init__(self, statements: Statements, prefix: str = "") -> None:
         self._statements = statements
         self.table = prefix + TABLE
+
+    def keep_out_of_publications(self) -> None:
+        """In the PostgreSQL transaction that creates the ledger. A subscriber would stop at a table that it lacks.
+
+        PostgreSQL publishes no unlogged table. It empties one after a server crash, and a replay then writes again.
+        """
+        if self._statements.query(
+            "SELECT 1 FROM pg_publication_tables "
+            "WHERE to_regclass(concat(quote_ident(schemaname), '.', quote_ident(tablename))) = to_regclass(?)",
+            self.table,
+        ):
+            self._statements.update(f"ALTER TABLE {self.table} SET UNLOGGED")
 
     def entry(self, key: WriteKey) -> Entry | None:
         """The write's entry. Raises `SinkFailed` if it is of a later batch."""

@@ -2,61 +2,145 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
+from functools import cached_property
 from itertools import count
 from typing import Any
 
 from sqlalchemy import Connection, Engine, inspect, text
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import running_batch
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
-from pipelines.delivery.ledger import COLUMNS, TABLE, Ledger
-from pipelines.delivery.writes.base import Once, Outcome
+from pipelines.delivery.ledger import COLUMNS, TABLE, Entry, Ledger, witness_text
+from pipelines.delivery.writes.base import Call, Committed, Refused, Target
+from pipelines.delivery.writes.closures import Unidentifiable, fingerprint_of
+from pipelines.delivery.writes.transaction_witness import TransactionWitness
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 
 __all__ = ["run_once"]
 _KIND = "sqlalchemy"
+Work = Callable[[Connection], object]
 
 
-def run_once(engine: Engine, work: Callable[[Connection], object], *, name: str = "transaction") -> bool:
+def run_once(engine: Engine, work: Work, *, name: str = "transaction", restore_deleted: bool = True) -> bool:
     """Call `work` in a transaction, unless an earlier attempt of this batch committed it. Returns whether it was called.
 
-    `work` must not commit. `name` tells the function's transactions apart, and is shown in Dagster. Raises
-    `InvalidInput` outside the thread of a `foreachBatch` function.
+    A replay recognizes `work` by `name`, its code and the values that it captures. It calls `work` again if the rows that
+    it inserted have been deleted or updated, unless `restore_deleted` is False. `work` must not commit. `name` is shown
+    in Dagster. Raises `InvalidInput` outside the thread of a `foreachBatch` function.
     """
     batch = running_batch()
     if batch is None:
         raise InvalidInput("run_once was called outside a foreachBatch function", hint="call it in that function")
     url = engine.url
-    target = f"{url.get_backend_name()}://{url.host or ''}/{url.database or ''} {name}"
+    shown = f"{url.get_backend_name()}://{url.host or ''}/{url.database or ''} {name}"
+    transaction = _Transaction(engine, work, batch.call, restore_deleted=restore_deleted)
     if not batch.callback.exactly_once:
-        with engine.begin() as connection:
-            work(connection)
-        batch.report(_KIND, target, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
+        transaction.write_plainly()
+        batch.report(_KIND, shown, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
         return True
-    return not batch.once(_KIND, name, target, lambda once: _transaction(engine, work, once)).skipped
+    return not batch.once(_KIND, name, shown, transaction)
 
 
-def _transaction(engine: Engine, work: Callable[[Connection], object], once: Once) -> Outcome:
+class _Transaction(Target):
     guarantee = Guarantee(EXACTLY_ONCE, "the transaction includes a ledger entry")
-    if once.is_due((_KIND, str(engine.url))):
-        with engine.begin() as connection:
+
+    def __init__(self, engine: Engine, work: Work, call: Call, *, restore_deleted: bool) -> None:
+        self._engine, self._work, self._call = engine, work, call
+        self.looks_for_rows = restore_deleted
+        self._entries: dict[str, Entry | None] = {}
+
+    @property
+    def location(self) -> object:
+        return str(self._engine.url)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        try:
+            return fingerprint_of(self._work)
+        except Unidentifiable as what:
+            self.guarantee = Guarantee(AT_LEAST_ONCE, f"the work captures {what}, so a replay cannot recognize it")
+            return uuid.uuid4().hex
+
+    def committed(self, write_id: str) -> Committed | None:
+        with self._engine.begin() as connection:
+            if _commits_each_statement(connection):
+                raise Refused("the engine is in AUTOCOMMIT mode, so it has no transactions")
+            try:
+                self._prepare(connection)
+                entry = self._entries[write_id] = Ledger(_Statements(connection)).entry(self._call.key(write_id))
+            except DBAPIError as error:
+                if error.connection_invalidated:
+                    raise
+                said = str(error.orig).partition("\n")[0][:200]
+                raise Refused(f"the database refused the ledger {TABLE}: {said}") from error
+        self._call.done((_KIND, self.location))
+        if entry is None or entry.batch_id != self._call.batch_id:
+            return None
+        details = entry.details or {}
+        return Committed(write_id, details.get("work"), details.get("token", ""), details.get("evidence"))
+
+    def _prepare(self, connection: Connection) -> None:
+        if self._call.is_due((_KIND, self.location)):
+            ledger = Ledger(_Statements(connection))
             if not inspect(connection).has_table(TABLE):
                 connection.exec_driver_sql(f"CREATE TABLE {TABLE} ({COLUMNS})")
-            Ledger(_Statements(connection)).remove_old(once.key)
-        once.done((_KIND, str(engine.url)))
-    with engine.begin() as connection:
-        if getattr(connection.connection.dbapi_connection, "autocommit", False) is True:
-            raise InvalidInput("run_once needs transactions", hint="create the engine without AUTOCOMMIT")
-        ledger = Ledger(_Statements(connection))
-        entry = ledger.entry(once.key)
-        if entry is not None and entry.batch_id == once.batch_id:
-            return Outcome(guarantee, skipped=True)
-        ledger.record(once.key, entry)
-        work(connection)
-        reach("write.before-commit")
-    return Outcome(guarantee)
+                if connection.dialect.name == "postgresql":
+                    ledger.keep_out_of_publications()
+            ledger.remove_old(self._call.key(""))
+
+    def stands(self, committed: Committed) -> bool:
+        # An entry of version 1 says only that a transaction of this name committed.
+        if committed.fingerprint is None:
+            return True
+        with self._engine.connect() as connection:
+            return committed.evidence is not None and TransactionWitness.of(connection).stands(committed.evidence)
+
+    def append(self, write_id: str, token: str) -> bool:
+        fingerprint = self.fingerprint
+        with self._engine.begin() as connection:
+            witness = TransactionWitness.of(connection)
+            evidence = self._watch(witness)
+            if witness.only_deletes:
+                self.guarantee = Guarantee(AT_LEAST_ONCE, "it only deletes rows, which a replay must do again")
+                return False
+            if evidence is None and self.looks_for_rows:
+                reason = "it inserts into a large table without a growing integer key, so a replay cannot find the rows"
+                self.guarantee = Guarantee(AT_LEAST_ONCE, reason)
+            # After the work, because MySQL commits implicitly at TRUNCATE and CREATE TABLE.
+            details = witness_text(work=fingerprint, token=token, evidence=evidence)
+            Ledger(_Statements(connection)).record(self._call.key(write_id), self._entries[write_id], details)
+            reach("write.before-commit")
+        return True
+
+    def _watch(self, witness: TransactionWitness) -> dict[str, Any] | None:
+        try:
+            return witness.watch(self._work)
+        except IntegrityError as error:
+            if not any(each and each.batch_id == self._call.batch_id for each in self._entries.values()):
+                raise
+            raise SinkFailed(
+                "a replay called the work of run_once again, and its rows violate a constraint",
+                cause=str(error.orig).partition("\n")[0],
+                hint="if the rows are meant to be updated or deleted afterwards, pass restore_deleted=False",
+            ) from error
+
+    def write_plainly(self) -> None:
+        with self._engine.begin() as connection:
+            self._work(connection)
+
+
+def _commits_each_statement(connection: Connection) -> bool:
+    driver: Any = connection.connection.dbapi_connection
+    try:
+        return connection.dialect.detect_autocommit_setting(driver)
+    except (AttributeError, NotImplementedError):
+        # SQLAlchemy before 2.0.43, and dialects that do not tell.
+        return getattr(driver, "autocommit", False) is True
 
 
 class _Statements:

@@ -1,17 +1,21 @@
+from contextlib import closing
+
 import pytest
 
 from ops.environment import script_jars
+from pipelines.delivery.callback import GuardedCallback
+from pipelines.delivery.stage import identity_of
 from statestore import failpoints
 from tests.support.chains import Killed
-from tests.support.databases import MARIADB_DRIVER, POSTGRES_DRIVER, MariaDb, Postgres
+from tests.support.databases import MARIADB_DRIVER, MYSQL_DRIVER, POSTGRES_DRIVER, MariaDb, MySql, Postgres
 from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA, DELTA_OPTIONS
 
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
-    """A script's session with Delta and both JDBC drivers."""
-    jars = script_jars([DELTA, POSTGRES_DRIVER, MARIADB_DRIVER])
+    """A script's session with Delta and the JDBC drivers."""
+    jars = script_jars([DELTA, POSTGRES_DRIVER, MARIADB_DRIVER, MYSQL_DRIVER])
     options = {
         **DELTA_OPTIONS,
         "spark.sql.shuffle.partitions": "2",
@@ -32,6 +36,39 @@ def mariadb(session):
     server = MariaDb(session)
     yield server
     server.close()
+
+
+@pytest.fixture(scope="module")
+def mysql(session):
+    server = MySql(session)
+    yield server
+    server.close()
+
+
+@pytest.fixture(params=["postgres", *(pytest.param(name, marks=pytest.mark.full) for name in ("mariadb", "mysql"))])
+def database(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def run(session):
+    """Runs batch b, with the rows 10b to 10b+3 in two partitions, as a new process would. Gives the writes seen.
+
+    `run.repeats` counts the writes that were repeated in doubt.
+    """
+
+    def count(seen):
+        run_batch.repeats += seen.is_repeat
+
+    def run_batch(function, *batch_ids, identity="first", **options):
+        with closing(GuardedCallback(function, owner="p/q", on_write=count, **options)) as callback:
+            for batch_id in batch_ids:
+                frame = session.range(10 * batch_id, 10 * batch_id + 4, 1, 2).toDF("n")
+                callback.run(frame, batch_id, identity_of(identity))
+        return callback.seen
+
+    run_batch.repeats = 0
+    return run_batch
 
 
 @pytest.fixture

@@ -1,40 +1,42 @@
-"""Whether a batch's rows were deleted, as far as the files in Delta's log tell. No JVM is needed."""
+"""Whether a batch's rows are unchanged, as far as the files in Delta's log tell. No JVM is needed."""
 
 import json
 
 import pytest
 
-from pipelines.delivery.delta_log import Commit, are_rows_deleted
+from pipelines.delivery.delta_log import Commit, are_rows_unchanged
 
 
-def commit(operation, removed="", added="", application=None, **metrics):
+def commit(operation, removed="", added="", application=None):
     """Each letter is a file."""
-    actions = [{"commitInfo": {"operation": operation, "operationMetrics": metrics}}]
-    actions += [{"remove": {"path": name}} for name in removed] + [{"add": {"path": name}} for name in added]
+    change = {"dataChange": operation != "OPTIMIZE"}
+    actions = [{"commitInfo": {"operation": operation}}]
+    actions += [{"remove": {"path": name, **change}} for name in removed]
+    actions += [{"add": {"path": name, **change}} for name in added]
     actions += [{"txn": {"appId": application}}] if application else []
     return Commit.parse("\n".join(map(json.dumps, actions)).encode())
 
 
 @pytest.mark.parametrize(
-    ("later", "deleted"),
+    ("later", "unchanged"),
     [
-        ([], False),
-        ([commit("DELETE", "ab"), commit("WRITE", added="c")], True),
-        ([commit("WRITE", "abx", "c")], None),
-        ([commit("DELETE", "x")], False),
+        ([], True),
+        ([commit("WRITE", added="c"), commit("DELETE", "cx")], True),
+        ([commit("DELETE", "ab"), commit("WRITE", added="c")], False),
         ([commit("DELETE", "a")], False),
-        ([commit("UPDATE", "ab", "c"), commit("DELETE", "c", "d")], False),
-        ([commit("UPDATE", "ab", "c"), commit("DELETE", "c")], True),
-        ([commit("OPTIMIZE", "abx", "c")], False),
-        ([commit("OPTIMIZE", "abx", "c"), commit("DELETE", "c", "d")], None),
-        ([commit("MERGE", "abx", "c", numTargetRowsDeleted="0")], False),
-        ([commit("MERGE", "ab", numTargetRowsDeleted="4")], True),
+        # With a deletion vector.
+        ([commit("DELETE", "a", "a")], False),
+        ([commit("WRITE", "abx", "c")], False),
+        ([commit("UPDATE", "b", "c")], False),
+        ([commit("MERGE", "abx", "c")], False),
+        ([commit("OPTIMIZE", "abx", "c")], True),
+        ([commit("OPTIMIZE", "abx", "c"), commit("DELETE", "c", "d")], False),
     ],
 )
-def test_rows_are_followed_through_rewritten_files(later, deleted):
-    assert deleted is are_rows_deleted([commit("WRITE", added="ab", application="ours"), *later], "ours")
+def test_rows_are_followed_through_compactions(later, unchanged):
+    assert unchanged is are_rows_unchanged([commit("WRITE", added="ab", application="ours"), *later], "ours")
 
 
-def test_without_the_batchs_commit_any_deletion_leaves_it_open():
-    assert are_rows_deleted([commit("WRITE", added="x")], "ours") is False
-    assert are_rows_deleted([commit("DELETE", "x")], "ours") is None
+def test_without_the_batchs_commit_there_is_no_evidence():
+    assert not are_rows_unchanged([commit("WRITE", added="x")], "ours")
+    assert not are_rows_unchanged([], "ours")

@@ -2,7 +2,8 @@
 
 import json
 import threading
-from contextlib import closing
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from pyspark.sql import functions as F
@@ -11,7 +12,6 @@ from sqlalchemy import create_engine
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.once import run_once
-from pipelines.delivery.stage import identity_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
@@ -20,25 +20,6 @@ from tests.support.databases import PASSWORD
 from tests.support.sinks import numbers
 
 KILLS = [("write.before-commit", 0), ("write.done", 0), ("write.before-commit", 1), ("write.done", 1)]
-
-
-@pytest.fixture
-def run(session):
-    """Runs batch b, with the rows 10b to 10b+3 in two partitions, as a new process would. Gives the writes seen."""
-
-    def run_batch(function, *batch_ids, identity="first", **options):
-        with closing(GuardedCallback(function, owner="p/q", **options)) as callback:
-            for batch_id in batch_ids:
-                frame = session.range(10 * batch_id, 10 * batch_id + 4, 1, 2).toDF("n")
-                callback.run(frame, batch_id, identity_of(identity))
-        return callback.seen
-
-    return run_batch
-
-
-@pytest.fixture(params=["postgres", pytest.param("mariadb", marks=pytest.mark.full)])
-def database(request):
-    return request.getfixturevalue(request.param)
 
 
 def rows_of(*batch_ids):
@@ -98,62 +79,117 @@ def test_jdbc_keeps_the_tables_defaults_and_constraints_and_commits_all_rows_or_
     assert [] == staging_tables(database)
 
 
-def test_jdbc_appends_again_if_the_callback_deletes_the_batchs_rows_first(run, database, unique):
-    database.sql(f"CREATE TABLE {unique} (n bigint, batch int)")
-
-    def function(frame, batch_id):
-        database.sql(f"DELETE FROM {unique} WHERE batch = {batch_id}")
-        to_table(frame.withColumn("batch", F.lit(batch_id)), database, unique)
-
-    run(function, 0, 1, 1, 2)
-    assert rows_of(0, 1, 2) == stored(database, unique)
-
-
 @pytest.mark.full
-@pytest.mark.parametrize("key", ["PRIMARY KEY (n)", "id serial, PRIMARY KEY (id)", "PRIMARY KEY (n, day)"])
-def test_jdbc_finds_changed_rows_by_their_primary_key(run, database, unique, key):
-    database.sql(f"CREATE TABLE {unique} (n bigint, day date, status varchar(9), {key})")
+def test_jdbc_explains_a_repeat_that_violates_a_key(run, database, unique):
+    database.sql(f"CREATE TABLE {unique} (n bigint PRIMARY KEY, status varchar(9) DEFAULT 'new')")
 
-    def function(frame, _batch_id):
-        to_table(frame.selectExpr("n", "date'2020-01-02' day", "'new' status"), database, unique)
+    def function(frame, _batch_id, **options):
+        to_table(frame, database, unique, **options)
         database.sql(f"UPDATE {unique} SET status = 'done'")
 
-    run(function, 0, 0)
-    assert rows_of(0) == stored(database, unique)
-    database.sql(f"DELETE FROM {unique}")
     run(function, 0)
+    with pytest.raises(SinkFailed, match="restoreDeleted"):
+        run(function, 0)
+    run(partial(function, **{"rollforward.restoreDeleted": "false"}), 0)
     assert rows_of(0) == stored(database, unique)
 
 
 @pytest.mark.full
-def test_jdbc_without_a_key_compares_times_and_long_strings_of_several_rows(run, database, unique):
-    """The two batches differ in nothing else."""
-    for table, column, value in [
-        (f"{unique}_t", "timestamp(6)", "timestamp_micros(1600000000000000 + {})"),
-        (f"{unique}_s", "text", "concat(repeat('é', 200), {})"),
+def test_jdbc_does_not_take_equal_rows_of_another_batch_for_its_own(run, database, unique):
+    """The batches differ only in what the database or a stamp adds."""
+    for table, column, stamps in [
+        (f"{unique}_id", "id serial PRIMARY KEY", {}),
+        (f"{unique}_at", "id timestamp(6) NULL", {"id": F.current_timestamp()}),
     ]:
-        database.sql(f"CREATE TABLE {table} (n bigint, v {column}, batch float)")
+        database.sql(f"CREATE TABLE {table} (n bigint, v text, {column})")
 
-        def function(frame, batch_id, table=table, value=value):
-            rows = frame.selectExpr("n % 10 n", f"{value.format(batch_id)} v", f"float({batch_id}) batch")
-            to_table(rows.coalesce(1), database, table)
+        def function(frame, _batch_id, table=table, stamps=stamps):
+            to_table(frame.selectExpr("n % 10 n", "repeat('é', 200) v").withColumns(stamps), database, table)
 
-        run(function, 0, 1)
-        database.sql(f"DELETE FROM {table} WHERE batch = 1")
+        run(function, 0, 1, 1)
+        assert rows_of(0, 0) == stored(database, table)
+        database.sql(f"DELETE FROM {table} WHERE n = 3 AND id = (SELECT id FROM (SELECT MAX(id) id FROM {table}) t)")
         run(function, 1)
-        database.sql(f"UPDATE {table} SET n = 9 WHERE batch = 1 AND n = 0")
-        run(function, 1)
-        assert [0, 1, 1, 2, 2, 3, 3, 9] == stored(database, table)
+        assert [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3] == stored(database, table)
 
 
-def test_jdbc_leaves_deleted_rows_deleted_if_the_write_says_so(run, postgres, unique):
+@pytest.mark.full
+def test_mysql_that_requires_primary_keys_is_exactly_once(run, mysql, unique):
+    mysql.sql("SET GLOBAL sql_require_primary_key = ON")
+    try:
+        mysql.sql(f"CREATE DATABASE {unique}")
+        mysql.sql(f"CREATE TABLE {unique}.t (id serial PRIMARY KEY, n bigint, name varchar(200))")
+        (seen,) = run(lambda frame, _: to_table(frame.selectExpr("n", "string(n) name"), mysql, f"{unique}.t"), 0, 0)
+    finally:
+        mysql.sql("SET GLOBAL sql_require_primary_key = OFF")
+    assert ("exactly-once", rows_of(0)) == (seen.guarantee, stored(mysql, f"{unique}.t"))
+
+
+@contextmanager
+def on_staging_tables(postgres, statement):
+    """PostgreSQL runs the statement whenever a staging table has been created. `name` is that table."""
+    postgres.sql(
+        "CREATE FUNCTION on_staging() RETURNS event_trigger LANGUAGE plpgsql AS $$ DECLARE name text; BEGIN "
+        f"SELECT object_identity INTO name FROM pg_event_trigger_ddl_commands(); {statement}; END $$; "
+        "CREATE EVENT TRIGGER on_staging ON ddl_command_end WHEN TAG IN ('CREATE TABLE AS') EXECUTE FUNCTION on_staging()"
+    )
+    try:
+        yield
+    finally:
+        postgres.sql("DROP FUNCTION on_staging CASCADE")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("RAISE 'no new tables here'", "no new tables here"),
+        # As if some executors' rows had not reached this server yet.
+        (
+            "EXECUTE format('CREATE TRIGGER lose BEFORE INSERT ON %s FOR EACH ROW WHEN (NEW.n = 1) "
+            "EXECUTE FUNCTION nothing()', name)",
+            "did not show exactly the rows",
+        ),
+    ],
+    ids=["refused", "incomplete"],
+)
+def test_jdbc_falls_back_to_spark_if_staging_does_not_work(run, postgres, unique, statement, reason):
+    postgres.sql("CREATE OR REPLACE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+    with on_staging_tables(postgres, statement):
+        (seen,) = run(lambda frame, _: to_table(frame, postgres, unique), 0)
+    assert "at-least-once" == seen.guarantee and reason in seen.reason
+    assert (rows_of(0), []) == (stored(postgres, unique), staging_tables(postgres))
+
+
+@pytest.mark.full
+def test_postgres_publishes_neither_staging_tables_nor_a_new_ledger(run, postgres, unique):
+    postgres.sql(
+        f"CREATE SCHEMA {unique}; CREATE TABLE {unique}.t (n bigint); CREATE TABLE {unique}.published (t text)"
+    )
+    postgres.sql(f"CREATE PUBLICATION {unique} FOR ALL TABLES")
+    note = f"INSERT INTO {unique}.published SELECT tablename FROM pg_publication_tables WHERE schemaname = '{unique}'"
+    try:
+        with on_staging_tables(postgres, note):
+            run(lambda frame, _: to_table(frame, postgres, f"{unique}.t"), 0, 0)
+    finally:
+        postgres.sql(f"DROP PUBLICATION {unique}")
+    assert [("published",), ("t",)] == postgres.sql(f"SELECT t FROM {unique}.published ORDER BY 1")
+    assert rows_of(0) == stored(postgres, f"{unique}.t")
+
+
+@pytest.mark.full
+def test_a_second_database_user_is_told_which_rights_the_ledger_needs(run, postgres, unique):
+    postgres.sql(f"CREATE USER {unique}; CREATE SCHEMA {unique}; GRANT ALL ON SCHEMA {unique} TO {unique}")
+    run(lambda frame, _: to_table(frame, postgres, f"{unique}.first"), 0)
+
     def function(frame, _batch_id):
-        to_table(frame, postgres, unique, **{"rollforward.restoreDeleted": "false"})
+        to_table(frame, postgres, f"{unique}.second", user=unique)
 
-    run(function, 0)
-    postgres.sql(f"DELETE FROM {unique}")
-    run(function, 0, 1)
-    assert rows_of(1) == stored(postgres, unique)
+    (seen,) = run(function, 0)
+    assert "at-least-once" == seen.guarantee and f"DELETE on the ledger {unique}.rollforward_writes" in seen.reason
+    postgres.sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {unique}.rollforward_writes TO {unique}")
+    assert ["exactly-once"] == [seen.guarantee for seen in run(function, 1, 1)]
+    assert rows_of(0, 1) == stored(postgres, f"{unique}.second")
 
 
 @pytest.mark.full
@@ -178,7 +214,6 @@ def test_jdbc_quotes_names_and_prunes_only_its_own_old_ledger_entries(run, postg
     run(function, 0, 0)
     ledger = '"my.schema".rollforward_writes'
     postgres.sql(f"INSERT INTO {ledger} VALUES ('old', 'w', 'p/q', 9, 1, ''), ('old', 'x', 'other/q', 9, 1, '')")
-    postgres.sql(f"""UPDATE {ledger} SET witness = '{{"n": 2}}' WHERE identity_id <> 'old'""")
     run(function, 0, 1)
     assert rows_of(0, 1) == stored(postgres, table)
     assert [("other/q", 9), ("p/q", 1)] == postgres.sql(f"SELECT owner_name, batch_id FROM {ledger} ORDER BY 1")
@@ -195,7 +230,8 @@ def test_files_appear_once_in_a_plain_listing(run, kill_at, tmp_path):
 
     require_exact(run, kill_at, append, listed, [*KILLS, ("write.in-publish", 0)])
     assert {"odd=0", "odd=1"} == {file.parent.name for file in out.rglob("*.json")}
-    assert 4 == len(list(out.glob("_rollforward/*/[0-9]*")))
+    assert 4 == len(list(out.glob("_rollforward/*/[0-9]*.committed")))
+    assert 8 == len(list(out.glob("_rollforward/*/[0-9]*")))
 
 
 def test_kafka_gets_each_record_once(run, kill_at, kafka, unique):
@@ -263,16 +299,15 @@ def test_delta_never_skips_silently(run, session, tmp_path):
 
 
 @pytest.mark.full
-def test_delta_does_not_repeat_rows_that_the_function_has_changed(run, session, tmp_path):
+def test_delta_skips_rows_that_were_only_compacted(run, session, tmp_path):
     path = str(tmp_path / "delta")
 
     def function(frame, _batch_id):
-        frame.withColumn("status", F.lit("new")).write.save(path, "delta", "append")
-        session.sql(f"UPDATE delta.`{path}` SET status = 'done' WHERE status = 'new'")
-        session.sql(f"DELETE FROM delta.`{path}` WHERE n = 0")
+        frame.write.save(path, "delta", "append")
+        session.sql(f"OPTIMIZE delta.`{path}`")
 
     run(function, 0, 0)
-    assert [1, 2, 3] == numbers(session.read.format("delta").load(path))
+    assert rows_of(0) == numbers(session.read.format("delta").load(path))
 
 
 def test_a_sqlalchemy_transaction_runs_once_per_batch(run, kill_at, postgres, unique):
@@ -320,7 +355,8 @@ def test_a_stateful_query_that_spark_runs_replays_without_duplicates(session, tm
             raise RuntimeError("a later step fails")
 
     def run_query():
-        writer = session.readStream.schema("n long").parquet(source).dropDuplicates().writeStream
+        writer = session.readStream.schema("n long").parquet(source).dropDuplicates()
+        writer = writer.selectExpr("n", "uuid() id", "concat(n, rand()) tag", "current_timestamp() at").writeStream
         writer = writer.foreachBatch(GuardedCallback(function, owner="p/q")).trigger(availableNow=True)
         writer.start(checkpointLocation=checkpoint).awaitTermination()
 

@@ -1,18 +1,24 @@
-"""A write that a `foreachBatch` function has asked Spark for, and what identifies it."""
+"""A write that a `foreachBatch` function has asked Spark for, and what each kind of target must provide."""
 
 from __future__ import annotations
 
+import hashlib
 import re
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.guarantees import AT_LEAST_ONCE, Guarantee, is_file_format
+from pipelines.delivery.base import error_text, secret_values
+from pipelines.delivery.guarantees import Guarantee, is_file_format
 from pipelines.delivery.hadoop import describe_table
 from pipelines.delivery.ledger import WriteKey
+from pipelines.delivery.writes.rows import Rows
+from pipelines.delivery.writes.stamps import Stamps, random_generators
 from statestore.config import KafkaConfig
 
 _HOUSEKEEPING_S = 24 * 3600.0
@@ -26,7 +32,7 @@ class Write:
     options: with their names as given, because JDBC drivers mind the case.
     layout: calls of `partitionBy` and the like, with their JVM arguments.
     table: the name of a catalog table. `is_insert`: the call is `insertInto`.
-    plain: makes the write as the function asked for it, with these additional options.
+    plain: makes the write as the function asked for it. It takes another frame, and additional options.
     """
 
     frame: DataFrame
@@ -36,7 +42,7 @@ class Write:
     layout: list[tuple[str, tuple[Any, ...]]] = field(default_factory=list)
     table: str | None = None
     is_insert: bool = False
-    plain: Callable[..., None] = field(default=lambda **_options: None, repr=False)
+    plain: Callable[..., None] = field(default=lambda _frame=None, **_options: None, repr=False)
 
     def option(self, name: str) -> str:
         """The value of the option with this lower-case name; empty if it is not set."""
@@ -44,7 +50,7 @@ class Write:
 
     @property
     def looks_for_rows(self) -> bool:
-        """Whether a replay appends again if the rows that were committed are gone."""
+        """Whether a replay appends again if the rows that were committed are gone or changed."""
         return self.option("rollforward.restoredeleted").lower() != "false"
 
     def writer(self, frame: DataFrame, *, without: tuple[str, ...] = ()) -> Any:
@@ -83,35 +89,29 @@ class Write:
 
 
 @dataclass(frozen=True)
-class Outcome:
-    """`skipped`: an earlier attempt had made the write, and the frame was not evaluated."""
+class Call:
+    """One call of the function.
 
-    guarantee: Guarantee
-    skipped: bool = False
-
-
-@dataclass(frozen=True)
-class Once:
-    """Identifies one write of one batch.
-
+    token: tells it from other calls with the same batch.
     may_be_replay: False if this process has finished the batch before this one and not yet attempted this one.
+    stamps: those among the batch's own columns.
     kafka: the service's cluster, which scripts may also name by `kafka_aliases`.
-    kept: what writers keep from batch to batch.
+    kept: what targets keep from batch to batch.
     """
 
     identity: str
     owner: str
     batch_id: int
-    write_id: str
+    token: str
     may_be_replay: bool
+    stamps: Stamps
     kafka: KafkaConfig | None
     kafka_aliases: tuple[str, ...]
     kept: dict[object, Any]
 
-    @property
-    def key(self) -> WriteKey:
-        """As the ledger has it."""
-        return WriteKey(self.identity, self.owner, self.batch_id, self.write_id)
+    def key(self, write_id: str) -> WriteKey:
+        """A slot as the ledger has it."""
+        return WriteKey(self.identity, self.owner, self.batch_id, write_id)
 
     def is_due(self, chore: object) -> bool:
         """Whether a daily chore is due. It always is in a batch that may be a replay, since a crash leaves debris."""
@@ -123,7 +123,105 @@ class Once:
         self.kept["chore", chore] = time.monotonic()
 
 
-def at_least_once(write: Write, reason: str) -> Outcome:
-    """Leave the write to Spark."""
-    write.plain()
-    return Outcome(Guarantee(AT_LEAST_ONCE, reason))
+@dataclass(frozen=True)
+class Committed:
+    """An append of the current batch that a target has recorded in the slot `write_id`.
+
+    fingerprint: None in a record of version 1.
+    token: as given to `Target.append`; empty if the target does not store it.
+    evidence: what the target needs to find the rows again.
+    """
+
+    write_id: str
+    fingerprint: str | None
+    token: str = ""
+    evidence: Any = None
+
+
+class Refused(Exception):
+    """The target cannot take the append exactly once, and has none of its rows. The message says why."""
+
+
+class Target(ABC):
+    """One append to one destination. `location`, `committed` and `append` may raise `Refused`."""
+
+    guarantee: Guarantee
+    looks_for_rows = True
+
+    @property
+    def location(self) -> object:
+        """Tells apart destinations of one name that keep their slots in different places."""
+        return None
+
+    @property
+    @abstractmethod
+    def fingerprint(self) -> str:
+        """Equal for appends of the same rows."""
+
+    @abstractmethod
+    def committed(self, write_id: str) -> Committed | None:
+        """The slot's append if it is of this batch. Raises `SinkFailed` if it is of a later one."""
+
+    @abstractmethod
+    def stands(self, committed: Committed) -> bool:
+        """Whether all its rows are in the target, unchanged. Without a fingerprint, they must also be this append's."""
+
+    @abstractmethod
+    def append(self, write_id: str, token: str) -> bool:
+        """Commit the rows together with a record in this free slot. Returns False if there was nothing to record."""
+
+    @abstractmethod
+    def write_plainly(self) -> None:
+        """After `Refused`, make the write as the function would without the service."""
+
+    def finish(self, committed: Committed) -> None:  # noqa: B027
+        """Do what an earlier attempt left undone after its commit."""
+
+    def tells_attempts_apart(self) -> bool:
+        """Whether the function could delete or update an earlier attempt's rows and spare those of this one."""
+        return False
+
+    def random_generators(self) -> set[str]:
+        """See `stamps.random_generators`."""
+        return set()
+
+    def error_text(self, error: BaseException) -> str:
+        """An error of the target, without secrets."""
+        return error_text(error)
+
+    def close(self) -> None:  # noqa: B027
+        """Release what the append holds."""
+
+
+class FrameTarget(Target):
+    """The append of a DataFrame. Its rows are computed when they are first needed."""
+
+    def __init__(self, write: Write, call: Call) -> None:
+        self.write, self.call = write, call
+        self.looks_for_rows = write.looks_for_rows
+        self._rows: Rows | None = None
+
+    @property
+    def rows(self) -> Rows:
+        """The frame's rows."""
+        if self._rows is None:
+            self._rows = Rows(self.write.frame, self.call.stamps)
+        return self._rows
+
+    @cached_property
+    def fingerprint(self) -> str:
+        layout = [(method, *map(str, arguments)) for method, arguments in self.write.layout]
+        return hashlib.sha256(f"{self.write.format} {layout} {self.rows.fingerprint}".encode()).hexdigest()[:32]
+
+    def random_generators(self) -> set[str]:
+        return random_generators(self.write.frame, self.call.stamps)
+
+    def error_text(self, error: BaseException) -> str:
+        return error_text(error, secret_values(self.write.options))
+
+    def write_plainly(self) -> None:
+        self.write.plain(None if self._rows is None else self._rows.frame)
+
+    def close(self) -> None:
+        if self._rows is not None:
+            self._rows.close()

@@ -69,6 +69,7 @@ class _StandIn:
 
     def __init__(self, real: Any, write: Write) -> None:
         self._real, self._write = real, write
+        self._calls: list[tuple[str, tuple[Any, ...]]] = []
 
     def __getattr__(self, method: str) -> Any:
         # Attributes of py4j's, for code that passes the writer to the JVM.
@@ -78,21 +79,34 @@ class _StandIn:
         write = self._final(method, arguments)
         if write is None:
             getattr(self._real, method)(*arguments)
+            self._calls.append((method, arguments))
             self._note(method, arguments)
             return self
         handler = _handler_of(write.frame)
         write.format = write.format or str(write.frame.sparkSession.conf.get("spark.sql.sources.default")).lower()
-        write.plain = partial(self._plain, method, arguments)
+        write.plain = partial(self._plain, tuple(self._calls), method, arguments)
         if handler is None:
             write.plain()
         else:
             handler(write)
         return None
 
-    def _plain(self, method: str, arguments: tuple[Any, ...], **options: str) -> None:
+    def _plain(
+        self,
+        calls: tuple[tuple[str, tuple[Any, ...]], ...],
+        method: str,
+        arguments: tuple[Any, ...],
+        frame: DataFrame | None = None,
+        **options: str,
+    ) -> None:
+        writer = self._real
+        if frame is not None:
+            writer = frame._jdf.write() if self._write.table is None else frame._jdf.writeTo(self._write.table)
+            for setter, values in calls:
+                getattr(writer, setter)(*values)
         for name, value in options.items():
-            self._real.option(name, value)
-        getattr(self._real, method)(*arguments)
+            writer.option(name, value)
+        getattr(writer, method)(*arguments)
 
     def _note(self, method: str, arguments: tuple[Any, ...]) -> None:
         write = self._write

@@ -1,66 +1,100 @@
-"""Appends to a Delta table once, through Delta's own `txnAppId` and `txnVersion` options."""
+"""Appends to a Delta table once, through Delta's own `txnAppId` and `txnVersion` options.
+
+In version 2 the application is `rollforward-2-<identity>-<write>`. Its version has the batch id in the upper 32 bits, and
+the start of the fingerprint in the lower. In version 1 they are `rollforward-<identity>-<write>` and the batch id.
+"""
 
 from __future__ import annotations
 
 from typing import Any
 
-import structlog
 from pyspark.sql import DataFrame
-from pyspark.sql.types import DateType, DecimalType, IntegralType, StringType, TimestampNTZType, TimestampType
 
 from pipelines.delivery.base import SinkFailed
-from pipelines.delivery.delta_log import are_rows_deleted, commits_since, committed_version, delta_table
+from pipelines.delivery.delta_log import are_rows_unchanged, commits_since, committed_version, delta_table
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.ledger import later_batch_error
-from pipelines.delivery.writes.base import Once, Outcome, Write
+from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 
-log = structlog.get_logger()
-_GUARANTEE = Guarantee(EXACTLY_ONCE, "Delta commits the query, the write and the batch id with the rows")
-_USERS_OWN = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
+OWN_TRANSACTION = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
 _SESSION = "spark.databricks.delta.write."
-# If a column such as the time of writing differs on a replay, the batch is repeated rather than lost.
-_COMPARED = (IntegralType, StringType, DecimalType, DateType, TimestampType, TimestampNTZType)
+_PER_BATCH = 2**32
 
 
-def append(write: Write, once: Once) -> Outcome:
-    """Append the frame to the table, unless this batch is committed there."""
-    conf = write.frame.sparkSession.conf
-    application, version = (
-        ("" if write.is_insert else write.option(name.lower())) or conf.get(_SESSION + name, None)
-        for name in ("txnAppId", "txnVersion")
-    )
-    if application or version:
-        return _with_users_options(write, once, application or "", version or "")
-    application = f"rollforward-{once.identity}-{once.write_id}"
-    table = _table(write) if once.may_be_replay else None
-    committed = committed_version(table, application)
-    if committed > once.batch_id:
-        raise later_batch_error(once.batch_id, committed)
-    if committed < once.batch_id and write.is_insert:
-        _insert(write, application, once.batch_id)
-    elif committed < once.batch_id:
-        write.plain(txnAppId=application, txnVersion=str(once.batch_id))
-    elif write.looks_for_rows and _was_deleted(table, write.frame, application):
-        log.warning("rows of a replayed batch are gone; appending again", batch=once.batch_id)
-        write.plain()
-    else:
-        return Outcome(_GUARANTEE, skipped=True)
-    return Outcome(_GUARANTEE)
+class DeltaTarget(FrameTarget):
+    """An append to a table, by path or by name."""
+
+    guarantee = Guarantee(EXACTLY_ONCE, "Delta commits the query, the write and the batch id with the rows")
+
+    @property
+    def fingerprint(self) -> str:
+        return self.rows.fingerprint[:8]
+
+    def committed(self, write_id: str) -> Committed | None:
+        table, application = _table(self.write), self._application(write_id)
+        batch_id, digits = divmod(committed_version(table, application), _PER_BATCH)
+        found = Committed(write_id, f"{digits:08x}", evidence=application)
+        if batch_id < self.call.batch_id and self.call.may_be_replay:
+            application = f"rollforward-{self.call.identity}-{write_id}"
+            batch_id, found = committed_version(table, application), Committed(write_id, None, evidence=application)
+        if batch_id > self.call.batch_id:
+            raise later_batch_error(self.call.batch_id, batch_id)
+        return found if batch_id == self.call.batch_id else None
+
+    def stands(self, committed: Committed) -> bool:
+        session, table = self.write.frame.sparkSession, _table(self.write)
+        commits = commits_since(session, table, committed.evidence)
+        if not are_rows_unchanged(commits, committed.evidence) or commits[0].rows not in (None, self.rows.count):
+            return False
+        if committed.fingerprint is not None:
+            return True
+        stored = DataFrame(table.toDF(), session)
+        names = ["`" + name.replace("`", "``") + "`" for name in self.write.frame.columns]
+        return self.rows.are_in(stored if self.write.is_insert else stored.select(*names))
+
+    def tells_attempts_apart(self) -> bool:
+        table = _table(self.write)
+        return table is None or bool(self.rows.stamps) or len(table.toDF().columns()) > len(self.write.frame.columns)
+
+    def append(self, write_id: str, token: str) -> bool:
+        if not self.rows.count:
+            self.write_plainly()
+            return False
+        application, version = self._application(write_id), self.call.batch_id * _PER_BATCH + int(self.fingerprint, 16)
+        if version >= 2**63:
+            raise Refused("the batch id is too large for Delta's txnVersion")
+        if self.write.is_insert:
+            self._insert(application, version)
+        else:
+            self.write.plain(self.rows.frame, txnAppId=application, txnVersion=str(version))
+        # Delta skips a write silently if the application has a higher version.
+        if committed_version(_table(self.write), application) > version:
+            raise SinkFailed("another process wrote to the target at the same time", txnAppId=application)
+        return True
+
+    def _application(self, write_id: str) -> str:
+        return f"rollforward-2-{self.call.identity}-{write_id}"
+
+    def _insert(self, application: str, version: int) -> None:
+        """Delta ignores the options of `insertInto`, but reads the session's. No other write may see those."""
+        session = self.write.frame.sparkSession
+        java: Any = session._jvm
+        own = session._jsparkSession.cloneSession()
+        own.conf().set(_SESSION + "txnAppId", application)
+        own.conf().set(_SESSION + "txnVersion", str(version))
+        frame = java.org.apache.spark.sql.classic.Dataset.ofRows(own, self.rows.frame._jdf.queryExecution().analyzed())
+        self.write.writer(DataFrame(frame, session)).insertInto(self.write.table)
 
 
-def _insert(write: Write, application: str, version: int) -> None:
-    """Delta ignores the options of `insertInto`, but reads the session's. No other write may see those."""
-    session = write.frame.sparkSession
-    java: Any = session._jvm
-    own = session._jsparkSession.cloneSession()
-    own.conf().set(_SESSION + "txnAppId", application)
-    own.conf().set(_SESSION + "txnVersion", str(version))
-    frame = java.org.apache.spark.sql.classic.Dataset.ofRows(own, write.frame._jdf.queryExecution().analyzed())
-    write.writer(DataFrame(frame, session)).insertInto(write.table)
+def has_own_transaction(write: Write) -> bool:
+    """Whether the script sets `txnAppId` or `txnVersion`."""
+    return any(_own_transaction(write))
 
 
-def _with_users_options(write: Write, once: Once, application: str, version: str) -> Outcome:
-    committed = committed_version(_table(write), application) if once.may_be_replay and version.isdecimal() else -1
+def append_with_own_transaction(write: Write, call: Call) -> bool:
+    """Leave the write to Delta. Returns whether Delta skips it."""
+    application, version = _own_transaction(write)
+    committed = committed_version(_table(write), application) if call.may_be_replay and version.isdecimal() else -1
     if committed >= 0 and committed > int(version):
         raise SinkFailed(
             "Delta would skip this batch, because the table has a higher txnVersion for the script's txnAppId",
@@ -70,20 +104,16 @@ def _with_users_options(write: Write, once: Once, application: str, version: str
             hint="choose a new txnAppId, or remove both options and let the service set them",
         )
     write.plain()
-    return Outcome(_USERS_OWN, skipped=committed >= 0 and committed == int(version))
+    return committed >= 0 and committed == int(version)
+
+
+def _own_transaction(write: Write) -> list[str]:
+    conf = write.frame.sparkSession.conf
+    return [
+        ("" if write.is_insert else write.option(name.lower())) or conf.get(_SESSION + name, None) or ""
+        for name in ("txnAppId", "txnVersion")
+    ]
 
 
 def _table(write: Write) -> Any:
     return delta_table(write.frame.sparkSession, path=write.option("path"), name=write.table)
-
-
-def _was_deleted(table: Any, frame: DataFrame, application: str) -> bool:
-    """Whether the committed rows are gone again, as they are when the function deletes them before it appends."""
-    session = frame.sparkSession
-    by_the_log = are_rows_deleted(commits_since(session, table, application), application)
-    if by_the_log is not None:
-        return by_the_log
-    stored = DataFrame(table.toDF(), session)
-    names = [each.name for each in frame.schema if isinstance(each.dataType, _COMPARED)]
-    quoted = ["`" + name.replace("`", "``") + "`" for name in names if name in stored.columns]
-    return stored.select(*quoted).intersect(frame.select(*quoted)).isEmpty() if quoted else stored.isEmpty()

@@ -1,69 +1,115 @@
 """Appends files once, so that a plain listing of the folder never shows a partial or duplicate file.
 
-Below `<folder>/_rollforward/<identity>-<write>/`, in version 1 of this layout:
+Below `<folder>/_rollforward/<identity>-<write>/`, in version 2 of this layout:
 
     1 create the empty file `<batch>.<attempt>.open`, and delete those of other attempts, which can then not commit
     2 let Spark write to the folder `<batch>.<attempt>`
-    3 commit: rename the empty file to `<batch>.<attempt>.committed`
-    4 move the files to their places one by one, and delete what earlier batches and attempts left
+    3 write `<batch>.<attempt>.manifest`: JSON with the fingerprint, and each file's size and modification time
+    4 commit: rename the empty file to `<batch>.<attempt>.committed`
+    5 move the files to their places one by one, and delete what earlier batches and attempts left
 
-A replay that finds its batch committed repeats step 4. On S3 a move is a copy and a delete, and either is atomic.
+A replay that skips the append repeats step 5. On S3 a move is a copy and a delete, and either is atomic.
+Version 1 has no manifest.
 """
 
 from __future__ import annotations
 
+import json
 import re
-import uuid
+from functools import cached_property
 
+from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.delivery.ledger import later_batch_error
-from pipelines.delivery.writes.base import Once, Outcome, Write
+from pipelines.delivery.writes.base import Committed, FrameTarget
 from statestore.failpoints import reach
 
-_GUARANTEE = Guarantee(EXACTLY_ONCE, "files are written to a hidden folder, and moved into place after a commit marker")
-_COMMITTED = re.compile(r"((\d+)\.\w+)\.committed")
+_COMMITTED = re.compile(r"(\d+)\.(\w+)\.committed")
+_SUCCESS = "_SUCCESS"
+# File systems on which a move keeps the modification time.
+_RENAMING = ("file:", "hdfs:")
 
 
-def append(write: Write, once: Once) -> Outcome:
-    """Append the frame to the folder, unless this batch is committed there."""
-    path, session = write.option("path"), write.frame.sparkSession
-    folder = Folder(session, path, write.options)
-    work = f"{OWN_FOLDER}/{once.identity}-{once.write_id}"
-    mine = f"{once.batch_id}.{uuid.uuid4().hex[:12]}"
-    # A process that is behind must not disturb its successor.
-    _committed_attempt(folder.names(work), once)
-    folder.write(f"{work}/{mine}.open")
-    for name in folder.names(work):
-        if name.endswith(".open") and name != f"{mine}.open":
-            folder.delete(f"{work}/{name}")
-    attempt = _committed_attempt(folder.names(work), once)
-    skipped = attempt is not None
-    if attempt is None:
-        attempt = mine
-        write.writer(write.frame, without=("path",)).save(folder.url(f"{work}/{mine}"))
+class FilesTarget(FrameTarget):
+    """An append to a folder."""
+
+    guarantee = Guarantee(
+        EXACTLY_ONCE, "files are written to a hidden folder, and moved into place after a commit marker"
+    )
+
+    @cached_property
+    def _folder(self) -> Folder:
+        return Folder(self.write.frame.sparkSession, self.write.option("path"), self.write.options)
+
+    def committed(self, write_id: str) -> Committed | None:
+        token = self._committed_token(self._folder.names(self._work(write_id)))
+        if token is None:
+            return None
+        manifest = json.loads(self._folder.read(f"{self._staged(write_id, token)}.manifest") or "{}")
+        return Committed(write_id, manifest.get("rows"), token, manifest.get("files"))
+
+    def stands(self, committed: Committed) -> bool:
+        if committed.evidence is None:
+            self.finish(committed)
+            return self._are_rows_in_folder()
+        folder, staged = self._folder, self._staged(committed.write_id, committed.token)
+        compared = 2 if folder.url().startswith(_RENAMING) else 1
+        for name, written in committed.evidence.items():
+            found = folder.size_and_time(name) or folder.size_and_time(f"{staged}/{name}")
+            if found is None or list(found[:compared]) != written[:compared]:
+                return False
+        return True
+
+    def tells_attempts_apart(self) -> bool:
+        return True
+
+    def append(self, write_id: str, token: str) -> bool:
+        folder, work, staged = self._folder, self._work(write_id), self._staged(write_id, token)
+        fingerprint = self.fingerprint
+        folder.write(f"{staged}.open")
+        for name in folder.names(work):
+            if name.endswith(".open") and f"{work}/{name}" != f"{staged}.open":
+                folder.delete(f"{work}/{name}")
+        if self._committed_token(folder.names(work)) is not None:
+            raise SinkFailed("another process wrote to the target at the same time", folder=folder.url(work))
+        self.write.writer(self.rows.frame, without=("path",)).save(folder.url(staged))
+        files = {name: folder.size_and_time(f"{staged}/{name}") for name in folder.files(staged) if name != _SUCCESS}
+        folder.write(f"{staged}.manifest", json.dumps({"version": 2, "rows": fingerprint, "files": files}).encode())
         reach("write.before-commit")
-        folder.move(f"{work}/{mine}.open", f"{work}/{mine}.committed")
-    _publish(folder, f"{work}/{attempt}")
-    for name in folder.names(work):
-        batch = name.partition(".")[0]
-        if name != f"{attempt}.committed" and batch.isdecimal() and int(batch) <= once.batch_id:
-            folder.delete(f"{work}/{name}")
-    session.catalog.refreshByPath(path)
-    return Outcome(_GUARANTEE, skipped)
+        folder.move(f"{staged}.open", f"{staged}.committed")
+        self.finish(Committed(write_id, fingerprint, token))
+        return True
 
+    def finish(self, committed: Committed) -> None:
+        folder, work = self._folder, self._work(committed.write_id)
+        staged = self._staged(committed.write_id, committed.token)
+        # Names hold the id of Spark's job, so one that exists is a copy of the same file.
+        for name in sorted(folder.files(staged), key=lambda name: name == _SUCCESS):
+            if not folder.exists(name):
+                folder.move(f"{staged}/{name}", name)
+                reach("write.in-publish")
+        for name in folder.names(work):
+            batch, is_record = name.partition(".")[0], f"{work}/{name}" in (f"{staged}.committed", f"{staged}.manifest")
+            if not is_record and batch.isdecimal() and int(batch) <= self.call.batch_id:
+                folder.delete(f"{work}/{name}")
+        self.write.frame.sparkSession.catalog.refreshByPath(self.write.option("path"))
 
-def _committed_attempt(names: list[str], once: Once) -> str | None:
-    committed = [(int(found[2]), found[1]) for name in names if (found := _COMMITTED.fullmatch(name))]
-    batch_id, attempt = max(committed, default=(-1, ""))
-    if batch_id > once.batch_id:
-        raise later_batch_error(once.batch_id, batch_id)
-    return attempt if batch_id == once.batch_id else None
+    def _work(self, write_id: str) -> str:
+        return f"{OWN_FOLDER}/{self.call.identity}-{write_id}"
 
+    def _staged(self, write_id: str, token: str) -> str:
+        return f"{self._work(write_id)}/{self.call.batch_id}.{token}"
 
-def _publish(folder: Folder, staged: str) -> None:
-    # Names hold the id of Spark's job, so one that exists is a copy of the same file. `_SUCCESS` goes last.
-    for name in sorted(folder.files(staged), key=lambda name: name == "_SUCCESS"):
-        if not folder.exists(name):
-            folder.move(f"{staged}/{name}", name)
-            reach("write.in-publish")
+    def _committed_token(self, names: list[str]) -> str | None:
+        committed = [(int(found[1]), found[2]) for name in names if (found := _COMMITTED.fullmatch(name))]
+        batch_id, token = max(committed, default=(-1, ""))
+        if batch_id > self.call.batch_id:
+            raise later_batch_error(self.call.batch_id, batch_id)
+        return token if batch_id == self.call.batch_id else None
+
+    def _are_rows_in_folder(self) -> bool:
+        frame = self.rows.frame
+        options = {name: value for name, value in self.write.options.items() if name.lower() != "path"}
+        reader = frame.sparkSession.read.format(self.write.format).options(**options).schema(frame.schema)
+        return self.rows.are_in(reader.load(self._folder.url()).to(frame.schema.toNullable()))

@@ -13,6 +13,11 @@ from pipelines.delivery.writes.base import Write
 # PostgreSQL's SQLSTATE; MariaDB's and MySQL's error codes.
 _DENIED_STATE, _DENIED_CODES = "42501", (1044, 1142)
 _MISSING_STATES = ("42P01", "42S02")
+_DUPLICATE_STATE, _DUPLICATE_CODE = "23505", 1062
+# Connection, data, constraint, rollback, shutdown and interruption.
+_NO_REFUSAL_CLASSES = ("08", "22", "23", "40", "57", "70")
+# Lock timeout, missing default, invalid value and CHECK, which MySQL reports under a general SQLSTATE.
+_NO_REFUSAL_CODES = (1205, 1364, 1366, 3819)
 
 
 class Connection:
@@ -85,15 +90,32 @@ class Connection:
 
 def is_denied(error: Py4JJavaError) -> bool:
     """Whether a statement failed for lack of a privilege."""
-    state, code = _state_and_code(error)
+    state, code, _ = sql_error(error)
     return state == _DENIED_STATE or code in _DENIED_CODES
 
 
 def is_missing_table(error: Py4JJavaError) -> bool:
     """Whether a statement named a table that does not exist."""
-    return _state_and_code(error)[0] in _MISSING_STATES
+    return sql_error(error)[0] in _MISSING_STATES
 
 
-def _state_and_code(error: Py4JJavaError) -> tuple[str, int]:
-    thrown = error.java_exception
-    return (thrown.getSQLState(), thrown.getErrorCode()) if "getSQLState" in dir(thrown) else ("", 0)
+def is_duplicate_key(error: Py4JJavaError) -> bool:
+    """Whether a row violates a primary key or unique index."""
+    state, code, _ = sql_error(error)
+    return state == _DUPLICATE_STATE or code == _DUPLICATE_CODE
+
+
+def is_refusal(error: Py4JJavaError) -> bool:
+    """Whether the database rejects the statement itself. Neither an outage nor a bad row is a refusal."""
+    state, code, _ = sql_error(error)
+    return bool(state) and state[:2] not in _NO_REFUSAL_CLASSES and code not in _NO_REFUSAL_CODES
+
+
+def sql_error(error: Py4JJavaError) -> tuple[str, int, str]:
+    """The SQLSTATE, the vendor's code and the message of the innermost SQLException; empty values if there is none."""
+    thrown, found = error.java_exception, ("", 0, "")
+    while thrown is not None:
+        if "getSQLState" in dir(thrown) and thrown.getSQLState():
+            found = thrown.getSQLState(), thrown.getErrorCode(), thrown.getMessage() or ""
+        thrown = thrown.getCause()
+    return found

@@ -1,105 +1,161 @@
-"""The witness of a JDBC append: a few of its rows, by which a replay tells whether the batch is still in the table.
+"""Evidence that every row of a JDBC append is still in its table, unchanged. The check at a replay can scan the table.
 
-A function may delete a batch's rows before it appends them, to be idempotent. Skipping its append would lose them. So a
-replay skips the append only if it finds one of these rows. A row is described by its primary key, which an UPDATE leaves
-alone. Without a key, it is described by its values.
-
-In the ledger, a witness is a JSON list with an object per row, from column names to text. A single object is read too.
+PostgreSQL marks each row version with the transaction that made it, so the evidence is the append's transaction id.
+MariaDB and MySQL do not, so there the replay's rows are looked for by value, within the ranges that the append had.
 """
 
 from __future__ import annotations
 
-import json
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import Any
 
+from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.writes.jdbc_connection import Connection
+from pipelines.delivery.writes.rows import Rows
 
-_ROWS, _COLUMNS, _CHARACTERS = 3, 16, 100
-_MD5_CHARACTERS = 32
-_STRINGS = {"text", "varchar", "bpchar", "char", "tinytext", "mediumtext", "longtext"}
-_INTEGERS = {"int2", "int4", "int8", "smallint", "mediumint", "int", "integer", "bigint"}
-# PostgreSQL's driver reports these in place of the integer types.
-_SERIALS = {"smallserial", "serial", "bigserial"}
-# Types whose text converts back to an equal value.
-_COMPARABLE = _STRINGS | _INTEGERS | {"numeric", "decimal", "uuid", "date", "datetime", "timestamp", "timestamptz"}
+# An expression for the id that `xmin` shows.
+TRANSACTION_ID = f"MOD(txid_current(), {2**32})"
+_ORDERED = {"smallint", "mediumint", "int", "integer", "bigint", "decimal", "date", "datetime", "timestamp"}
+_RANGES_MAX = 16
 
 
-class Witness:
-    """`types` are the table's, as `Connection.column_types` gives them."""
+class Witness(ABC):
+    """`types` are the table's, from `Connection.column_types`. `columns` are those of `rows`, as the table spells them."""
 
-    def __init__(self, db: Connection, table: str, types: dict[str, str], *, is_postgres: bool) -> None:
-        self._db, self._table, self._is_postgres = db, table, is_postgres
-        plain = {name: "int8" if kind in _SERIALS else kind.removesuffix(" unsigned") for name, kind in types.items()}
-        self._types = {name: kind for name, kind in plain.items() if kind in _COMPARABLE}
+    def __init__(self, db: Connection, table: str, types: dict[str, str], columns: list[str], rows: Rows) -> None:
+        self._db, self._table, self._types, self._columns, self._rows = db, table, types, columns, rows
+        self._stable = [name for position, name in enumerate(columns) if position not in rows.stamps]
+        self._comparable = [columns[position] for position in rows.comparable]
 
-    def insert(self, statement: str, staging: str, names: list[str]) -> str:
-        """Run the INSERT that copies the columns `names` from `staging`. Gives the witness; empty for no rows."""
+    @abstractmethod
+    def insert(self, statement: str, staging: str) -> dict[str, Any]:
+        """Run the INSERT that copies the staging table, in the open transaction. Returns the evidence."""
+
+    @abstractmethod
+    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+        """Whether the rows of an append with this fingerprint are unchanged. `staging` stages the replay's rows."""
+
+    @abstractmethod
+    def has_rows(self, staging: str, ledger: str, key: WriteKey) -> bool:
+        """For a ledger entry of version 1: whether its append has left the staged rows in the table."""
+
+    @abstractmethod
+    def _primary_key(self) -> list[str]: ...
+
+    def tells_attempts_apart(self) -> bool:
+        """Whether the table could hold a second copy of the rows that differs from the first."""
         key = self._primary_key()
-        if key and self._is_postgres:
-            returning = ", ".join(map(self._db.quoted, key))
-            return self._sample(key, "added", before=f"WITH added AS ({statement} RETURNING {returning}) ")
-        if not self._db.update(statement):
-            return ""
-        if len(key) == 1 and self._types[key[0]] in _INTEGERS:
-            # 0, unless AUTO_INCREMENT has made a key on this connection.
-            ((generated,),) = self._db.query("SELECT LAST_INSERT_ID()")
-            if int(generated):
-                return json.dumps([{key[0]: generated}])
-        comparable = [name for name in names if name in self._types]
-        return self._sample(key if key and set(key) <= set(names) else comparable[:_COLUMNS], staging)
+        return len(self._stable) < len(self._types) and not (key and set(key) <= set(self._stable))
 
-    def is_found(self, witness: str) -> bool:
-        """Whether the table has one of the witness's rows."""
-        if not witness:
-            return True
-        rows = json.loads(witness)
-        return any(map(self._has_row, rows if isinstance(rows, list) else [rows]))
 
-    def _primary_key(self) -> list[str]:
-        """Its columns; none if there is no key or it cannot be compared."""
-        if self._is_postgres:
-            rows = self._db.query(
-                "SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey) "
-                "WHERE indisprimary AND indrelid = CAST(? AS regclass)",
-                self._table.strip(),
-            )
-            names = [name for (name,) in rows]
-        else:
-            names = [row[4] for row in self._db.query(f"SHOW KEYS FROM {self._table} WHERE Key_name = 'PRIMARY'")]
-        return names if all(name in self._types for name in names) else []
+class PostgresWitness(Witness):
+    """An UPDATE gives a row another `xmin`."""
 
-    def _sample(self, names: list[str], source: str, before: str = "") -> str:
-        columns = ", ".join([*map(self._text, names), "1"])
-        rows = [
-            {name: value for name, value in zip(names, row, strict=False) if self._is_kept(name, value)}
-            for row in self._db.query(f"{before}SELECT {columns} FROM {source} LIMIT {_ROWS}")
-        ]
-        return json.dumps(rows) if rows else ""
+    def insert(self, statement: str, staging: str) -> dict[str, Any]:
+        self._db.update(statement)
+        return {"transaction": int(self._db.query(f"SELECT {TRANSACTION_ID}")[0][0])}
 
-    def _text(self, name: str) -> str:
-        """An expression for the column as text. That of a long string ends with a hash, and has one character too many."""
-        column = self._db.quoted(name)
-        if self._types[name] not in _STRINGS:
-            return f"CAST({column} AS {'text' if self._is_postgres else 'CHAR'})"
-        short = f"CONCAT(LEFT({column}, {_CHARACTERS + 1 - _MD5_CHARACTERS}), MD5({column}))"
-        return f"CASE WHEN CHAR_LENGTH({column}) > {_CHARACTERS} THEN {short} ELSE {column} END"
+    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+        count = f"SELECT COUNT(*) FROM {self._table} WHERE xmin = CAST('{int(evidence['transaction'])}' AS xid)"
+        return int(self._db.query(count)[0][0]) >= self._rows.count
 
-    def _is_kept(self, name: str, value: str | None) -> bool:
-        return value is not None and not (value == "0" and self._replaces_zero(name))
-
-    def _replaces_zero(self, name: str) -> bool:
-        """MariaDB does so in an AUTO_INCREMENT column."""
-        return not self._is_postgres and any(
-            row[0] == name and "auto_increment" in row[5] for row in self._db.query(f"SHOW COLUMNS FROM {self._table}")
+    def has_rows(self, staging: str, ledger: str, key: WriteKey) -> bool:
+        row = f"CAST(ROW({', '.join(map(self._db.quoted, self._comparable))}) AS text)"
+        return bool(self._comparable) and not self._db.query(
+            f"SELECT {row} FROM {staging} EXCEPT ALL SELECT {row} FROM {self._table} "
+            f"WHERE xmin = (SELECT xmin FROM {ledger} WHERE identity_id = ? AND write_id = ?) LIMIT 1",
+            *(key.identity, key.write_id),
         )
 
-    def _has_row(self, row: dict[str, Any]) -> bool:
-        values = {name: str(value) for name, value in row.items() if name in self._types}
-        where = " AND ".join(["1 = 1", *(self._equals(name, value) for name, value in values.items())])
-        return bool(self._db.query(f"SELECT 1 FROM {self._table} WHERE {where} LIMIT 1", *values.values()))
+    def _primary_key(self) -> list[str]:
+        rows = self._db.query(
+            "SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey) "
+            "WHERE indisprimary AND indrelid = to_regclass(?)",
+            self._table.strip(),
+        )
+        return [name for (name,) in rows]
 
-    def _equals(self, name: str, value: str) -> str:
-        column, kind = self._db.quoted(name), self._types[name]
-        if kind in _STRINGS and len(value) > _CHARACTERS:
-            return f"{self._text(name)} = ?"
-        return f"{column} = CAST(? AS {kind})" if self._is_postgres else f"{column} = ?"
+
+class MySqlWitness(Witness):
+    """The evidence has `ranges`, the lowest and highest value of some columns, and with stamps a `checksum` of the rows.
+
+    The ranges leave out equal rows of other batches by their generated keys and times, and let the check use an index.
+    """
+
+    def insert(self, statement: str, staging: str) -> dict[str, Any]:
+        db = self._db
+        ((before,),) = db.query("SELECT CAST(NOW() AS CHAR)")
+        db.update(statement)
+        ((after, generated),) = db.query("SELECT CAST(NOW() + INTERVAL 1 SECOND AS CHAR), LAST_INSERT_ID()")
+        ranges = {name: [before, after] for name in self._filled("current_timestamp") if name not in self._columns}
+        for name in self._filled("auto_increment") if int(generated) else ():
+            ranges[name] = [generated, db.query(f"SELECT MAX({db.quoted(name)}) FROM {self._table}")[0][0]]
+        given = [name for name in self._columns if name not in ranges]
+        ordered = [name for name in given if self._types[name].removesuffix(" unsigned") in _ORDERED]
+        ordered = sorted(ordered, key=lambda name: name in self._stable)[:_RANGES_MAX]
+        limits = [f"CAST({end}({db.quoted(name)}) AS CHAR)" for name in ordered for end in ("MIN", "MAX")]
+        ((checksum, *found),) = db.query(f"SELECT {', '.join([self._checksum(given), *limits])} FROM {staging}")
+        ranges |= {name: found[2 * n : 2 * n + 2] for n, name in enumerate(ordered) if found[2 * n] is not None}
+        return {"ranges": ranges, "checksum": checksum, "generated": [n for n in self._columns if n not in given]}
+
+    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+        given = [name for name in self._columns if name not in evidence["generated"]]
+        stable = [name for name in given if name in self._stable]
+        where, parameters = self._candidates(evidence["ranges"])
+        if not self._contains(staging(), stable, where, parameters):
+            return False
+        if evidence["checksum"] is None:
+            return True
+        ((checksum,),) = self._db.query(
+            f"SELECT {self._checksum(given)} FROM (SELECT *, {self._hash(stable)} rollforward_hash "
+            f"FROM {self._table} WHERE {where}) t "
+            f"WHERE rollforward_hash IN (SELECT h FROM (SELECT DISTINCT {self._hash(stable)} h FROM {staging()}) s)",
+            *parameters,
+        )
+        return bool(checksum == evidence["checksum"])
+
+    def has_rows(self, staging: str, ledger: str, key: WriteKey) -> bool:
+        return bool(self._comparable) and self._contains(staging, self._comparable, *self._candidates({}))
+
+    def _contains(self, staging: str, names: list[str], where: str, parameters: list[str]) -> bool:
+        row = self._hash(names)
+        return not self._db.query(
+            f"SELECT h FROM (SELECT {row} h, 1 n FROM {staging} UNION ALL SELECT {row}, -1 FROM {self._table} "
+            f"WHERE {where}) u GROUP BY h HAVING SUM(n) > 0 LIMIT 1",
+            *parameters,
+        )
+
+    def _candidates(self, ranges: dict[str, list[str]]) -> tuple[str, list[str]]:
+        """A condition for rows within the ranges whose other columns still have their defaults."""
+        quoted = self._db.quoted
+        varying = {*self._columns, *self._filled("auto_increment", "current_timestamp", " generated")}
+        conditions = [f"({quoted(name)} BETWEEN ? AND ? OR {quoted(name)} IS NULL)" for name in ranges]
+        conditions += [f"{quoted(name)} <=> DEFAULT({quoted(name)})" for name in self._types if name not in varying]
+        return " AND ".join(["1 = 1", *conditions]), [limit for limits in ranges.values() for limit in limits]
+
+    def _hash(self, names: Iterable[str]) -> str:
+        # MySQL 9.6 has neither MD5 nor SHA1.
+        values = (f"COALESCE(SHA2(CAST({self._db.quoted(name)} AS BINARY), 224), 'null')" for name in names)
+        return f"SHA2(CONCAT_WS(',', {', '.join(['0', *values])}), 224)"
+
+    def _checksum(self, names: list[str]) -> str:
+        return f"CONCAT(COUNT(*), ' ', SUM(CRC32({self._hash(names)})))" if self._rows.stamps else "NULL"
+
+    @cached_property
+    def _described(self) -> list[tuple[Any, ...]]:
+        """Each column's name, type, nullability, key, default and extras."""
+        return self._db.query(f"SHOW COLUMNS FROM {self._table}")
+
+    def _filled(self, *how: str) -> list[str]:
+        """The columns whose default is the time, or whose extras have one of the other texts."""
+        described = {row[0]: (row[5].lower(), (row[4] or "").lower()) for row in self._described}
+        return [
+            name
+            for name, (extras, default) in described.items()
+            if any(default.startswith(each) if each == "current_timestamp" else each in extras for each in how)
+        ]
+
+    def _primary_key(self) -> list[str]:
+        return [row[0] for row in self._described if row[3] == "PRI"]

@@ -2,30 +2,36 @@
 
 That record is a committed offset of the consumer group `rollforward-<identity>-<write>`, on partition 0 of the first
 topic: the batch id plus one. The transactional id is the group's name, so a new process fences the one before it.
+
+In version 2 the offset's metadata is JSON: the fingerprint as `rows`, a `token`, and as `starts` the end offsets of each
+topic before the write, if they fit. Version 1 has no metadata.
 """
 
 from __future__ import annotations
 
+import json
 import re
+from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.ledger import later_batch_error
-from pipelines.delivery.writes.base import Once, Outcome, Write, at_least_once
+from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
+from pipelines.delivery.writes.kafka_witness import are_latest
 from pipelines.urls import share_a_broker
 from statestore.config import KafkaConfig
-from statestore.errors import Unavailable
+from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.kafka.groups import GroupOffsets
 from statestore.kafka.producer import ABORT_S, ProducerFatal, TransactionalProducer
 
-_GUARANTEE = Guarantee(EXACTLY_ONCE, "the records and the batch id are committed in one Kafka transaction")
 _TYPES = {
     "topic": ("string",),
     "key": ("string", "binary"),
@@ -36,67 +42,138 @@ _TYPES = {
 _JAVA_ONLY = ("partitioner.class", "interceptor.classes")
 _LOGIN_FIELD = re.compile(r"""\b(username|password)\s*=\s*(["'])((?:\\.|(?!\2).)*)\2""")
 _PRODUCERS = "kafka producers"
+# The default of the brokers' offset.metadata.max.bytes.
+_NOTE_BYTES = 4096
 
 
-def append(write: Write, once: Once) -> Outcome:
-    """Send the frame's rows, unless this batch is committed."""
-    config, records = _config(write, once), _records(write)
-    if config is None:
-        return at_least_once(write, "the write has Kafka settings that only the Java client supports")
-    if records is None:
-        return at_least_once(write, "the DataFrame's columns are not those of Kafka records")
-    name = f"rollforward-{once.identity}-{once.write_id}"
-    producers = once.kept.setdefault(_PRODUCERS, {})
-    key = (config.bootstrap_servers, name)
-    if key not in producers:
-        producers[key] = _producer(config, name)
-    producer = producers[key]
-    if isinstance(producer, str):
-        return at_least_once(write, producer)
-    try:
-        _send(producer, config, name, records.toArrow(), once)
-    except BaseException:
-        # The next producer learns the outcome of this transaction.
-        producers.pop(key).close(abort_within_s=ABORT_S)
-        raise
-    return Outcome(_GUARANTEE)
+class KafkaTarget(FrameTarget):
+    """A write to one topic, or to the topics that its rows name."""
+
+    guarantee = Guarantee(EXACTLY_ONCE, "the records and the batch id are committed in one Kafka transaction")
+
+    @cached_property
+    def _cluster(self) -> KafkaConfig:
+        config = _config(self.write, self.call)
+        if config is None:
+            raise Refused("the write has Kafka settings that only the Java client supports")
+        return config
+
+    @cached_property
+    def _records(self) -> pa.Table:
+        records = _records(self.write, self.rows.frame)
+        if records is None:
+            raise Refused("the DataFrame's columns are not those of Kafka records")
+        try:
+            table = records.toArrow()
+        except Exception as error:
+            if "spark.driver.maxResultSize" not in str(error):
+                raise
+            raise Refused("the records exceed spark.driver.maxResultSize") from error
+        if table.column("topic").null_count:
+            raise SinkFailed("a row has no Kafka topic", hint="set the topic option, or fill the topic column")
+        return table
+
+    @cached_property
+    def _topics(self) -> list[str]:
+        servers, kept = self._cluster.bootstrap_servers, self.call.kept
+        topics = sorted(self._records.column("topic").unique().to_pylist())
+        for topic in topics:
+            if ("topic", servers, topic) not in kept:
+                # Spark's producer has the broker create it.
+                self._admin.create_with_defaults(topic)
+                kept["topic", servers, topic] = True
+        return topics
+
+    @property
+    def _admin(self) -> Admin:
+        key = ("admin", self._cluster.bootstrap_servers, tuple(sorted(self._cluster.client.items())))
+        if key not in self.call.kept:
+            self.call.kept[key] = Admin(self._cluster)
+        admin: Admin = self.call.kept[key]
+        return admin
+
+    @property
+    def location(self) -> object:
+        return self._cluster.bootstrap_servers, tuple(self._topics[:1])
+
+    def committed(self, write_id: str) -> Committed | None:
+        # A new producer ends the transaction that its predecessor left open.
+        self._producer(write_id)
+        if not self._topics:
+            return None
+        place = (self._topics[0], 0)
+        try:
+            offset, note = GroupOffsets(self._cluster, self._name(write_id)).committed([place]).get(place, (0, ""))
+        except RollforwardError as error:
+            if "authoriz" not in str(error).lower():
+                raise
+            raise Refused("the Kafka user may not use consumer groups that begin with rollforward-") from error
+        if offset - 1 > self.call.batch_id:
+            raise later_batch_error(self.call.batch_id, offset - 1)
+        if offset - 1 < self.call.batch_id:
+            return None
+        details = json.loads(note or "{}")
+        return Committed(write_id, details.get("rows"), details.get("token", ""), details.get("starts"))
+
+    def stands(self, committed: Committed) -> bool:
+        stamps = {self.write.frame.columns[position].lower() for position in self.rows.stamps}
+        starts = committed.evidence or [None] * len(self._topics)
+        return all(
+            are_latest(self._cluster, topic, self._records.filter(pc.field("topic") == topic), offsets, stamps)
+            for topic, offsets in zip(self._topics, starts, strict=True)
+        )
+
+    def append(self, write_id: str, token: str) -> bool:
+        if not self._topics:
+            return False
+        producer, note = self._producer(write_id), self._note(token)
+        try:
+            producer.begin()
+            for batch in self._records.to_batches(max_chunksize=10_000):
+                columns = (each.to_pylist() for each in batch.columns)
+                for topic, key, value, partition, headers in zip(*columns, strict=True):
+                    pairs = [(header["key"], header["value"]) for header in headers or ()]
+                    number = -1 if partition is None else partition
+                    producer.produce(topic, key=key, value=value, partition=number, headers=pairs)
+            producer.send_offsets(self._name(write_id), {(self._topics[0], 0): self.call.batch_id + 1}, note=note)
+            reach("write.before-commit")
+            producer.commit()
+        except BaseException:
+            # The next producer learns the outcome of this transaction.
+            del self.call.kept[_PRODUCERS][self._cluster.bootstrap_servers, self._name(write_id)]
+            producer.close(abort_within_s=ABORT_S)
+            raise
+        return True
+
+    def _note(self, token: str) -> str:
+        details = {"version": 2, "rows": self.fingerprint, "token": token}
+        described = self._admin.describe(self._topics)
+        starts = None
+        if described.keys() >= set(self._topics):
+            ends = (self._admin.ends(topic, partitions=described[topic].partitions) for topic in self._topics)
+            starts = [[offset for _, offset in sorted(each.items())] for each in ends]
+        note = json.dumps({**details, "starts": starts}, separators=(",", ":"))
+        return note if len(note) <= _NOTE_BYTES else json.dumps(details)
+
+    def _name(self, write_id: str) -> str:
+        return f"rollforward-{self.call.identity}-{write_id}"
+
+    def _producer(self, write_id: str) -> TransactionalProducer:
+        producers = self.call.kept.setdefault(_PRODUCERS, {})
+        key = (self._cluster.bootstrap_servers, self._name(write_id))
+        if key not in producers:
+            producers[key] = _producer(self._cluster, key[1])
+        producer: TransactionalProducer | str = producers[key]
+        if isinstance(producer, str):
+            raise Refused(producer)
+        return producer
 
 
 def close_producers(kept: dict[object, Any]) -> None:
-    """Close the producers that `append` has kept."""
+    """Close the producers that the targets have kept."""
     for producer in kept.pop(_PRODUCERS, {}).values():
         if not isinstance(producer, str):
             producer.close()
-
-
-def _send(producer: TransactionalProducer, config: KafkaConfig, group: str, rows: pa.Table, once: Once) -> None:
-    if not rows.num_rows:
-        return
-    if rows.column("topic").null_count:
-        raise SinkFailed("a row has no Kafka topic", hint="set the topic option, or fill the topic column")
-    topics = sorted(rows.column("topic").unique().to_pylist())
-    for topic in topics:
-        if ("topic", config.bootstrap_servers, topic) not in once.kept:
-            # Spark's producer has the broker create it.
-            Admin(config).create_with_defaults(topic)
-            once.kept["topic", config.bootstrap_servers, topic] = True
-    place = (topics[0], 0)
-    # Always asked: the function may catch an error of a commit that succeeded, and write again.
-    committed = GroupOffsets(config, group).committed([place]).get(place, (0, ""))[0] - 1
-    if committed > once.batch_id:
-        raise later_batch_error(once.batch_id, committed)
-    if committed == once.batch_id:
-        return
-    producer.begin()
-    for batch in rows.to_batches(max_chunksize=10_000):
-        for topic, key, value, partition, headers in zip(*(each.to_pylist() for each in batch.columns), strict=True):
-            pairs = [(header["key"], header["value"]) for header in headers or ()]
-            producer.produce(
-                topic, key=key, value=value, partition=-1 if partition is None else partition, headers=pairs
-            )
-    producer.send_offsets(group, {place: once.batch_id + 1})
-    reach("write.before-commit")
-    producer.commit()
 
 
 def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
@@ -117,9 +194,9 @@ def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
     return producer
 
 
-def _records(write: Write) -> DataFrame | None:
+def _records(write: Write, frame: DataFrame) -> DataFrame | None:
     """The columns of `_TYPES` in that order; None if Spark would reject the frame."""
-    types = {name.lower(): kind for name, kind in write.frame.dtypes}
+    types = {name.lower(): kind for name, kind in frame.dtypes}
     topic = write.option("topic").strip()
     if topic:
         types.pop("topic", None)
@@ -130,18 +207,18 @@ def _records(write: Write) -> DataFrame | None:
     columns = {name: F.col(name) if name in types else F.lit(None) for name in _TYPES}
     if topic:
         columns["topic"] = F.lit(topic)
-    return write.frame.select(*(column.cast(_TYPES[name][-1]).alias(name) for name, column in columns.items()))
+    return frame.select(*(column.cast(_TYPES[name][-1]).alias(name) for name, column in columns.items()))
 
 
-def _config(write: Write, once: Once) -> KafkaConfig | None:
+def _config(write: Write, call: Call) -> KafkaConfig | None:
     """The write's connection settings for librdkafka; None if they cannot be translated."""
     prefix = "kafka."
     java = {name.lower()[len(prefix) :]: v for name, v in write.options.items() if name.lower().startswith(prefix)}
     servers = java.get("bootstrap.servers", "")
     if not servers or any(name in java for name in _JAVA_ONLY):
         return None
-    if once.kafka is not None and share_a_broker(servers, [once.kafka.bootstrap_servers, *once.kafka_aliases]):
-        return once.kafka
+    if call.kafka is not None and share_a_broker(servers, [call.kafka.bootstrap_servers, *call.kafka_aliases]):
+        return call.kafka
     if any(name.startswith(("ssl.keystore", "ssl.truststore")) for name in java):
         return None
     client: dict[str, str] = {

@@ -1,0 +1,158 @@
+"""Decides which appends of one call of a `foreachBatch` function are skipped.
+
+A destination records each append of a batch in the next free slot, with the fingerprint of its rows. A replay skips an
+append only if a slot has that fingerprint and the target shows that those rows are unchanged. One slot excuses one append.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import structlog
+
+from pipelines.delivery.writes.base import Call, Committed, Target
+
+log = structlog.get_logger()
+_CHANGED = "an earlier attempt wrote these rows, but the target does not show them unchanged"
+_OTHER_ROWS = "an earlier attempt wrote other rows to this target, and some may be the same"
+_SHARED_VALUES = "its random values are also written to another target, which must agree with this one"
+
+
+@dataclass(eq=False)
+class _Destination:
+    """`earlier`: the appends of this batch that were found in its slots. `unmatched`: new appends that followed them."""
+
+    kind: str
+    name: str
+    shown: str
+    slot: int = 0
+    earlier: list[Committed] = field(default_factory=list)
+    unmatched: int = 0
+    has_repeat: bool = False
+
+    @property
+    def write_id(self) -> str:
+        return hashlib.sha256(f"{self.kind}\n{self.name}\n{self.slot}".encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class _Append:
+    destination: _Destination
+    target: Target
+    skipped_for: Committed | None = None
+
+
+class Appends:
+    """`on_repeat(kind, target, reason)` is called for each append that may have duplicated rows."""
+
+    def __init__(self, call: Call, on_repeat: Callable[[str, str, str], None]) -> None:
+        self._call, self._on_repeat = call, on_repeat
+        self._destinations: dict[object, _Destination] = {}
+        self._claimed: set[object] = set()
+        self._skipped: list[_Append] = []
+        self._written: list[_Append] = []
+
+    def make(self, kind: str, name: str, shown: str, target: Target) -> bool:
+        """Make the append or skip it. Returns whether it was skipped; the target must then stay open until `close`."""
+        destination = self._destinations.setdefault((kind, name, target.location), _Destination(kind, name, shown))
+        self._read_slots(destination, target)
+        same = [each for each in self._unclaimed(destination) if each.fingerprint in (None, target.fingerprint)]
+        generators = target.random_generators
+        is_linked = bool(same) and any(_share_values(each, destination, generators) for each in self._written)
+        found = None if is_linked else next((each for each in same if _excuses(each, destination, target)), None)
+        if found is not None:
+            target.finish(found)
+            self._claim(destination, found)
+            self._skipped.append(_Append(destination, target, found))
+            return True
+        self.before_write(generators, destination)
+        if not self._append(destination, target):
+            return False
+        if known := [each for each in same if each.fingerprint is not None]:
+            self._claim(destination, known[0])
+            self._repeated(destination, _SHARED_VALUES if is_linked else _CHANGED)
+        elif self._unclaimed(destination):
+            destination.unmatched += 1
+        return False
+
+    def before_write(self, generators: Callable[[], set[str]], destination: _Destination | None = None) -> None:
+        """Make the skipped appends that share random values with the next write. They may be its foreign keys."""
+        for each in list(self._skipped):
+            if each in self._skipped and _share_values(each, destination, generators):
+                self._skipped.remove(each)
+                self.before_write(each.target.random_generators, each.destination)
+                self._read_slots(each.destination, each.target)
+                if self._append(each.destination, each.target):
+                    self._repeated(each.destination, _SHARED_VALUES)
+
+    def undone(self) -> list[str]:
+        """The targets in which the rows of a skipped append have changed since, though new rows might have been spared.
+
+        A function may append, and then delete whatever was there before it began.
+        """
+        return [
+            each.destination.shown
+            for each in self._skipped
+            if each.skipped_for is not None
+            and each.target.looks_for_rows
+            and each.target.tells_attempts_apart()
+            and not _stands(each.skipped_for, each.target)
+        ]
+
+    def close(self) -> None:
+        """Report the appends that no earlier one turned out to explain."""
+        for destination in self._destinations.values():
+            for _ in range(min(destination.unmatched, len(self._unclaimed(destination)))):
+                self._repeated(destination, _OTHER_ROWS)
+
+    def _read_slots(self, destination: _Destination, target: Target) -> None:
+        # Also outside a replay: the function may catch the error of a commit that succeeded, and write again.
+        while (found := target.committed(destination.write_id)) is not None:
+            destination.earlier.append(found)
+            destination.slot += 1
+
+    def _unclaimed(self, destination: _Destination) -> list[Committed]:
+        return [each for each in destination.earlier if _mark(destination, each) not in self._claimed]
+
+    def _claim(self, destination: _Destination, committed: Committed) -> None:
+        self._claimed.add(_mark(destination, committed))
+
+    def _append(self, destination: _Destination, target: Target) -> bool:
+        token = uuid.uuid4().hex[:12]
+        if not target.append(destination.write_id, token):
+            return False
+        self._claimed.add(token)
+        destination.slot += 1
+        if self._call.may_be_replay:
+            self._written.append(_Append(destination, target))
+        return True
+
+    def _repeated(self, destination: _Destination, reason: str) -> None:
+        destination.has_repeat = True
+        self._on_repeat(destination.kind, destination.shown, reason)
+
+
+def _mark(destination: _Destination, committed: Committed) -> object:
+    """Two URLs can lead to one ledger, so a token is preferred."""
+    return committed.token or (destination, committed.write_id)
+
+
+def _share_values(other: _Append, destination: _Destination | None, generators: Callable[[], set[str]]) -> bool:
+    theirs = set() if other.destination is destination else other.target.random_generators()
+    return bool(theirs and theirs & generators())
+
+
+def _excuses(committed: Committed, destination: _Destination, target: Target) -> bool:
+    # The rows of a repeated append could pass for those of this one.
+    return not target.looks_for_rows or (not destination.has_repeat and _stands(committed, target))
+
+
+def _stands(committed: Committed, target: Target) -> bool:
+    try:
+        return target.stands(committed)
+    except Exception as error:
+        log.warning("could not check the rows of an earlier attempt", error=target.error_text(error))
+        return False

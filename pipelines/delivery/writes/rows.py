@@ -1,0 +1,104 @@
+"""The rows of one append. They are computed once, so their fingerprint describes exactly what is written."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable
+from functools import cached_property
+
+import structlog
+from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import BinaryType, BooleanType, DataType, DateType, NumericType, StringType, TimestampType
+
+from pipelines.delivery.base import error_text
+from pipelines.delivery.writes.stamps import Stamps, with_stamp_inputs
+
+log = structlog.get_logger()
+_HASHED_AS_IS = (NumericType, BooleanType, BinaryType, DateType, TimestampType)
+_EXACT_JSON = {
+    "ignoreNullFields": "false",
+    "timeZone": "UTC",
+    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+}
+
+
+class Rows:
+    """Evaluates a frame into the executors' memory and disks. Raises the frame's own errors.
+
+    frame: the same rows at every evaluation, until `close`.
+    stamps: the positions of the columns that hold the time or random values; see `stamps`.
+    """
+
+    def __init__(self, frame: DataFrame, given: Stamps | None = None) -> None:
+        try:
+            widened, self._stamps = with_stamp_inputs(frame, given or {})
+        except (Py4JError, PySparkException) as error:
+            log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
+            widened, self._stamps = frame, {}
+        self._stored = _numbered(widened).localCheckpoint()
+        self._names = frame.columns
+        self.frame = self._stored.select(*self._stored.columns[: len(self._names)]).toDF(*self._names)
+        self.stamps = frozenset(self._stamps)
+
+    @cached_property
+    def _totals(self) -> tuple[int, str]:
+        values = [
+            F.isnull(field.name) if position in self.stamps else _hash([(F.col(field.name), field.dataType)])
+            for position, field in enumerate(self._stored.schema)
+        ]
+        total = F.sum(F.xxhash64(F.lit(0), *values).cast("decimal(20,0)"))
+        ((count, hashes),) = self._stored.agg(F.count("*"), total).collect()
+        return count, str(hashes)
+
+    @property
+    def count(self) -> int:
+        """The number of rows."""
+        return self._totals[0]
+
+    @property
+    def fingerprint(self) -> str:
+        """Hex digits that depend on the schema and the rows, but not on the rows' order or the values of stamps."""
+        stamps = [(position, stamp.text) for position, stamp in sorted(self._stamps.items())]
+        described = json.dumps([self.frame.dtypes, stamps, self._totals])
+        return hashlib.sha256(described.encode()).hexdigest()[:32]
+
+    @property
+    def comparable(self) -> list[int]:
+        """The positions of the columns that hold data, by which the rows can be looked for in a target."""
+        return [n for n in range(len(self._names)) if n not in self._stamps or self._stamps[n].inputs]
+
+    def are_in(self, stored: DataFrame) -> bool:
+        """Whether `stored` has each row at least as often. Its columns correspond to the frame's by position."""
+        types = [field.dataType for field in self.frame.schema]
+
+        def hashes(frame: DataFrame) -> DataFrame:
+            return _numbered(frame).select(_hash((F.col(f"c{n}").cast(types[n]), types[n]) for n in self.comparable))
+
+        return bool(self.comparable) and hashes(self.frame).exceptAll(hashes(stored)).isEmpty()
+
+    def close(self) -> None:
+        """Free the executors' storage."""
+        # RDD.unpersist would log a warning in every batch.
+        rdd = self._stored._jdf.queryExecution().analyzed().rdd()
+        rdd.sparkContext().unpersistRDD(rdd.id(), False)
+
+
+def _numbered(frame: DataFrame) -> DataFrame:
+    return frame.toDF(*(f"c{number}" for number in range(len(frame.columns))))
+
+
+def _hash(columns: Iterable[tuple[Column, DataType]]) -> Column:
+    """Spark's hash ignores nulls, rejects maps, and may follow a string's collation."""
+    parts = []
+    for column, kind in columns:
+        if isinstance(kind, StringType):
+            value = column.cast("binary")
+        else:
+            value = column if isinstance(kind, _HASHED_AS_IS) else F.to_json(F.array(column), _EXACT_JSON)
+        parts += [F.isnull(column), value]
+    return F.xxhash64(*parts)
