@@ -1,5 +1,6 @@
 """Writes inside foreachBatch: a callback is killed at each step, and a new process replays the batch."""
 
+import hashlib
 import json
 import threading
 from contextlib import contextmanager
@@ -214,8 +215,10 @@ def test_jdbc_quotes_names_and_prunes_only_its_own_old_ledger_entries(run, postg
     run(function, 0, 0)
     ledger = '"my.schema".rollforward_writes'
     postgres.sql(f"INSERT INTO {ledger} VALUES ('old', 'w', 'p/q', 9, 1, ''), ('old', 'x', 'other/q', 9, 1, '')")
+    owner = hashlib.sha256(b"p/q").hexdigest()[:16]
+    postgres.sql(f'CREATE TABLE "my.schema".rollforward_stage_{owner}_0123456789ab (n int)')
     run(function, 0, 1)
-    assert rows_of(0, 1) == stored(postgres, table)
+    assert (rows_of(0, 1), []) == (stored(postgres, table), staging_tables(postgres))
     assert [("other/q", 9), ("p/q", 1)] == postgres.sql(f"SELECT owner_name, batch_id FROM {ledger} ORDER BY 1")
 
 
@@ -257,6 +260,21 @@ def test_a_kafka_write_to_an_alias_uses_the_services_settings(run, kafka, unique
 
     (seen,) = run(function, 0, kafka=KafkaConfig(kafka), kafka_aliases=["alias.invalid"])
     assert "exactly-once" == seen.guarantee and Admin(KafkaConfig(kafka)).describe([unique])
+
+
+@pytest.mark.full
+def test_kafka_records_without_keys_or_with_random_ones_are_sent_once(run, kafka, unique):
+    Admin(KafkaConfig(kafka)).create_all({f"{unique}-{name}": (2, {}) for name in ("none", "uuid")})
+
+    def function(frame, _batch_id):
+        for name, key in [("none", "string(null)"), ("uuid", "uuid()")]:
+            records = frame.selectExpr(f"'{unique}-{name}' topic", f"{key} key", "string(n) value")
+            records.write.format("kafka").option("kafka.bootstrap.servers", kafka).save()
+
+    run(function, 0, 1, 1)
+    for name in ("none", "uuid"):
+        chunks = [each for p in range(2) for each in Reader(KafkaConfig(kafka)).read(f"{unique}-{name}", p, start=0)]
+        assert rows_of(0, 1) == sorted(int(record.value) for chunk in chunks for record in chunk)
 
 
 @pytest.mark.full

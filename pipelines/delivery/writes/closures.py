@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import hashlib
 import pickle
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from decimal import Decimal
 from enum import Enum
@@ -16,6 +16,7 @@ from typing import Any
 from uuid import UUID
 
 import pandas as pd
+from pyspark import RDD, Broadcast
 from pyspark.sql import DataFrame
 from sqlalchemy import ClauseElement, Table
 
@@ -30,15 +31,17 @@ _HANDLES = {"sqlalchemy", "pyspark", "py4j", "logging", "structlog", "threading"
 
 
 class Unidentifiable(Exception):
-    """The function captures a value that cannot be read without consuming it."""
+    """The function captures a value that cannot be compared."""
 
 
 def fingerprint_of(function: object) -> str:
     """Hex digits that depend on the function's code, arguments, closure and globals. A list of rows has no order."""
     try:
         return _digest(_Describer().describe(function))
-    except RecursionError as error:
-        raise Unidentifiable("deeply nested values") from error
+    except Unidentifiable:
+        raise
+    except Exception as error:
+        raise Unidentifiable(f"a value that cannot be read ({type(error).__name__})") from error
 
 
 class _Describer:
@@ -61,12 +64,12 @@ class _Describer:
     def _content(self, value: Any) -> object:
         if isinstance(value, Mapping):
             return sorted((self.describe(key), self.describe(each)) for key, each in value.items())
-        if isinstance(value, tuple | list | Set):
+        if isinstance(value, Sequence | Set):
             items = [self.describe(each) for each in value]
             is_rows = isinstance(value, list) and not any(isinstance(each, _SCALARS) for each in value)
             return sorted(items) if is_rows or isinstance(value, Set) else items
-        if isinstance(value, Iterator):
-            raise Unidentifiable("an iterator")
+        if isinstance(value, Iterator | RDD | Broadcast):
+            raise Unidentifiable("an iterator" if isinstance(value, Iterator) else "an RDD or a broadcast")
         if isinstance(value, ModuleType | type):
             return value.__name__
         if isinstance(value, DataFrame):

@@ -208,9 +208,12 @@ class JdbcTarget(FrameTarget):
         db, create = self._db, f"CREATE TABLE IF NOT EXISTS {self._ledger.table} ({COLUMNS})"
         if not self._is_postgres:
             db.update(f"{create} ENGINE=InnoDB")
-        elif db.query("SELECT to_regclass(?)", self._ledger.table)[0][0] is None:
-            with db.transaction():
-                db.update(create)
+            return
+        with db.transaction():
+            is_new = db.query("SELECT to_regclass(?)", self._ledger.table)[0][0] is None
+            # Also if it exists, to learn whether the user may create tables.
+            db.update(create)
+            if is_new:
                 self._ledger.keep_out_of_publications()
 
     @property

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from pipelines.delivery.writes.base import Call, Committed, Target
+from pipelines.delivery.writes.base import Call, Committed, Refused, Target
 
 log = structlog.get_logger()
 _CHANGED = "an earlier attempt wrote these rows, but the target does not show them unchanged"
@@ -84,9 +84,12 @@ class Appends:
             if each in self._skipped and _share_values(each, destination, generators):
                 self._skipped.remove(each)
                 self.before_write(each.target.random_generators, each.destination)
-                self._read_slots(each.destination, each.target)
-                if self._append(each.destination, each.target):
-                    self._repeated(each.destination, _SHARED_VALUES)
+                try:
+                    self._read_slots(each.destination, each.target)
+                    self._append(each.destination, each.target)
+                except Refused:
+                    each.target.write_plainly()
+                self._repeated(each.destination, _SHARED_VALUES)
 
     def undone(self) -> list[str]:
         """The targets in which the rows of a skipped append have changed since, though new rows might have been spared.

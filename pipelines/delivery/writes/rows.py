@@ -7,17 +7,12 @@ import json
 from collections.abc import Iterable
 from functools import cached_property
 
-import structlog
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import BinaryType, BooleanType, DataType, DateType, NumericType, StringType, TimestampType
 
-from pipelines.delivery.base import error_text
 from pipelines.delivery.writes.stamps import Stamps, with_stamp_inputs
 
-log = structlog.get_logger()
 _HASHED_AS_IS = (NumericType, BooleanType, BinaryType, DateType, TimestampType)
 _EXACT_JSON = {
     "ignoreNullFields": "false",
@@ -35,11 +30,7 @@ class Rows:
     """
 
     def __init__(self, frame: DataFrame, given: Stamps | None = None) -> None:
-        try:
-            widened, self._stamps = with_stamp_inputs(frame, given or {})
-        except (Py4JError, PySparkException) as error:
-            log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
-            widened, self._stamps = frame, {}
+        widened, self._stamps = with_stamp_inputs(frame, given or {})
         self._stored = _numbered(widened).localCheckpoint()
         self._names = frame.columns
         self.frame = self._stored.select(*self._stored.columns[: len(self._names)]).toDF(*self._names)

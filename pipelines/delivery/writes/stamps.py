@@ -10,11 +10,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import structlog
+from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
+from pipelines.delivery.base import error_text
+
+log = structlog.get_logger()
 _CLOCKS = {"CurrentTimestamp", "Now", "LocalTimestamp", "CurrentDate", "CurrentTime"}
 _RANDOM = {"Uuid", "Rand", "Randn"}
 _SEED = re.compile(r"\b(uuid|randn?)\([^()]*\)")
@@ -42,33 +49,37 @@ Stamps = Mapping[int, Stamp]
 
 def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
     """The random stamps that a query on Spark has given its batch. Spark repeats the time in a replay, but not those."""
-    java: Any = frame.sparkSession._jvm
-    queries = frame.sparkSession._jsparkSession.sharedState().activeStreamingQueries()
-    query = queries.get(java.java.util.UUID.fromString(query_id))
-    if query is None or (plan := query.analyzedPlan()).deterministic():
-        return {}
-    found = _Lineage(frame, {}).visit(plan, may_widen=False)[1]
-    ours = _items(frame._jdf.queryExecution().analyzed().output())
-    ids = dict(zip(map(_id, _items(plan.output())), map(_id, ours), strict=False))
-    return {
-        ids[column]: Stamp(stamp.text, tuple(ids[each] for each in stamp.inputs))
-        for column, stamp in found.items()
-        if _SEED.search(stamp.text)
-    }
+    with _optional():
+        java: Any = frame.sparkSession._jvm
+        queries = frame.sparkSession._jsparkSession.sharedState().activeStreamingQueries()
+        query = queries.get(java.java.util.UUID.fromString(query_id))
+        if query is None or (plan := query.analyzedPlan()).deterministic():
+            return {}
+        found = _Lineage(frame, {}).visit(plan, may_widen=False)[1]
+        ours = _items(frame._jdf.queryExecution().analyzed().output())
+        ids = dict(zip(map(_id, _items(plan.output())), map(_id, ours), strict=False))
+        return {
+            ids[column]: Stamp(stamp.text, tuple(ids[each] for each in stamp.inputs))
+            for column, stamp in found.items()
+            if _SEED.search(stamp.text)
+        }
+    return {}
 
 
 def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[int, Stamp]]:
     """The frame with its stamps' inputs as additional columns, and the stamps by position. `given` are the batch's."""
-    lineage, plan = _Lineage(frame, given), frame._jdf.queryExecution().analyzed()
-    widened, found = lineage.visit(plan, may_widen=True)
-    output = _items(plan.output()) if found else []
-    stamps = {position: found[_id(column)] for position, column in enumerate(output) if _id(column) in found}
-    inputs = dict.fromkeys(each for stamp in stamps.values() for each in stamp.inputs)
-    if not inputs:
-        return frame, stamps
-    columns = _columns(widened)
-    selected = lineage.project([*output, *(columns[each] for each in inputs)], widened)
-    return DataFrame(lineage.dataset(selected), frame.sparkSession), stamps
+    with _optional():
+        lineage, plan = _Lineage(frame, given), frame._jdf.queryExecution().analyzed()
+        widened, found = lineage.visit(plan, may_widen=True)
+        output = _items(plan.output()) if found else []
+        stamps = {position: found[_id(column)] for position, column in enumerate(output) if _id(column) in found}
+        inputs = dict.fromkeys(each for stamp in stamps.values() for each in stamp.inputs)
+        if not inputs:
+            return frame, stamps
+        columns = _columns(widened)
+        selected = lineage.project([*output, *(columns[each] for each in inputs)], widened)
+        return DataFrame(lineage.dataset(selected), frame.sparkSession), stamps
+    return frame, {}
 
 
 def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
@@ -83,6 +94,15 @@ def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
             nodes = (node for each in _items(plan.expressions()) if not each.deterministic() for node in _nodes(each))
             found |= {node.toString() for node in nodes if _name(node) in _RANDOM}
     return found | {f"column {column}" for column in used & given.keys()}
+
+
+@contextmanager
+def _optional() -> Iterator[None]:
+    """The analysis uses Spark's private API, and must not fail a write that works without it."""
+    try:
+        yield
+    except (Py4JError, PySparkException) as error:
+        log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
 
 
 class _Lineage:
