@@ -1,5 +1,7 @@
-"""The metastore: what is defined, as a log of commands in Kafka with a database that shows what the log says.
+"""The metastore: pipeline definitions, stored as a command log in Kafka and materialized in a database (the
+projection).
 
-The log is the truth. A statement is validated against everything before it, under a lock that Kafka's transactions
-give, and written with the changes it makes; whoever reads the log makes those changes and decides nothing again.
+The log is the source of truth. A writer fences all other writers with a Kafka transaction, validates its statement
+against all earlier commands, and logs it with the changes it makes. Readers apply those changes without validating them
+again.
 """

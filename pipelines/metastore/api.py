@@ -1,12 +1,12 @@
-"""The metastore over HTTP: statements in, definitions out, one process of any number.
+"""The metastore's HTTP API, which accepts statements and serves definitions. Any number of servers may run.
 
-Every path but `/live`, `/ready`, `/docs` and `/openapi.json` wants `Authorization: Bearer <token>`. Errors are
-`{"error": {"kind", "message", "hint"}}`: 400 the statement or request is wrong, 401 the token, 404 there is no such
-thing, 409 the key was used for another statement, 411 and 413 the body's length is not told or too large, 500 a bug,
-503 try again, or degraded.
+Every path except `/live`, `/ready`, `/docs` and `/openapi.json` requires `Authorization: Bearer <token>`. Errors are
+`{"error": {"kind", "message", "hint"}}` with status 400 (invalid statement or request), 401 (bad token), 404 (not
+found), 409 (idempotency key used for another statement), 411 (no body length), 413 (body too large), 500 (bug) or 503
+(unavailable or degraded).
 
-`/live` and `/ready` are answered by the event loop itself, which nothing here blocks: statements that wait for Kafka may
-take all threads.
+`/live` and `/ready` run on the event loop, which nothing here blocks, because statements that wait for Kafka can occupy
+every worker thread.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Una
 
 log = structlog.get_logger()
 FOLLOW_S = 0.5
-# A look at the log takes some ms. Where none has ended for so long, what is shown may be old.
+# Polling the log takes milliseconds. If no poll has finished for this long, the definitions may be stale.
 FRESH_S = 10.0
-# Without the token, as is what lies in the folder.
+# The paths, and the path prefix, that need no token.
 OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
-# For the documents: `_Gate` looks at the token.
+# Only for the OpenAPI document. `_AuthMiddleware` checks the token.
 _bearer = HTTPBearer(
     auto_error=False, description="The bearer token. `rollforward serve` says at startup where to find it."
 )
@@ -68,7 +68,7 @@ class ScheduleIn(BaseModel):
     queries: list[str] = Field([], description="tables to recompute; empty means all that are grouped by time")
 
     def parsed(self) -> BackfillSchedule:
-        """Raises `InvalidInput`."""
+        """The validated schedule. Raises `InvalidInput`."""
         return parse_schedule(self.cron, self.lookback, self.timezone, self.queries)
 
 
@@ -82,7 +82,7 @@ class StatementIn(BaseModel):
     backfill_schedule: ScheduleIn | None = Field(None, description="backfill schedule of the deployed pipeline")
 
     def parsed(self) -> Statement:
-        """Raises `InvalidInput` and `SqlError`."""
+        """The statement in this request. Raises `InvalidInput` or `SqlError`."""
         statement = read_statement(self.statement, self.pipeline)
         if self.backfill_schedule is None:
             return statement
@@ -111,24 +111,24 @@ class OutcomeOut(BaseModel):
 
 
 class Service:
-    """A metastore that follows its log in a thread of its own, from `start` to `close`."""
+    """A metastore with a background thread that follows the command log between `start` and `close`."""
 
     def __init__(self, settings: Settings) -> None:
         self.metastore = Metastore(settings)
         self.restored = False
         self.fault: Fault | None = None
         self.error = ""
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         self._prepare = False
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._follow, daemon=True, name="follower")
 
     def start(self) -> None:
-        """Begin to restore and follow; returns at once."""
+        """Start replaying and following the log in the background."""
         self._thread.start()
 
     def close(self) -> None:
-        """Stop following."""
+        """Stop following the log, and close the metastore."""
         self._ended.set()
         self._thread.join(timeout=10)
         self.metastore.close()
@@ -139,22 +139,22 @@ class Service:
             self._ended.wait(FOLLOW_S)
 
     def look(self) -> None:
-        """One look at the log; what goes wrong is kept for `readiness`, and the next look may find it right."""
+        """Poll the log once. An error is recorded for `readiness`, and cleared by the next successful poll."""
         try:
             if self._prepare:
                 self.metastore.prepare()
             self.fault = self.metastore.refresh() if self.restored else self.metastore.restore()
             self.restored, self.error, self._prepare = True, "", False
-        except Exception as error:  # whatever it is: a follower that has ended would leave the server ready and blind
-            # The database may be another one when it is back.
+        except Exception as error:  # if this thread died, the server would report ready while serving stale data
+            # The database may come back without its tables.
             self._prepare = isinstance(error, SQLAlchemyError)
-            self.error = str(_for_people(error))
+            self.error = str(_user_error(error))
             log.warning("could not read the command log", service=self.metastore.service, error=self.error)
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
 
     def readiness(self) -> dict[str, Any]:
-        """Whether statements can be accepted now, and if not why."""
-        age_s = time.monotonic() - self._looked_at
+        """Whether the server can accept statements, and the reason if it cannot."""
+        age_s = time.monotonic() - self._polled_at
         error = self.error or (f"command log was last read {age_s:.0f} s ago" if age_s > FRESH_S else None)
         ready = self.restored and self.fault is None and error is None
         found = None if self.fault is None else self.fault.to_json()
@@ -162,7 +162,10 @@ class Service:
 
 
 def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
-    """The application for one server process. The token is at least 16 characters, and is asked for by `more` too."""
+    """Create the FastAPI app of one server.
+
+    `token` needs at least 16 characters, and also protects the `more` routers.
+    """
     if len(token) < 16:
         raise InvalidConfig("token is too short", length=len(token), hint="use at least 16 characters")
     service = Service(settings)
@@ -189,22 +192,21 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     app.add_middleware(_Gate, token=token)
     app.exception_handler(StarletteHTTPException)(_refused)
     app.exception_handler(RequestValidationError)(_malformed)
-    app.exception_handler(RollforwardError)(_told)
-    app.exception_handler(SqlError)(_told)
-    app.exception_handler(SQLAlchemyError)(_told)
-    app.exception_handler(Exception)(_bug)
+    app.exception_handler(RollforwardError)(_expected_error)
+    app.exception_handler(SqlError)(_expected_error)
+    app.exception_handler(SQLAlchemyError)(_expected_error)
+    app.exception_handler(Exception)(_internal_error)
     return app
 
 
 class _Gate:
-    """Looks at the token and at the body's length before anything reads the body: FastAPI would read it first."""
+    """Checks the token and Content-Length before the body is read. FastAPI's own checks would read the body first."""
 
     def __init__(self, app: ASGIApp, token: str) -> None:
         self._app = app
         self._token = token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request."""
         refused = self._refused(scope["path"], Headers(scope=scope)) if scope["type"] == "http" else None
         await (refused or self._app)(scope, receive, send)
 
@@ -212,7 +214,7 @@ class _Gate:
         if path in OPEN or path.startswith(OPEN_FOLDER):
             return None
         scheme, given = get_authorization_scheme_param(headers.get("Authorization"))
-        # Compared as bytes: text that is not ASCII would be an error.
+        # Compare bytes, because `compare_digest` raises on non-ASCII strings.
         if scheme.lower() != "bearer" or not secrets.compare_digest(given.encode(), self._token.encode()):
             answer = _error("Refused", "token is missing or wrong", "")
             return JSONResponse(answer, status.HTTP_401_UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
@@ -241,7 +243,7 @@ def _open_routes(service: Service) -> APIRouter:
 
     @routes.get("/docs", include_in_schema=False)
     def docs() -> HTMLResponse:
-        # The page's own parts come from this server: it may stand where nothing else can be reached.
+        # Serve Swagger UI's assets locally, because the server may have no internet access.
         return get_swagger_ui_html(
             openapi_url="openapi.json",
             title="Rollforward metastore",
@@ -324,7 +326,7 @@ def _routes(service: Service) -> APIRouter:
 
 @contextmanager
 def _restored(service: Service) -> Iterator[None]:
-    """Statements wait for nobody: before the log is restored they are refused."""
+    """Reject the request, instead of blocking it, until the initial replay of the log has finished."""
     if not service.restored:
         raise Unavailable(
             "server is still replaying the command log", error=service.error, hint="wait until /ready returns 200"
@@ -342,12 +344,12 @@ def _pipeline(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -
 
 
 async def _refused(_: Request, error: StarletteHTTPException) -> JSONResponse:
-    """A wrong token, path or name as an answer."""
+    """The response to an HTTP error, such as an unknown path or pipeline."""
     return JSONResponse(_error("Refused", str(error.detail), ""), error.status_code, error.headers)
 
 
 async def _malformed(_: Request, error: RequestValidationError) -> JSONResponse:
-    """A body or parameter that is not as documented."""
+    """The 400 response to a body or parameter that fails validation."""
     wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
     return JSONResponse(_error("InvalidInput", f"invalid request: {wrong}", "see /docs"), 400)
 
@@ -358,9 +360,9 @@ def _error(kind: str, message: str, hint: str) -> dict[str, Any]:
     return {"error": {"kind": kind, "message": message, "hint": hint}}
 
 
-async def _told(_: Request, error: Exception) -> JSONResponse:
-    """An expected error as an answer."""
-    error = _for_people(error)
+async def _expected_error(_: Request, error: Exception) -> JSONResponse:
+    """The response to an expected error: 400 for bad input, 409 for a reused idempotency key, otherwise 503."""
+    error = _user_error(error)
     hint = str(getattr(error, "hint", "") or "")
     message = str(error).removesuffix(f"; hint: {hint}").removesuffix(f"\n  hint: {hint}")
     code = 400 if isinstance(error, InvalidInput | InvalidConfig | SqlError) else 503
@@ -373,11 +375,11 @@ async def _told(_: Request, error: Exception) -> JSONResponse:
     return JSONResponse(answer, code)
 
 
-def _for_people(error: Exception) -> Exception:
+def _user_error(error: Exception) -> Exception:
     return unavailable(error) if isinstance(error, SQLAlchemyError) else error
 
 
-async def _bug(_: Request, error: Exception) -> JSONResponse:
-    """What nobody expected; the server's log has the traceback."""
+async def _internal_error(_: Request, error: Exception) -> JSONResponse:
+    """The 500 response to an unexpected exception. The traceback goes to the server's log."""
     hint = "look up the statement's idempotency key before resending it; see the server's log for details"
     return JSONResponse(_error(type(error).__name__, f"internal server error: {error}", hint), 500)

@@ -1,13 +1,13 @@
-"""A backup of the command log in one file, and putting a log back.
+"""Backs up the command log to a file, and restores the log from a backup.
 
-    {"format": 1, "service": "default", "topic_id": "…", "records": 12, "at_ms": …}    first line
-    {"offset": 7, "timestamp_ms": …, "key": "…", "value": "…"}                          one line a record
-    {"sha256": "…"}                                                                     of all lines before it
+    {"format": 1, "service": "default", "topic_id": "…", "records": 12, "at_ms": …}    header
+    {"offset": 7, "timestamp_ms": …, "key": "…", "value": "…"}                          one line per record
+    {"sha256": "…"}                                                                     checksum of all earlier lines
 
-Bytes are base64, so that also a record that is no command comes back as it was. The file is written beside, synced and
-renamed: it is there whole or not at all. Restoring deletes the topic, makes it again and writes everything in one
-transaction; killed in between it leaves no topic or an empty one, which every server that knows better refuses, and is
-run again.
+Keys and values are base64, so records that are not valid commands are restored unchanged too. The file is written
+atomically: to a temporary file, synced and renamed. A restore deletes and recreates the topic, and writes all records
+in one transaction. An interrupted restore leaves the topic missing or empty. Servers that have applied commands then
+report the metastore as degraded, and the restore must be run again.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Pairs = Sequence[tuple[bytes | None, bytes | None]]
 
 @dataclass(frozen=True)
 class Backup:
-    """What a file holds. `at_ms` is when it was taken."""
+    """The contents of a backup file. `at_ms` is when it was taken."""
 
     service: str
     topic_id: str
@@ -49,7 +49,7 @@ class Backup:
     records: tuple[Record, ...]
 
     def replayed(self) -> Replay:
-        """What the log that was saved says, and what is wrong with it."""
+        """Replay the saved log in memory. The result has its definitions, and its fault if it is damaged."""
         replay = Replay(None)
         replay.feed(self.records)
         replay.finish(0)
@@ -57,38 +57,43 @@ class Backup:
 
     @property
     def fault(self) -> Fault | None:
-        """What is wrong with the log that was saved."""
+        """Why the saved log is damaged, or None if it is intact."""
         return self.replayed().fault
 
 
 @dataclass(frozen=True)
 class Turned:
-    """What a restored log does to pipelines: why each of those ends that are to run now, and which are to run that are not."""
+    """The effect of a restore on pipelines: `ends` maps each that would stop to the reason, `begins` lists those that
+    would start.
+    """
 
     ends: dict[str, str]
     begins: tuple[str, ...]
 
 
 def turned(backup: Backup, now: Definitions) -> Turned:
-    """Compare what is to run `now` with what is to run by the backup."""
+    """Which pipelines a restore of the backup would stop and start, given the current definitions `now`."""
     rows = [row for row in backup.replayed().definitions.values() if row is not None]
     then = {(row.kind, row.name): orjson.loads(row.body) for row in rows if row.kind in (PIPELINE, DESIRED)}
     before = {(kind, name): body for kind in (PIPELINE, DESIRED) for name, body in now.all(kind).items()}
-    wanted_then, wanted_now = _to_run(then), _to_run(before)
-    found = {name: _why_it_ends((PIPELINE, name), before, then, wanted=name in wanted_then) for name in wanted_now}
+    wanted_then, wanted_now = _desired_running(then), _desired_running(before)
+    found = {name: _stop_reason((PIPELINE, name), before, then, wanted=name in wanted_then) for name in wanted_now}
     ends = {name: why for name, why in found.items() if why}
     return Turned(ends, tuple(sorted(name for name in wanted_then if name not in wanted_now or name in ends)))
 
 
-def _to_run(bodies: dict[tuple[str, str], Any]) -> list[str]:
+def _desired_running(bodies: dict[tuple[str, str], Any]) -> list[str]:
     wanted = {name for kind, name in bodies if kind == DESIRED and bodies[kind, name].get("state") == RUNNING}
     return sorted(name for kind, name in bodies if kind == PIPELINE and name in wanted)
 
 
-def _why_it_ends(
+def _stop_reason(
     key: tuple[str, str], now: dict[tuple[str, str], Any], then: dict[tuple[str, str], Any], *, wanted: bool
 ) -> str:
-    """As drivers see it, which look for their own deployment; empty if it goes on."""
+    """Why a restore would stop this pipeline's driver, or empty if it would not.
+
+    A driver runs only its own deployment.
+    """
     if key not in then:
         return "it is not in the backup"
     if then[key].get("deployed_at") != now[key].get("deployed_at"):
@@ -97,22 +102,22 @@ def _why_it_ends(
 
 
 def save(log: CommandLog, service: str, path: Path) -> Backup:
-    """Write every committed record to the file. Raises `MetastoreDegraded` without a log, OSError."""
+    """Write every committed record to the file. Raises `MetastoreDegraded` if the topic is missing, or OSError."""
     topic = log.topic()
     if topic is None:
         raise Fault(Reason.MISSING).error(log.topic_name)
     backup = Backup(service, topic.topic_id, int(time.time() * 1000), tuple(log.read(*log.settled())))
     lines = [_header(backup), *(_line(record) for record in backup.records)]
-    _write(path, [*lines, orjson.dumps({"sha256": _digest(lines)})])
+    _write(path, [*lines, orjson.dumps({"sha256": _checksum(lines)})])
     return backup
 
 
 def load(path: Path) -> Backup:
-    """Read a file. Raises `DataCorrupted`, `FormatUnsupported`, OSError."""
+    """Read and verify a backup file. Raises `DataCorrupted`, `FormatUnsupported` or OSError."""
     lines = path.read_bytes().splitlines()
     try:
         header, digest = orjson.loads(lines[0]), orjson.loads(lines[-1])["sha256"]
-        if _digest(lines[:-1]) != digest:
+        if _checksum(lines[:-1]) != digest:
             raise ValueError("checksum mismatch")
         if header["format"] != FORMAT:
             raise FormatUnsupported(
@@ -127,13 +132,13 @@ def load(path: Path) -> Backup:
 
 
 def restore_file(log: CommandLog, follower: Follower, backup: Backup, service: str) -> None:
-    """Make the log what the backup holds. Raises as `require_restorable` does."""
+    """Replace the command log with the backup's records. Raises the errors of `require_restorable`."""
     require_restorable(log, backup, service)
     _replace(log, follower, [(record.key, record.value) for record in backup.records])
 
 
 def require_restorable(log: CommandLog, backup: Backup, service: str) -> None:
-    """Raises `InvalidInput` for another service's backup, `MetastoreDegraded` for one of a bad log."""
+    """Raise `InvalidInput` if the backup is another service's, or `MetastoreDegraded` if its log is damaged."""
     if backup.service != service:
         raise InvalidInput(
             "backup belongs to a different service",
@@ -146,7 +151,10 @@ def require_restorable(log: CommandLog, backup: Backup, service: str) -> None:
 
 
 def restore_projection(log: CommandLog, follower: Follower, projection: Projection) -> None:
-    """Make the log a checkpoint of what is applied here. Raises `InvalidInput` if nothing ever was."""
+    """Replace the command log with a checkpoint of the local projection.
+
+    Raises `InvalidInput` if that has never read a log.
+    """
     position = projection.position()
     if not position.topic_id:
         raise InvalidInput(
@@ -159,7 +167,7 @@ def restore_projection(log: CommandLog, follower: Follower, projection: Projecti
 def _replace(log: CommandLog, follower: Follower, records: Pairs) -> None:
     producer = log.producer()
     try:
-        # Whoever was writing to the old topic is fenced, and must not write to the new one.
+        # Fence any writer of the old topic, so that it cannot write to the new one.
         producer.init()
         log.admin.delete([log.topic_name])
         log.admin.await_gone(log.topic_name)
@@ -185,7 +193,7 @@ def _header(backup: Backup) -> bytes:
     return orjson.dumps({"format": FORMAT, **fields, "records": len(backup.records)})
 
 
-def _digest(lines: list[bytes]) -> str:
+def _checksum(lines: list[bytes]) -> str:
     return hashlib.sha256(b"".join(line + b"\n" for line in lines)).hexdigest()
 
 
@@ -200,16 +208,16 @@ def _record(fields: dict[str, Any]) -> Record:
 
 
 def _write(path: Path, lines: list[bytes]) -> None:
-    beside = path.with_name(f"{path.name}.{os.getpid()}.tmp")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
     try:
-        # Statements may hold what is not for everybody.
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        # Only the owner may read the file, because statements can hold secrets.
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.writelines(line + b"\n" for line in lines)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
     finally:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(folder)

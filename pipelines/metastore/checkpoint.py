@@ -1,8 +1,8 @@
-"""A checkpoint: commands that carry every row of the projection, so that what is before them can be deleted.
+"""Checkpoints of the command log: commands that hold every row of the projection, so that earlier ones can be deleted.
 
-The parts are written in one transaction, so the log has all of them or none. They follow the chain like any command,
-and begin a log whose head was deleted. Of the applied commands they keep the newest, so that clients still learn about
-statements of the last while.
+A checkpoint's parts are written in one transaction. They extend the hash chain like any command, and become the start
+of the log once it is trimmed. A checkpoint includes the most recent applied commands, so that clients can still look up
+recent statements by idempotency key.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PART_BYTES = 512 * 1024
 
 
 def checkpoint_values(rows: Rows, head: Head, key: str) -> list[bytes]:
-    """The records of a checkpoint of these rows that follow `head`."""
+    """Encode the rows as the record values of a checkpoint that continues the hash chain at `head`."""
     kept = replace(rows, commands=rows.commands[-COMMANDS_KEPT:])
     parts = list(_parts(kept))
     now = int(time.time() * 1000)
@@ -50,7 +50,7 @@ def checkpoint_values(rows: Rows, head: Head, key: str) -> list[bytes]:
 
 
 def _parts(rows: Rows) -> Iterator[list[list[Any]]]:
-    """The rows in lists of about `PART_BYTES`; one empty list if there are none."""
+    """Split the rows into lists of about `PART_BYTES`. Yields one empty list if there are no rows."""
     part: list[list[Any]] = []
     size = 0
     for row in rows.tagged():

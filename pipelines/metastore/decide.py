@@ -1,7 +1,8 @@
-"""Whether a statement of SQL may follow everything before it: the planner over the snapshot, then the world.
+"""Validates a SQL statement against the current definitions, and then against Kafka, and computes its changes.
 
-A query becomes a pipeline of its own, named by its id: `csas_x`, `ctas_x`, `insertquery_n`, or the QUERY_ID given. Its
-script spells out what it reads and writes, so it is deployed, run and checked for drift as a pipeline of a file is.
+Each persistent query becomes its own pipeline, named by its id: `csas_x`, `ctas_x`, `insertquery_n` or the given
+QUERY_ID. The pipeline's generated SQL script defines everything that the query reads and writes, so it is deployed, run
+and checked for drift like a pipeline from a file.
 """
 
 from __future__ import annotations
@@ -54,14 +55,14 @@ from pipelines.sql.types import named_type
 
 
 def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepted:
-    """Accept the statement, whatever its kind, or raise `SqlError`, `InvalidInput` or `InvalidConfig`."""
+    """Validate a statement of any kind and return its changes. Raises `SqlError`, `InvalidInput` or `InvalidConfig`."""
     if statement.job is not None:
         return decide_job(statement, statement.job, snapshot, world)
     if statement.attributes is not None:
         return _described(statement.pipeline, statement.attributes, snapshot)
     if statement.kind != SQL:
         accepted = validate(statement, snapshot, world)
-        left = _unfilled(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()
+        left = _detach_relations(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()
         return replace(accepted, changes=(*accepted.changes, *left))
     parsed = parse_statement(statement.text)
     try:
@@ -72,7 +73,10 @@ def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepte
 
 
 def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions) -> Accepted:
-    """They are kept with the desired state. Once the pipeline has them, only starts and stops change that state."""
+    """Store the pipeline's owners and start schedule with its desired state.
+
+    Only the first such statement may also change that state. Later, only starts and stops do.
+    """
     if snapshot.get(PIPELINE, pipeline) is None:
         raise unknown_pipeline(pipeline, snapshot.names(PIPELINE))
     now = snapshot.get(DESIRED, pipeline) or {}
@@ -81,7 +85,7 @@ def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions)
 
 
 class _Decision:
-    """One statement over one snapshot."""
+    """Validates one SQL statement against one snapshot of the definitions."""
 
     def __init__(self, snapshot: Definitions, world: World) -> None:
         self.snapshot = snapshot
@@ -142,8 +146,8 @@ class _Decision:
             )
         return Accepted((drop(TYPE, name.text),), (name.text,))
 
-    def _taken(self, statement: t.CreateSource | t.CreateAs) -> bool:
-        """Whether the name is taken and IF NOT EXISTS lets that pass. Refuses a name that may not be replaced."""
+    def _skips_existing(self, statement: t.CreateSource | t.CreateAs) -> bool:
+        """Whether IF NOT EXISTS makes the statement a no-op. Rejects it if the name exists and cannot be replaced."""
         existing = self.catalogue.find(statement.name.text)
         if existing is None:
             return False
@@ -161,7 +165,7 @@ class _Decision:
         if isinstance(statement, t.CreateAs) and existing.query:
             return False
         if isinstance(statement, t.CreateSource) and not existing.query:
-            # Queries that read it go on with the columns that they were planned with.
+            # Queries that read it keep the columns that they were planned with.
             return False
         if existing.query or self.catalogue.users(existing):
             raise reject(
@@ -175,7 +179,7 @@ class _Decision:
     def _create_source(self, statement: t.CreateSource) -> Accepted:
         relation = define(statement)
         replaced = self.catalogue.find(relation.name)
-        if self._taken(statement):
+        if self._skips_existing(statement):
             return Accepted((), (relation.name,))
         if replaced is not None and self.catalogue.users(replaced):
             _require_upgrade(replaced, relation, statement)
@@ -190,7 +194,10 @@ class _Decision:
         return Accepted((*kept, put_relation(relation)), (relation.name,))
 
     def _alter(self, statement: t.AlterSource) -> Accepted:
-        """The statement that made it, with more columns. Queries go on with those that they were planned with."""
+        """Add columns by rerunning the CREATE statement with them.
+
+        Existing queries keep the columns they were planned with.
+        """
         relation = require(self.catalogue, statement.name, statement.kind.lower())
         if relation.kind != statement.kind:
             raise reject(
@@ -221,7 +228,7 @@ class _Decision:
         return self._create_source(replace(made, columns=columns, or_replace=True, if_not_exists=False))
 
     def _create_as(self, statement: t.CreateAs) -> Accepted:
-        if self._taken(statement):
+        if self._skips_existing(statement):
             return Accepted((), (statement.name.text,))
         topic, tasks = statement.name.text, self.world.default_tasks
         replaced = self.catalogue.find(statement.name.text)
@@ -259,7 +266,7 @@ class _Decision:
         sources, target = self._sources(statement.query), planned.relation
         named = script.with_query_id(statement, pipeline)
         changes = self._deployed(named, [*sources, *([] if target in sources else [target])], pipeline)
-        # The topic stays its first writer's.
+        # The topic's first writer remains its owner.
         kept = tuple(change for change in changes if change.kind != RESULT)
         return Accepted(kept, (target.name, pipeline.upper()))
 
@@ -269,7 +276,7 @@ class _Decision:
     def _deployed(
         self, statement: script.Filling, relations: list[Relation], pipeline: str, *, replaced: bool = False
     ) -> tuple[Change, ...]:
-        """The changes of deploying the query's script, wanted to run at once. One that is replaced runs or rests as before."""
+        """The changes that deploy and start the query. A query that is replaced in place keeps its desired state."""
         text = script.script_of(statement, relations)
         keeps_state = replaced and not self.world.replaces_queries
         known: Definitions = _Without(self.snapshot, pipeline) if replaced and not keeps_state else self.snapshot
@@ -289,7 +296,7 @@ class _Decision:
             changes = drop_changes(relation.query.lower(), self.snapshot).changes
         topic = relation.source.topic
         if statement.delete_topic and (topic_id := self.world.topic_id(topic)):
-            # Noted, so that a drop that is killed now does not leave it for good.
+            # Record the pending deletion, so that it can be finished after a crash.
             changes += (put(DROPPED, deleted_topic(topic), {"topics": {topic: topic_id}, "groups": []}),)
         return Accepted((*changes, drop(RELATION, relation.name)), (relation.name,))
 
@@ -298,11 +305,11 @@ class _Decision:
         if self.snapshot.get(PIPELINE, pipeline) is None:
             raise unknown_pipeline(pipeline, self.snapshot.names(PIPELINE))
         changes = drop_changes(pipeline, self.snapshot).changes
-        return Accepted((*changes, *_unfilled(pipeline, self.catalogue)), (query,))
+        return Accepted((*changes, *_detach_relations(pipeline, self.catalogue)), (query,))
 
 
 class _Without:
-    """The definitions without the pipeline that is replaced."""
+    """A view of the definitions in which `get` does not find the pipeline that is being replaced."""
 
     def __init__(self, snapshot: Definitions, pipeline: str) -> None:
         self._snapshot = snapshot
@@ -317,17 +324,17 @@ class _Without:
         return self._snapshot.all(kind)
 
     def names(self, kind: str) -> list[str]:
-        """Their names."""
+        """The names of all definitions of a kind."""
         return self._snapshot.names(kind)
 
 
-def _unfilled(pipeline: str, catalogue: SnapshotCatalogue) -> tuple[Change, ...]:
-    """What a pipeline that goes has filled stays, and nothing fills it any more."""
+def _detach_relations(pipeline: str, catalogue: SnapshotCatalogue) -> tuple[Change, ...]:
+    """The changes that detach a dropped pipeline from the streams and tables it wrote. Those remain defined."""
     return tuple(put_relation(replace(r, query="")) for r in catalogue.all() if r.query == pipeline.upper())
 
 
 def droppable(statement: t.Drop, catalogue: SnapshotCatalogue) -> Relation | None:
-    """What the statement drops; None if there is nothing and IF EXISTS lets that pass. Refuses what is in use."""
+    """The relation to drop, or None if IF EXISTS applies and there is none. Rejects a relation that is in use."""
     if statement.if_exists and catalogue.find(statement.name.text) is None:
         return None
     relation = require(catalogue, statement.name, statement.kind.lower())
@@ -361,7 +368,9 @@ def droppable(statement: t.Drop, catalogue: SnapshotCatalogue) -> Relation | Non
 
 
 def _require_upgrade(old: Relation, new: Relation, statement: t.CreateSource | t.CreateAs) -> None:
-    """What replaces a stream or table in use may add columns behind the old ones, and change neither them nor the key."""
+    """Check the replacement of a stream or table that is in use: it may append columns, but not change existing ones or
+    the key.
+    """
     if old.kind != new.kind:
         raise reject(
             Code.INCOMPATIBLE_REPLACEMENT,
@@ -390,10 +399,13 @@ def _require_upgrade(old: Relation, new: Relation, statement: t.CreateSource | t
 
 
 def _encoding(source: Source) -> Source:
-    """How records are written: queries go on with what they were planned with. Which time is a row's, they alone see."""
+    """The source's topic and serialization settings, which must not change while queries use it.
+
+    The timestamp column is left out, because it affects only the queries that read it.
+    """
     return replace(source, columns=(), timestamp=None, timestamp_format=None, partitioner="")
 
 
 def query_pipeline(statement: t.CreateAs) -> str:
-    """The pipeline that CREATE … AS makes."""
+    """The name of the pipeline that CREATE … AS creates."""
     return f"{'csas' if statement.kind == t.STREAM else 'ctas'}_{plan_word(statement.name.text)}"

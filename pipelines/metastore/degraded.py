@@ -1,8 +1,8 @@
-"""When the log cannot be trusted: why, and what a person does then.
+"""The reasons why the command log cannot be trusted, and how an operator repairs each.
 
-Degraded means: what was applied goes on to be read, nothing more is applied and no statement is accepted, so that a
-damaged log never becomes an empty or a guessed metastore. It is found anew at each look at the log, so it ends when
-the log is right again.
+A degraded metastore keeps serving the definitions it has applied, but applies no more commands and accepts no
+statements. So a damaged log never results in empty or guessed definitions. Every read of the log checks again, so the
+state clears once the log is repaired.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _RESTORE = (
     "restore the latest backup with `rollforward metastore restore FILE`, or rewrite the log from "
     "this machine's database with `rollforward metastore restore --from-here`"
 )
-# Where the log may be as somebody wants it.
+# For cases in which someone may have changed the log on purpose.
 _RESTORE_OR_TAKE = (
     f"{_RESTORE}; if the log was restored on purpose, accept it with `rollforward metastore rebuild --accept-loss`"
 )
@@ -50,29 +50,28 @@ _TEXTS = {
 
 @dataclass(frozen=True)
 class Fault:
-    """One finding. `detail` says where in the log."""
+    """A problem with the command log. `detail` says where in the log it is."""
 
     reason: Reason
     detail: str = ""
 
     @property
     def text(self) -> str:
-        """For people."""
+        """The message for users."""
         return f"{_TEXTS[self.reason][0]}: {self.detail}" if self.detail else _TEXTS[self.reason][0]
 
     @property
     def hint(self) -> str:
-        """The way out."""
+        """How to repair the log."""
         return _TEXTS[self.reason][1]
 
     def to_json(self) -> dict[str, str]:
-        """Plain values."""
         return {"reason": self.reason.value, "text": self.text, "hint": self.hint}
 
     def error(self, topic: str) -> MetastoreDegraded:
-        """What a writer gets."""
+        """The exception that a writer raises for this fault."""
         return MetastoreDegraded(f"metastore is degraded: {self.text}", topic=topic, hint=self.hint)
 
 
 class MetastoreDegraded(Unrecoverable):
-    """No statement is accepted until a person has put the log right."""
+    """The command log is damaged. No statement is accepted until an operator repairs it."""

@@ -1,7 +1,7 @@
-"""Drift: where the world is not as the metastore says it is, and what can be put right without guessing.
+"""Detects drift, that is differences between the metastore's definitions and the cluster, and repairs the safe cases.
 
-Looked at: the command topic, every definition, its topics and their settings, its consumer groups, the local stores,
-and what dropped pipelines left. A repair never touches what holds state or input of a pipeline that is deployed.
+It checks the command topic, each definition with its topics, topic settings and consumer groups, the local stores, and
+leftovers of dropped pipelines. A repair never touches the state or input of a deployed pipeline.
 """
 
 from __future__ import annotations
@@ -32,13 +32,17 @@ from pipelines.sql import SqlError, parse_pipeline
 from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.topic_settings import differences
 
-# A setting that differs here loses state or results, or stops a pipeline at a record; others are the operator's.
+# A wrong value of these loses state or results, or blocks a pipeline at a record. Operators may change all other
+# settings.
 _CHECKED = ("cleanup.policy", "message.timestamp.after.max.ms")
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One difference. `repair` says what `--repair` would do, empty if only a person can; `hint` is for that person."""
+    """One difference.
+
+    `repair` describes what `--repair` would do. If it is empty, `hint` says how to fix it by hand.
+    """
 
     pipeline: str
     what: str
@@ -48,7 +52,6 @@ class Finding:
     act: Callable[[], object] | None = field(default=None, repr=False, compare=False)
 
     def to_json(self) -> dict[str, str]:
-        """Plain values."""
         return {
             "pipeline": self.pipeline,
             "what": self.what,
@@ -59,26 +62,26 @@ class Finding:
 
 
 def find_drift(metastore: Metastore, settings: Settings) -> list[Finding]:
-    """Every difference that can be seen now. Changes nothing. Raises `Unavailable` without Kafka."""
+    """Return all current differences, without changing anything. Raises `Unavailable` if Kafka is unreachable."""
     fault = metastore.refresh()
     if fault is not None:
-        # Against a metastore that is not whole, everything would look left over.
+        # With incomplete definitions, live resources would be reported as leftovers.
         return [Finding("", "log", fault.text, hint=fault.hint)]
     findings = list(_log(metastore))
     with metastore.projection.snapshot() as snapshot:
         bodies, desired, dropped = (snapshot.all(kind) for kind in (PIPELINE, DESIRED, DROPPED))
-    look = _Look(metastore.log.admin, settings)
+    checker = _DriftChecker(metastore.log.admin, settings)
     for name, body in bodies.items():
-        findings += look.pipeline(name, body, desired.get(name))
+        findings += checker.pipeline(name, body, desired.get(name))
     for name, left in dropped.items():
-        findings += look.dropped(metastore, name, left)
+        findings += checker.dropped(metastore, name, left)
     if metastore.projection.position().topic_id:
         findings += _stores(settings, set(bodies))
     return findings
 
 
 def repair(findings: list[Finding]) -> list[Finding]:
-    """Do what can be done; gives what was repaired. Running it twice is harmless."""
+    """Apply the automatic repairs, and return the findings that were repaired. Idempotent."""
     done = []
     for finding in findings:
         if finding.act is not None:
@@ -100,11 +103,11 @@ def _log(metastore: Metastore) -> Iterator[Finding]:
 
 
 def _stores(settings: Settings, deployed: set[str]) -> Iterator[Finding]:
-    """Local state of pipelines that are no more."""
+    """Find the local state folders of pipelines that are no longer deployed."""
     if not settings.states.is_dir():
         return
     for folder in sorted(settings.states.iterdir()):
-        # It may not be ours alone, whatever the documents say.
+        # The directory may also hold other programs' folders, even though the docs advise against that.
         if folder.name not in deployed and names.is_state_folder(folder):
             act = _remover(folder)
             yield Finding(
@@ -116,8 +119,8 @@ def _remover(folder: Any) -> Callable[[], object]:
     return lambda: shutil.rmtree(folder)
 
 
-class _Look:
-    """One look at Kafka for all pipelines."""
+class _DriftChecker:
+    """Checks pipelines against Kafka. It lists the consumer groups once for all of them."""
 
     def __init__(self, admin: Admin, settings: Settings) -> None:
         self._admin = admin
@@ -125,7 +128,7 @@ class _Look:
         self._groups = admin.groups()
 
     def pipeline(self, name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> Iterator[Finding]:
-        """One deployed pipeline."""
+        """Check a deployed pipeline's definition, topics and consumer groups."""
         try:
             fields = {key: body[key] for key in ("sql", "sources", "queries", "deployed_at")}
             row = PipelineDefinition(name=name, **fields, desired=str((desired or {}).get("state")))
@@ -142,7 +145,7 @@ class _Look:
             yield from self._plain(name, names.dead_letter_topic(name), 1, DEAD_LETTER_SETTINGS)
 
     def _text(self, row: PipelineDefinition, queries: list[DeployedQuery]) -> Iterator[Finding]:
-        """Whether this program reads the statements as the one did that deployed them."""
+        """Check that this release plans the pipeline's SQL the same way as the release that deployed it."""
         tasks = next((deployed.stage.tasks for deployed in queries if not deployed.stage.stateless), 1)
         editions = editions_of(deployed.stage for deployed in queries)
         try:
@@ -182,7 +185,7 @@ class _Look:
     def _output(self, pipeline: str, query: DeployedQuery) -> Iterator[Finding]:
         output, tasks, plan = query.stage.output, query.stage.tasks, query.sql
         if plan is not None:
-            # A stream's result is kept as long as its source, which may be gone: that is told above.
+            # A stream's result inherits its source's retention. A missing source is reported by `_sources`.
             gone = plan.source.topic not in self._admin.describe([plan.source.topic])
             settings = {} if gone else result_settings(plan, self._admin)
             yield from self._plain(pipeline, output.topic, output.partitions, settings)
@@ -195,7 +198,7 @@ class _Look:
     def _state(
         self, pipeline: str, name: str, topic_id: str, partitions: int, settings: dict[str, str]
     ) -> Iterator[Finding]:
-        """A topic that holds a query's truth."""
+        """Check a topic that holds a query's state, and so cannot be recreated."""
         topic = self._admin.describe([name]).get(name)
         hint = f"its state is lost: drop {pipeline} and deploy it again to recompute everything"
         if topic is None:
@@ -206,7 +209,7 @@ class _Look:
             yield from self._shape(pipeline, topic, partitions, settings)
 
     def _plain(self, pipeline: str, name: str, partitions: int, settings: dict[str, str]) -> Iterator[Finding]:
-        """A topic that is only written: made again it lacks older results and nothing else."""
+        """Check an output topic. Recreating it is safe: only its earlier records are lost."""
         topic = self._admin.describe([name]).get(name)
         if topic is not None:
             yield from self._shape(pipeline, topic, partitions, settings)
@@ -248,7 +251,7 @@ class _Look:
             yield Finding(pipeline, "group", text, hint="the next batch recreates it; processing does not depend on it")
 
     def dropped(self, metastore: Metastore, pipeline: str, left: dict[str, Any]) -> Iterator[Finding]:
-        """What a dropped pipeline left: a drop that was killed, or could not reach Kafka, behind its commit."""
+        """Find topics and groups of a dropped pipeline, left because the drop crashed or lost Kafka after its commit."""
         present = self._admin.describe(sorted(left["topics"]))
         ours = [name for name, topic in present.items() if topic.topic_id == left["topics"][name]]
         ours += sorted(set(left["groups"]) & self._groups)

@@ -1,4 +1,4 @@
-"""A metastore inside of another process, for as long as one statement or one look: nothing but Kafka is needed."""
+"""Opens the metastore in the calling process for a single statement or read. It needs Kafka, but no API server."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from pipelines.metastore.service import Metastore, Outcome
 
 log = structlog.get_logger()
-# A look must not keep a person waiting for a broker that is away: what was applied before is shown.
+# Read-only commands wait this long for an unreachable broker, and then show the definitions already applied.
 LOOK_TIMEOUT_S = 3.0
 
 
 @contextmanager
 def metastore(settings: Settings) -> Iterator[Metastore]:
-    """Opened and closed."""
-    # Kafka's library is loaded only where there is a log to look at.
+    """Open a metastore, and close it on exit."""
+    # Imported late, so that the Kafka client is loaded only when the log is used.
     from pipelines.metastore.service import Metastore
 
     opened = Metastore(settings)
@@ -42,7 +42,7 @@ def metastore(settings: Settings) -> Iterator[Metastore]:
 
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
     """Run one statement."""
-    # A wrong one is rejected even without Kafka, unless its columns may have to be inferred first.
+    # Reject an invalid statement even without Kafka, unless its columns may have to be inferred first.
     if statement.kind != DEPLOY or not names_schema_format(statement.text):
         check(statement, settings.tasks)
     with metastore(settings) as opened:
@@ -59,7 +59,10 @@ def deploy(
     backfill: BackfillSchedule | None = None,
     replaces: bool = False,
 ) -> tuple[PipelineDefinition, bool]:
-    """Deploy a script; gives the definition and whether it changed anything. Raises as `Metastore.execute` does."""
+    """Deploy a SQL script.
+
+    Returns its definition and whether anything changed. Raises the errors of `Metastore.execute`.
+    """
     outcome = execute(deploy_script(sql, pipeline, origin=origin, backfill=backfill, replaces=replaces), settings)
     return registry.pipeline(pipeline), outcome.changed
 
@@ -79,14 +82,17 @@ def want(
     for_now: bool = False,
     quickly: bool = False,
 ) -> bool:
-    """Make the pipeline run or stop; False, and nothing is written, if the log's last word was the same.
+    """Set the pipeline's desired state. Returns False, and writes nothing, if it already has that state.
 
-    A pipeline that runs as it was seen last goes on where the log cannot be trusted or asked. To stop one, and to start one
-    that was stopped, raises `MetastoreDegraded` and `Unavailable` then; with `quickly` after a look where it was stopped.
-    Who wants it to run wants that behind a `rollforward run` of this home, too, unless it is that itself: `for_now`.
+    If the log is degraded or unreachable, a start succeeds only for a pipeline last known to be running. A stop, or the
+    start of a stopped pipeline, raises `MetastoreDegraded` or `Unavailable`. With `quickly`, stopping a pipeline last
+    known to be stopped fails after the short `LOOK_TIMEOUT_S`.
+
+    A start also keeps the pipeline running after any `rollforward run` with this home directory exits. That command
+    itself passes `for_now` to avoid this.
     """
     if desired == STOPPED:
-        _look_to_stop(pipeline, settings, registry, quickly=quickly)
+        _catch_up_before_stop(pipeline, settings, registry, quickly=quickly)
     else:
         refresh(settings)
         if not for_now:
@@ -97,20 +103,20 @@ def want(
     return execute(statement, settings).changed
 
 
-def _look_to_stop(pipeline: str, settings: Settings, registry: Registry, *, quickly: bool) -> None:
-    """Bring the projection up to the log. One that is stopped as it was seen last may be started by now."""
+def _catch_up_before_stop(pipeline: str, settings: Settings, registry: Registry, *, quickly: bool) -> None:
+    """Catch up with the log before a stop, because a pipeline last known to be stopped may have been started since."""
     try:
         require_current(for_a_look(settings) if quickly else settings)
     except Unavailable:
-        # A statement waits for longer than a look.
+        # A running pipeline's stop statement is still tried, because it has a longer timeout than this read.
         if not quickly or registry.pipeline(pipeline).desired == STOPPED:
             raise
 
 
 def require_current(settings: Settings) -> None:
-    """Bring the projection up to the log, before something that it allows is destroyed or written anew.
+    """Catch up with the log before an operation that deletes or overwrites data based on the definitions.
 
-    Without Kafka configured nothing can be. Raises `MetastoreDegraded`, `Unavailable`.
+    Does nothing if Kafka is not configured. Raises `MetastoreDegraded` or `Unavailable`.
     """
     if not settings.bootstrap_servers:
         return
@@ -121,14 +127,14 @@ def require_current(settings: Settings) -> None:
 
 
 def for_a_look(settings: Settings) -> Settings:
-    """The settings of who looks, and waits for a broker no longer than `LOOK_TIMEOUT_S`."""
+    """A copy of the settings for read-only use, with the request timeout capped at `LOOK_TIMEOUT_S`."""
     return settings.model_copy(update={"request_timeout_s": min(LOOK_TIMEOUT_S, settings.request_timeout_s)})
 
 
 def refresh(settings: Settings) -> Fault | None:
-    """Bring the projection up to the log, if Kafka is configured and answers soon; gives why the log is not trusted.
+    """Catch up with the log if Kafka is configured and answers quickly. Returns the log's fault, if it has one.
 
-    For looking. What destroys something asks `require_current`.
+    This is for reads. Destructive operations use `require_current`.
     """
     if not settings.bootstrap_servers:
         return None

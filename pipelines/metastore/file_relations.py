@@ -1,6 +1,6 @@
-"""The catalog that statements read from and insert into: what statements have defined, and what deployed files define.
+"""The catalog of streams and tables for queries: those defined by single statements, and those of deployed SQL files.
 
-A file's stream or table is called `PIPELINE.NAME`. The name alone is enough where nothing else has it.
+A file's stream or table is named `PIPELINE.NAME`. The prefix can be omitted if the name is unambiguous.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ _Filling = TypeVar("_Filling", t.CreateAs, t.InsertSelect)
 
 
 class WholeCatalogue(SnapshotCatalogue):
-    """A file's definitions change when the file is deployed, never by ALTER, DROP or CREATE OR REPLACE."""
+    """A catalog that includes the relations of deployed files.
+
+    Only a deployment changes those, never ALTER, DROP or CREATE OR REPLACE.
+    """
 
     @cached_property
     def _of_files(self) -> dict[str, Relation]:
         own = super().all()
         of_statements = {relation.query.lower() for relation in own}
-        # The text of an INSERT INTO query repeats the definitions that it uses, those of files with their scope.
+        # An INSERT INTO query's script repeats the definitions it uses. Those from files have their pipeline's prefix.
         defined = {(relation.name, relation.source.topic) for relation in own}
         found: dict[str, Relation] = {}
         for pipeline, body in self.snapshot.all(PIPELINE).items():
@@ -50,7 +53,7 @@ class WholeCatalogue(SnapshotCatalogue):
         return found
 
     def find(self, name: str) -> Relation | None:
-        """Raises `InvalidInput` for a name without a pipeline that several files define."""
+        """The relation with this name, or None. Raises `InvalidInput` if several files define an unqualified name."""
         if found := super().find(name) or self._of_files.get(name):
             return found
         matches = [each for each in self._of_files.values() if each.source.name == name]
@@ -60,7 +63,9 @@ class WholeCatalogue(SnapshotCatalogue):
         return matches[0] if matches else None
 
     def qualified(self, statement: _Filling) -> _Filling:
-        """The statement with the pipeline's name before each relation of a file, so that it cannot become ambiguous."""
+        """The statement with each file relation prefixed by its pipeline, so that later deployments cannot make it
+        ambiguous.
+        """
         if isinstance(statement, t.InsertSelect):
             return replace(statement, name=self._full(statement.name), query=self._select(statement.query))
         return replace(statement, query=self._select(statement.query))
@@ -83,15 +88,15 @@ class WholeCatalogue(SnapshotCatalogue):
         return name if found is None or found.name == name.text else Name(found.name, found.name, name.at)
 
     def names(self) -> list[str]:
-        """Those of statements, then those of files."""
+        """The names of all relations: first those defined by statements, then those defined by files."""
         return [*super().names(), *self._of_files]
 
     def all(self) -> list[Relation]:
-        """In the order of `names`."""
+        """All relations, in the order of `names`."""
         return [*super().all(), *self._of_files.values()]
 
     def users(self, relation: Relation) -> list[str]:
-        """Ids of the queries that read the relation or write to its topic, without the one that fills it."""
+        """Ids of the queries that read the relation or write to its topic, except the query that defines it."""
         if relation.name not in self._of_files:
             return super().users(relation)
         return [

@@ -1,8 +1,8 @@
-"""Bringing the projection up to the log: what to read, what to apply, and when not to trust the log.
+"""Keeps the projection up to date with the command log, and detects a log that cannot be trusted.
 
-A log that has lost its end and was written again may be as long as it was, so a writer looks at the newest command once
-more. A follower also remembers that it has met a log and what it has applied: a log that is gone is no new one, and a
-database that was lost is made again from a log that has all of that and from no other.
+A log that was truncated and then appended to can have its old length again, so a writer also re-reads and verifies the
+last applied command. A follower remembers, in memory, that the log existed and how far it was applied. So it does not
+mistake a deleted log for a new service, and rebuilds a lost database only from a log that has all those commands.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from statestore.kafka.admin import Topic
 from statestore.kafka.reader import OffsetsGone, Record
 
 _TRIES = 3
-# A command and the end of its transaction.
+# The offsets taken by one command and its transaction marker.
 _LAST_OFFSETS = 2
 
 
 class Follower:
-    """Keeps one projection at one log. Safe to use from several threads and beside other processes."""
+    """Applies one command log to one projection. Several threads and processes may do so concurrently."""
 
     def __init__(self, log: CommandLog, projection: Projection) -> None:
         self._log = log
@@ -32,21 +32,22 @@ class Follower:
 
     @property
     def knows(self) -> bool:
-        """Whether there was ever a log to be seen."""
+        """Whether this follower or its database has ever seen the command topic."""
         return self._met or bool(self._projection.position().topic_id)
 
     def catch_up(self, *, writer: bool = False) -> Fault | None:
-        """Apply everything that was committed before now; gives what is wrong. Raises `Unavailable` without Kafka.
+        """Apply all commands committed so far. Returns the log's fault, if any. Raises `Unavailable` if Kafka is
+        unreachable.
 
-        It stops at the first open transaction, whose writer may be dead: waiting would take until its time-out. A
-        `writer` knows that every transaction has ended or is ending, so it waits, and looks at the newest applied command
-        again. A log that was never written and never seen has nothing to apply and nothing wrong.
+        A reader stops at the last stable offset, because an open transaction of a dead writer would block it until the
+        transaction timeout. A `writer` has fenced all others, so it waits for their transactions to end, and also
+        verifies the last applied command. A missing topic is not a fault if it was never seen.
         """
         for _ in range(_TRIES - 1):
             try:
                 return self._catch_up(writer)
             except OffsetsGone:
-                # A checkpoint took the place of what was about to be read: look again.
+                # The log was trimmed to a checkpoint during the read: retry.
                 continue
         return self._catch_up(writer)
 
@@ -87,24 +88,27 @@ class Follower:
         return self._projection.apply(records, topic_id=topic.topic_id, start=start, end=end)
 
     def _read(self, position: Position, start: int, end: int, *, again: bool) -> list[Record]:
-        """What follows what is applied, with `again` from the newest applied command on."""
+        """Read the records that are not applied yet. With `again`, start at or before the last applied command."""
         at, back = position.next_offset, _LAST_OFFSETS
         records: list[Record] = []
         if not again or not position.head.hash or at <= start:
             return self._log.read(at, end)
         while at > start and not (records and records[0].offset < position.next_offset):
-            # Behind the command there may be any number of transactions that failed.
+            # Any number of aborted transactions may follow that command, so search further back each time.
             at, back = max(start, position.next_offset - back), back * 8
             records = self._log.read(at, max(end, position.next_offset))
         return records
 
     def applied(self, written: Sequence[Record], position: Position) -> Fault | None:
-        """Apply what this process has written at this position and committed: nobody can have written in between."""
+        """Apply records that this process has just committed after `position`.
+
+        Fencing rules out other records in between.
+        """
         end = written[-1].offset + 1
         return self._projection.apply(written, topic_id=position.topic_id, start=position.start, end=end)
 
     def _begin(self, topic: Topic, start: int, end: int) -> Fault | None:
-        """The first look of this projection at a log: of a broken one it takes the part that is whole."""
+        """Apply the log to a projection that has never read it. Of a damaged log, the intact prefix is applied."""
         records = self._log.read(start, end)
         if start > 0 and not records:
             return Fault(Reason.TRUNCATED, f"it begins and ends at offset {start}")
@@ -113,9 +117,9 @@ class Follower:
     def rebuild(
         self, topic: Topic, start: int, end: int, *, accept_loss: bool = False, known: Position | None = None
     ) -> Fault | None:
-        """Apply the whole log to an empty projection, which takes the old one's place if all is well.
+        """Replay the whole log, and replace the projection with the result unless there is a fault.
 
-        The log must have what is applied, as `known` says or else the database.
+        The log must contain all commands applied up to `known`, which defaults to the database's position.
         """
         records = self._log.read(start, end)
         if start > 0 and not records:
@@ -124,12 +128,12 @@ class Follower:
             records, topic_id=topic.topic_id, start=start, end=end, accept_loss=accept_loss, known=known
         )
         if fault is None:
-            # A loss that was accepted is not to be missed again.
+            # Forget the old position, so that an accepted loss is not reported again.
             self._seen = Position()
         return fault
 
     def _head_fault(self, start: int, end: int) -> Fault | None:
-        """Records before `start` are gone: right if a checkpoint begins there."""
+        """Check a log that was trimmed up to `start`. That is a fault unless a checkpoint begins there."""
         record = self._log.first(start, end)
         if record is not None:
             try:
@@ -142,7 +146,7 @@ class Follower:
 
 
 def _newest_fault(position: Position, start: int, records: Sequence[Record]) -> Fault | None:
-    """Whether the newest applied command is among the records, unless a checkpoint has taken its place."""
+    """Check that the records contain the last applied command unchanged, unless a checkpoint has replaced it."""
     end = position.next_offset
     before = [record for record in records if record.offset < end]
     if not position.head.hash or start >= end or (before and hash_of(before[-1].value) == position.head.hash):

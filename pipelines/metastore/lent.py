@@ -1,9 +1,9 @@
-"""Pipelines that are desired to run for as long as a process of this home wants it, as `rollforward run` does.
+"""Marks pipelines that should run only while a local process, such as `rollforward run`, is alive.
 
-    <home>/locks/<pipeline>.lent-<pid>     is there while that process wants it, and nobody else has
+    <home>/locks/<pipeline>.lent-<pid>     exists while that process is the only reason for the pipeline to run
 
-Whoever wants the pipeline to run takes the marks away, and it stays desired behind the end of those processes. What is
-wanted on another machine, or over HTTP, does not reach them.
+An explicit start deletes the marker files, so the pipeline keeps running after those processes exit. A start on another
+machine or over HTTP does not delete them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _LOCKS, _MARK = "locks", ".lent-"
 
 @contextmanager
 def lent(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
-    """Marks within that the pipeline is desired for as long as this process wants it; gives whether it still is so."""
+    """Mark the pipeline as running only for this process.
+
+    Yields a function that returns whether the marker still exists.
+    """
     mark = in_home(home, _LOCKS) / f"{pipeline}{_MARK}{os.getpid()}"
     mark.touch()
     try:
@@ -30,7 +33,7 @@ def lent(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
 
 
 def keep(home: Path, pipeline: str) -> None:
-    """What is desired for now stays so behind that."""
+    """Delete the pipeline's markers, so that it keeps running after the processes that created them exit."""
     for mark in (home / _LOCKS).glob(f"*{_MARK}*"):
         if mark.name.rpartition(_MARK)[0] == pipeline:
             mark.unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""The command topic: one partition that keeps everything, read as `read_committed`, written under one transactional id.
+"""The command topic: one partition with unlimited retention, read with `read_committed`.
 
-The transactional id is the service's name, the same for all writers: whoever initialises a producer with it fences the
-one before and ends its open transaction, so a writer that got its transaction committed was alone from `init` on.
+All writers use the service's name as their transactional id. Initializing a producer therefore fences the previous
+writer and ends its open transaction, and a successful commit proves that no one else has written since `init`.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class CommandLog:
         self._reader = Reader(self.config)
 
     def topic(self) -> Topic | None:
-        """The topic as it is now."""
+        """The topic's current metadata, or None if it does not exist."""
         return self.admin.describe([self.topic_name]).get(self.topic_name)
 
     def create(self) -> Topic:
-        """Make the topic. Raises `InvalidConfig` if it is there with more than one partition."""
+        """Create the topic. Raises `InvalidConfig` if it exists with more than one partition."""
         return self.admin.create(self.topic_name, partitions=1, settings=SETTINGS, replication=self._replication)
 
     def wrong_settings(self) -> dict[str, str]:
@@ -50,16 +50,16 @@ class CommandLog:
         return differences(SETTINGS, self.admin.configs(self.topic_name))
 
     def bounds(self) -> tuple[int, int]:
-        """First offset of the log and the one after its last, open transactions included."""
+        """The log's start and end offsets, including open transactions."""
         return self._reader.begin_and_end(self.topic_name, 0)
 
     def settled(self) -> tuple[int, int]:
-        """First offset of the log and the one where the first open transaction begins."""
+        """The log's start offset and last stable offset."""
         start, _ = self.bounds()
         return start, max(start, self.stable_end())
 
     def stable_end(self) -> int:
-        """The offset up to which every transaction has ended."""
+        """The last stable offset: every transaction before it has ended."""
         return self._reader.stable_end(self.topic_name, 0)
 
     def read(self, start: int, end: int | None = None) -> list[Record]:
@@ -73,7 +73,10 @@ class CommandLog:
         return None
 
     def producer(self) -> TransactionalProducer:
-        """A new producer of the service's id; one serves one statement, since it can be initialised once."""
+        """A new producer with the service's transactional id.
+
+        Each statement needs its own, because `init` works only once.
+        """
         return TransactionalProducer(self.config, self._service)
 
     def produce(
@@ -83,5 +86,5 @@ class CommandLog:
         producer.produce(self.topic_name, partition=0, key=key.encode(), value=value, on_offset=on_offset)
 
     def trim(self, *, before: int) -> None:
-        """Delete what a checkpoint has replaced."""
+        """Delete the records before an offset, which a checkpoint has replaced."""
         self.admin.trim(self.topic_name, 0, before=before)

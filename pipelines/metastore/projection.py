@@ -1,8 +1,8 @@
-"""The log's content as rows in the database: applied exactly once, in order, by whichever process sees a record first.
+"""The projection: the command log materialized as database rows. Each record is applied exactly once, in order.
 
-Many processes may share one database. Each apply is one transaction that holds the position's row, skips what another
-process has applied meanwhile, and moves the position with the rows; so rows and position never differ, and a killed
-process leaves the state before or after.
+Several processes may share the database, and whichever reads a record first applies it. Each apply is one transaction
+that locks the position row, skips records that another process has applied, and updates the rows and the position
+together. So the two always agree, even after a crash.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Position:
-    """How far the log is applied; see `PositionRow`. `topic_id` is empty before the first look at a log."""
+    """How far the log has been applied; see `PositionRow`. `topic_id` is empty until a log has been read."""
 
     topic_id: str = ""
     next_offset: int = 0
@@ -40,7 +40,7 @@ class Position:
 
 
 class Snapshot:
-    """The definitions at one moment, read as they are asked for."""
+    """A view of the current definitions that queries the database on each call."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -62,13 +62,13 @@ class Snapshot:
         return {name: orjson.loads(body) for name, body in self.connection.execute(wanted.order_by(DefinitionRow.name))}
 
     def names(self, kind: str) -> list[str]:
-        """Their names."""
+        """The names of all definitions of a kind, sorted."""
         wanted = select(DefinitionRow.name).where(DefinitionRow.kind == kind)
         return list(self.connection.scalars(wanted.order_by(DefinitionRow.name)))
 
 
 class Projection:
-    """The rows of one service's log."""
+    """Reads and updates the database rows of one service's command log."""
 
     def __init__(self, engine: Engine, service: str) -> None:
         self._engine = engine
@@ -76,12 +76,15 @@ class Projection:
 
     @contextmanager
     def snapshot(self) -> Iterator[Snapshot]:
-        """The definitions as they are; the log does not move for whoever holds the writer's transaction."""
+        """A view of the current definitions.
+
+        They cannot change while the caller holds the writer's Kafka transaction.
+        """
         with self._engine.connect() as connection:
             yield Snapshot(connection)
 
     def position(self) -> Position:
-        """Raises `InvalidConfig` if the database is another service's."""
+        """How far the log has been applied. Raises `InvalidConfig` if the database belongs to another service."""
         with self._engine.connect() as connection:
             return self._position(connection)
 
@@ -113,18 +116,18 @@ class Projection:
             return [Applied(*row) for row in reversed(connection.execute(wanted).all())]
 
     def set_aside(self) -> list[Aside]:
-        """What could not be applied, oldest first."""
+        """The records that were skipped because they could not be applied, oldest first."""
         with self._engine.connect() as connection:
             rows = connection.execute(select(SetAsideRow.__table__).order_by(SetAsideRow.sequence))
             return [Aside(*row) for row in rows]
 
     def has_newer(self) -> bool:
-        """Whether a record was set aside because it needs a later program."""
+        """Whether a record was skipped because it needs a newer release."""
         with self._engine.connect() as connection:
             return connection.scalar(select(SetAsideRow.sequence).where(SetAsideRow.newer).limit(1)) is not None
 
     def rows(self) -> Rows:
-        """Everything, for a checkpoint and for comparing."""
+        """All rows, for writing a checkpoint or comparing projections."""
         with self._engine.connect() as connection:
             order = (DefinitionRow.kind, DefinitionRow.name)
             definitions = connection.execute(select(DefinitionRow.__table__).order_by(*order)).all()
@@ -137,16 +140,17 @@ class Projection:
         )
 
     def apply(self, records: Sequence[Record], *, topic_id: str, start: int, end: int) -> Fault | None:
-        """Apply the committed records before offset `end` of the log that begins at `start`; gives what is wrong.
+        """Apply committed records up to offset `end`. `start` is the log's start offset. Returns the log's fault, if
+        any.
 
-        What is before the fault is applied. Records that are applied already are skipped.
+        Records before a fault are still applied. Records that were applied earlier are skipped.
         """
         reach("projection.before-write")
         with writing(self._engine) as connection:
             position = self._position(connection, lock=True)
             if position.topic_id not in ("", topic_id):
                 return Fault(Reason.REPLACED)
-            # A log that was seen while it was empty may begin with the checkpoint of a restore.
+            # A log that was empty when last read may now begin with the checkpoint written by a restore.
             fresh = not position.head.hash
             replay = Replay(
                 None if fresh else position.head,
@@ -156,7 +160,7 @@ class Projection:
             replay.feed(record for record in records if record.offset >= position.next_offset)
             replay.finish(max(end, position.next_offset))
             if fresh and replay.fault is not None and replay.fault.reason == Reason.TRUNCATED:
-                # Nothing can be said of such a log, so the database stays as if it had never been looked at.
+                # The log's start is missing, so none of it is usable. Do not record a position.
                 return replay.fault
             self._write(connection, replay)
             self._move(connection, Position(topic_id, replay.next_offset, replay.head, start))
@@ -173,10 +177,10 @@ class Projection:
         accept_loss: bool = False,
         known: Position | None = None,
     ) -> Fault | None:
-        """Replace all rows by those of the whole log, unless the log is behind what is applied here.
+        """Replace all rows by replaying the whole log, unless the log lacks commands that were applied here.
 
-        `known` is how far that was, where the database has lost it. `accept_loss` takes the log as it is. On a fault
-        nothing changes.
+        `known` is the applied position, for when the database has lost it. `accept_loss` skips that check. If there is
+        a fault, it is returned and nothing changes.
         """
         replay = Replay(None)
         replay.feed(records)
@@ -186,7 +190,7 @@ class Projection:
         reach("projection.before-write")
         with writing(self._engine) as connection:
             applied = self._position(connection, lock=True)
-            behind = None if accept_loss else _behind(replay, known or applied)
+            behind = None if accept_loss else _lost_commands(replay, known or applied)
             if behind is not None:
                 return behind
             self._write(connection, replay)
@@ -223,13 +227,13 @@ class Projection:
             connection.execute(insert(PositionRow).values(service=self._service, **fields))
 
     def found_whole(self, start: int) -> None:
-        """Remember that the log is whole from its first offset `start`."""
+        """Record that the log was verified to be complete from its new start offset."""
         with writing(self._engine) as connection:
             self._move(connection, replace(self._position(connection, lock=True), start=start))
 
 
-def _behind(replay: Replay, known: Position) -> Fault | None:
-    """Whether the log lacks what is applied here."""
+def _lost_commands(replay: Replay, known: Position) -> Fault | None:
+    """The fault if the replayed log lacks, or differs from, the commands applied up to `known`."""
     if replay.head.sequence < known.head.sequence:
         lost = known.head.sequence - replay.head.sequence
         return Fault(Reason.SHORTER, f"{lost} applied commands are missing")

@@ -1,6 +1,6 @@
-"""Streams and tables that statements made one by one, as definitions of the metastore: kind `relation`, by name.
+"""Streams and tables (relations) created by single statements, stored as metastore definitions of kind `relation`.
 
-Named types are kind `type`.
+Named types are stored as kind `type`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ RELATION, TYPE = "relation", "type"
 
 
 class SnapshotCatalogue:
-    """The relations at one moment, for the planner."""
+    """The planner's catalog of relations, read from a snapshot of the definitions."""
 
     def __init__(self, snapshot: Definitions) -> None:
         self.snapshot = snapshot
@@ -40,9 +40,11 @@ class SnapshotCatalogue:
         return [self._relation(body) for body in self.snapshot.all(RELATION).values()]
 
     def _relation(self, body: dict[str, Any]) -> Relation:
-        """The relation of a body, with its query only while that fills it.
+        """Build a relation from its stored body. Its `query` is cleared unless that query still owns the relation's
+        topic.
 
-        Logs of earlier builds name the query of a dropped pipeline still, and the name may be another pipeline's by now.
+        Logs from earlier releases still name the query of a dropped pipeline, and another pipeline may have that name
+        now.
         """
         relation = Relation(**{**body, "source": source_from_fields(body["source"])})
         owner = self.snapshot.get(RESULT, relation.source.topic) or {}
@@ -53,9 +55,9 @@ class SnapshotCatalogue:
         return {name: body["type"] for name, body in self.snapshot.all(TYPE).items()}
 
     def queries(self) -> Iterator[tuple[str, str, Query]]:
-        """Id, pipeline and `result_query` of every SQL query that is deployed, those of files as well.
+        """Yield the id, pipeline and `result_query` of every deployed SQL query, including those from files.
 
-        The id is the pipeline's name, and for a pipeline of several queries `PIPELINE.QUERY`; upper case.
+        The id is in upper case: the pipeline's name, or `PIPELINE.QUERY` if the pipeline has several queries.
         """
         for pipeline, body in self.snapshot.all(PIPELINE).items():
             queries = result_queries(body)
@@ -64,16 +66,16 @@ class SnapshotCatalogue:
                 yield name.upper(), pipeline, query
 
     def chain(self, pipeline: str, query: str) -> list[Stage]:
-        """The stages of one of `queries`."""
+        """The stages of a deployed query."""
         return [stage for stage in planned_stages(self.snapshot.get(PIPELINE, pipeline)) if stage.query == query]
 
     def sources(self, pipeline: str, query: Query) -> list[Source]:
-        """What one of `queries` reads."""
+        """The sources that a deployed query reads."""
         flow = flow_of(self.chain(pipeline, query.name)[-1])
         return [query.source] if flow is None else [read.source for read in flow.reads]
 
     def users(self, relation: Relation) -> list[str]:
-        """Ids of the queries that read the relation or write to its topic, without the one that fills it."""
+        """Ids of the queries that read the relation or write to its topic, except the query that defines it."""
         return [
             query_id
             for query_id, pipeline, query in self.queries()
@@ -85,7 +87,9 @@ class SnapshotCatalogue:
         ]
 
     def topic_users(self, relation: Relation) -> list[str]:
-        """Who else has to do with the relation's topic: streams and tables, pipelines by their id, its owner."""
+        """The other users of the relation's topic: streams and tables, pipelines by id, and the owner if the topic is
+        internal.
+        """
         topic = relation.source.topic
         users = [other.name for other in self.all() if other.source.topic == topic and other.name != relation.name]
         for pipeline, body in self.snapshot.all(PIPELINE).items():
@@ -98,8 +102,8 @@ class SnapshotCatalogue:
 
 
 def put_relation(relation: Relation) -> Change:
-    """The change that adds or replaces it."""
+    """The change that adds or replaces the relation."""
     body = asdict(relation) | {"source": source_to_fields(relation.source)}
-    # As it comes back from JSON: a command must read back as it was written.
+    # Use lists, not tuples, because a command must be equal after a JSON round trip.
     body["source"] |= {part: list(body["source"][part]) for part in ("columns", "headers")}
     return put(RELATION, relation.name, body)

@@ -1,8 +1,8 @@
-"""Gives a deployed pipeline new code, and keeps its offsets, topics and state. SQL and scripts share this.
+"""Replaces the code of a deployed SQL or PySpark pipeline, keeping its offsets, topics and state.
 
-A replacement is one command: it changes the pipeline's `queries` and raises its `revision`. The driver that sees the new
-revision stops after its open batch. The entries of a query that the new code lacks move to `retired`. They keep their
-topics, so that the query continues where it was if a later version has it again.
+A replacement is one command that changes the pipeline's `queries` and increments its `revision`. A driver that sees the
+new revision stops after its current batch. The entries of a query that the new code lacks move to `retired`. They keep
+their topics, so the query resumes from its offsets if a later version brings it back.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
 
 Body = dict[str, Any]
-# Creates a stage's topics, and gives its entry.
+# Creates a stage's topics, and returns its entry for `queries`.
 Create = Callable[[Stage], dict[str, str]]
 
 
@@ -46,7 +46,7 @@ def _stages(entries: Iterable[dict[str, str]]) -> list[Stage]:
 
 
 def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage] | None = None) -> list[QueryChange]:
-    """What running `wanted` instead does to each query. `stored` stands in for the body's own stages."""
+    """How each query changes if `wanted` replaces the deployed stages. `stored` overrides the stages in `body`."""
     running = {stage.query for stage in _stages(body["queries"])}
     changes = compare(by_query(_stages(all_entries(body)) if stored is None else stored), by_query(wanted))
     return [change for change in changes if change.change != REMOVED or change.query in running]
@@ -55,13 +55,14 @@ def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage
 def sql_changes(
     pipeline: str, body: Body, sql: str, default_tasks: int, topics: ResultTopics | None = None
 ) -> tuple[Pipeline, list[QueryChange]]:
-    """The new statements, and what they do to each query. Raises `SqlError`."""
+    """Parse the new SQL, and return it with the change to each query. Raises `SqlError`."""
     stored = {stage.name: stage for stage in _stages(all_entries(body))}
-    # State cannot move between tasks, so the `tasks` setting of today does not apply.
+    # State cannot move between tasks, so the current `tasks` setting does not apply.
     tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)
     parse = partial(parse_pipeline, pipeline=pipeline, default_tasks=tasks, editions=editions_of(stored.values()))
     parsed = parse(sql)
-    # An earlier release may have written the same expressions differently. Compare with today's plan of its statements.
+    # An earlier release may have serialized the same expressions differently, so replan the deployed SQL and compare
+    # with that.
     with suppress(SqlError):
         for again in parse(body["sql"]).queries if body["sql"] else ():
             old, new = stored.get(again.name), _as_deployed(again, stored)
@@ -96,7 +97,7 @@ def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:
 
 
 def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], create: Create) -> Body:
-    """The body with these queries changed, added or retired, and the others as they are. Raises as `require_compatible`."""
+    """The pipeline's body with these queries changed, added or retired. Raises the errors of `require_compatible`."""
     require_compatible(pipeline, changes)
     entries = all_entries(body)
     known = {stage.name: (stage, entry) for stage, entry in zip(_stages(entries), entries, strict=True)}
@@ -105,7 +106,7 @@ def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], crea
     for change in changes:
         for stage in () if change.change == REMOVED else change.stages:
             if change.change == ADDED:
-                # In a clone, this query is no copy.
+                # A query added to a clone was not copied from the clone's origin.
                 queries.append({**create(stage), **({"origin": ""} if body.get("origin") else {})})
             else:
                 entry = known[stage.name][1]
@@ -117,5 +118,5 @@ def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], crea
 
 
 def next_revision(body: Body) -> Body:
-    """The body as the pipeline's next version."""
+    """The body with its revision incremented."""
     return {**body, "revision": body.get("revision", 1) + 1}

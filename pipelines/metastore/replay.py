@@ -1,8 +1,7 @@
-"""What the log says, record by record, without a database: which rows come, which go, and where the chain breaks.
+"""Replays the command log in memory: computes the rows to add and delete, and verifies the hash chain.
 
-The same records give the same rows on every server and at every time: nothing outside of the log is looked at. A
-record that cannot be applied is set aside and the next one is looked at. A record that does not follow the one before
-it ends the replay with a `Fault`.
+Replay is deterministic, because it reads nothing but the log. A record that cannot be applied is skipped ("set aside").
+A record that breaks the hash chain ends the replay with a `Fault`.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ Known = Callable[[str, str], bool]
 
 
 class Replay:
-    """Feed it records in order, then take what it collected.
+    """Collects the row changes made by records that are fed to it in order.
 
-    `head` is where the chain stands, None at the beginning of a log: there the first command or a checkpoint follows.
-    `has_definition(kind, name)` and `has_key(key)` tell of the rows that are already there. `wiped` becomes True when
-    those are to go; then the collected rows are all there are.
+    `head` is the chain head to continue from. It is None at the start of a log, where command 0 or a checkpoint must
+    come first. `has_definition(kind, name)` and `has_key(key)` look up existing rows. If `wiped` is True, the collected
+    rows replace all existing ones.
     """
 
     def __init__(
@@ -51,13 +50,13 @@ class Replay:
         self._first_part_at = -1
 
     def feed(self, records: Iterable[Record]) -> None:
-        """Take these, up to the first that does not follow."""
+        """Process the records, up to the first fault."""
         for record in records:
             if self.fault is None:
                 self._record(record)
 
     def finish(self, end: int) -> None:
-        """No more records are to come before `end`: half a checkpoint is a fault."""
+        """End the replay at offset `end`. An incomplete checkpoint is a fault."""
         if self.fault is None and self._parts:
             at = self._first_part_at
             self.fault, self.next_offset = Fault(Reason.BROKEN, f"incomplete checkpoint at offset {at}"), at
@@ -84,7 +83,7 @@ class Replay:
         self.hashes[self.head.sequence] = self.head.hash
 
     def _misplaced(self, command: Command | None) -> Reason | None:
-        """Why this is not the next record, if it is not."""
+        """The reason why this record does not continue the hash chain, or None if it does."""
         if self._parts and (command is None or command.kind != CHECKPOINT):
             return Reason.BROKEN
         if command is None or command.head == self.head:
@@ -111,7 +110,7 @@ class Replay:
         self.commands[self.head.sequence] = Applied(self.head.sequence, *fields)
 
     def _change(self, command: Command) -> str | None:
-        """Make all of the command's changes, or none and say why."""
+        """Apply all of the command's changes, or apply none and return the error."""
         made: dict[tuple[str, str], Definition | None] = {}
         for change in command.changes:
             where = (change.kind, change.name)
@@ -160,7 +159,7 @@ class Replay:
 
 
 def _text(value: bytes) -> str:
-    """The value as text that any database holds, else in base64."""
+    """The value as a string that any database can store: UTF-8 text without NUL, or else base64."""
     try:
         text = value.decode()
     except UnicodeDecodeError:

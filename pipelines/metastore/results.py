@@ -1,6 +1,7 @@
-"""Completes newly parsed plans with what depends on their result topics: its partitions, and how others write it.
+"""Completes newly parsed plans with properties of their result topics: partition counts, and other producers'
+conventions.
 
-A query that is deployed already keeps what was found at its first deployment.
+A query that is already deployed keeps the values from its first deployment.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pipelines.sql import Pipeline
 
 
 class ResultTopics(Protocol):
-    """The result topics as they are now."""
+    """Looks up the current properties of result topics."""
 
     def partitions_of(self, topic: str) -> int:
         """The topic's number of partitions; 0 if there is no such topic."""

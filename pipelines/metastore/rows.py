@@ -1,4 +1,4 @@
-"""The projection's content as plain values: what a checkpoint carries and what two projections are compared by."""
+"""The projection's rows as plain values, for writing checkpoints and comparing projections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from statestore.errors import DataCorrupted
 
 
 class Definition(NamedTuple):
-    """`body` is JSON text."""
+    """A row of the definitions table. `body` is JSON text."""
 
     kind: str
     name: str
@@ -31,7 +31,7 @@ class Applied(NamedTuple):
 
 
 class Aside(NamedTuple):
-    """A record that was set aside."""
+    """A record that was skipped because it could not be applied."""
 
     sequence: int
     offset: int
@@ -45,7 +45,7 @@ _KINDS: dict[str, Any] = {"definition": Definition, "command": Applied, "set_asi
 
 @dataclass
 class Rows:
-    """Everything, each list in the order of its primary key."""
+    """All rows of a projection, each list sorted by primary key."""
 
     definitions: list[Definition] = field(default_factory=list)
     commands: list[Applied] = field(default_factory=list)

@@ -1,6 +1,6 @@
-"""A query of the catalogue as a script of its own: what it reads and writes, spelled out, and the statement.
+"""Turns a single query into a self-contained SQL script: the definitions of what it reads and writes, then the query.
 
-A pipeline is deployed from such a script, so a query that was made by one statement is deployed as any other.
+This lets a query created by one statement be deployed like any other pipeline.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ Filling = CreateAs | InsertSelect
 
 
 def script_of(statement: Filling, relations: list[Relation]) -> str:
-    """The script that defines the relations as they are and then runs the statement."""
+    """A script that creates the relations with their current definitions, and then runs the statement."""
     parts = [print_tree(created(relation)) for relation in relations]
     return ";\n".join([*parts, print_tree(statement)]) + ";\n"
 
 
 def created(relation: Relation) -> CreateSource:
-    """A statement that defines the relation over its topic, whoever fills that."""
+    """A CREATE statement that declares the relation over its existing topic, even if a query writes it."""
     key = "KEY" if relation.kind == STREAM else "PRIMARY KEY"
     columns = tuple(
         ColumnDef(_name(column.name), column.field, _type(parse_type(column.type)), key if column.key else "")
@@ -42,7 +42,7 @@ def created(relation: Relation) -> CreateSource:
     if has_key and source.key_format != "kafka":
         given["KEY_FORMAT"] = source.key_format
     if not has_key and source.key_format == source.value_format != "kafka":
-        # The format that a result's key will have.
+        # FORMAT also sets the key format that a query's result inherits.
         given = {"KAFKA_TOPIC": source.topic, "FORMAT": source.value_format}
     for name, delimiter in (("KEY_DELIMITER", source.key_delimiter), ("VALUE_DELIMITER", source.value_delimiter)):
         if delimiter != ",":
@@ -71,7 +71,7 @@ def created(relation: Relation) -> CreateSource:
 
 
 def with_topic(statement: CreateAs, topic: str) -> CreateAs:
-    """The statement with its result's topic named, if it does not name one."""
+    """The statement with KAFKA_TOPIC set to `topic`, unless it has that property already."""
     items = statement.properties.items if statement.properties is not None else ()
     if any(item.name == "KAFKA_TOPIC" for item in items):
         return statement
@@ -80,7 +80,7 @@ def with_topic(statement: CreateAs, topic: str) -> CreateAs:
 
 
 def with_query_id(statement: InsertSelect, name: str) -> InsertSelect:
-    """The statement with its query named."""
+    """The statement with QUERY_ID set to `name`."""
     items = statement.properties.items if statement.properties is not None else ()
     others = (item for item in items if item.name != "QUERY_ID")
     return replace(statement, properties=Properties((*_properties({"QUERY_ID": name}).items, *others)))

@@ -1,24 +1,24 @@
-"""The metastore of one service, in this process: reads the log, accepts statements, writes commands.
+"""A service's metastore in the current process: reads the command log, validates statements and writes commands.
 
-A statement's way, numbered as in `Metastore._attempt`:
+The write protocol, numbered as in `Metastore._attempt`:
 
-    1  a new producer with the service's transactional id
-    2  init: every other writer is fenced, an open transaction of theirs ends
-    3  begin
-    4  the log's end offset: nothing can follow it now without fencing this writer
-    5  wait until the projection has applied everything before it
-    6  validate against that snapshot
+    1  create a producer with the service's transactional id
+    2  init, which fences all other writers and ends their open transaction
+    3  begin a transaction
+    4  get the log's end offset; no one can append now without fencing this writer
+    5  apply all commands before that offset to the projection
+    6  validate the statement against the projection
     7  produce the command
-    8  commit: refused if another writer has come in between, and then everything begins again
+    8  commit; if another writer has fenced this one, start again at step 1
 
-Nothing but Kafka and a database is needed: a command of the command line does all of it and ends. `rollforward serve`
-does it for others over HTTP.
+This needs only Kafka and a database, so a CLI command runs the protocol itself. `rollforward serve` runs it for HTTP
+clients.
 
-A client that does not hear the answer asks for its idempotency key, or sends the statement again with it: after step 2
-nothing of that key is under way, so after step 5 it is in the log or will never be.
+A client that gets no response looks up its idempotency key, or resends the statement with the same key. After step 2 no
+earlier attempt is in flight, so after step 5 the statement is either in the log or never will be.
 
-Behind step 8 nothing takes the statement back: if the database fails then, the answer says that it is in the log and not
-yet shown here.
+After step 8 the statement is final. If the database then fails, the outcome says that it is logged but not applied
+here.
 """
 
 from __future__ import annotations
@@ -64,18 +64,18 @@ log = structlog.get_logger()
 Answer = TypeVar("Answer")
 ATTEMPTS = 12
 _WAIT_MAX_S = 3.0
-# The end of a transaction is in the log some ms behind the answer to its commit.
+# How long to wait for a transaction marker, which can be written a few milliseconds after the commit returns.
 _READERS_S = 10.0
 _REPAIR = "rollforward drift --repair"
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a statement.
+    """The result of a statement.
 
-    `sequence` is its command's number in the log, None if it had nothing to change; `offset` is where it was written
-    just now. `repeated`: an earlier sending with the same key had put it there. `applied`: this machine's projection
-    shows it.
+    `sequence` is its command's number in the log, or None if it changed nothing. `offset` is where this request wrote
+    the command. `repeated` means that an earlier request with the same key wrote it, and `applied` that the local
+    projection includes it.
     """
 
     key: str
@@ -87,14 +87,13 @@ class Outcome:
     names: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
 class _Written(NamedTuple):
-    """Commands that are committed, where the projection stood when they were validated, and what they have dropped.
+    """The committed records, and the projection's position when they were validated.
 
-    `dropped` are the names under which is noted what is left of it in Kafka.
+    `dropped` names the `dropped` definitions they add, which list the topics and groups to delete.
     """
 
     records: list[Record]
@@ -106,11 +105,11 @@ _Done = tuple[Outcome, _Written | None]
 
 
 class _OutcomeUnknown(Exception):
-    """The commit was sent and not answered: only the next `init` tells."""
+    """The commit was sent but not acknowledged. Its outcome is known only after the next `init`."""
 
 
 class Metastore:
-    """Open it, use it, `close` it. Threads may share it; one at a time writes."""
+    """Reads and writes one service's definitions. Call `close` when done. Thread-safe: writes are serialized."""
 
     def __init__(self, settings: Settings, engine: Engine | None = None, *, world: World | None = None) -> None:
         config = settings.kafka_config()
@@ -123,22 +122,22 @@ class Metastore:
         self._follower = Follower(self.log, self.projection)
         self._world = world or KafkaWorld(settings)
         self._writing = threading.Lock()
-        self._patience_s = settings.request_timeout_s
+        self._timeout_s = settings.request_timeout_s
 
     def close(self) -> None:
-        """Release the database."""
+        """Close the database connections, unless the caller supplied the engine."""
         if self._own_engine:
             self._engine.dispose()
 
     def prepare(self) -> None:
-        """Make the tables again where the database has come back without them."""
+        """Recreate the tables, in case the database has come back without them."""
         prepare(self._engine)
 
     @contextmanager
-    def _turn(self) -> Iterator[None]:
-        """One statement at a time; the others wait for about as long as Kafka may take. Raises `Unavailable`."""
-        if not self._writing.acquire(timeout=self._patience_s):
-            raise Unavailable("timed out waiting for earlier statements", waited_s=self._patience_s)
+    def _write_lock(self) -> Iterator[None]:
+        """Serialize this process's writers. Raises `Unavailable` after waiting for the Kafka request timeout."""
+        if not self._writing.acquire(timeout=self._timeout_s):
+            raise Unavailable("timed out waiting for earlier statements", waited_s=self._timeout_s)
         try:
             yield
         finally:
@@ -147,24 +146,24 @@ class Metastore:
     # Reading.
 
     def refresh(self) -> Fault | None:
-        """Apply what the log has; gives why it cannot be trusted, if so. Raises `Unavailable` without Kafka."""
+        """Catch up with the log. Returns its fault, if it has one. Raises `Unavailable` if Kafka is unreachable."""
         return self._follower.catch_up()
 
     def restore(self) -> Fault | None:
-        """At the start of a service: make the log if this is a new one, and apply all of it."""
+        """At startup: create the command topic if the service is new, and apply the whole log."""
         if not self._follower.knows and self.log.topic() is None:
             self.log.create()
         return self.refresh()
 
     def outcome(self, key: str) -> Applied | None:
-        """The command with this idempotency key, or None if it is not in the log and never will be by what was sent.
+        """The command with this idempotency key, or None if no request sent so far has written it or still can.
 
-        Fences whoever is writing, so nothing is under way. Raises `MetastoreDegraded`, `Unavailable`.
+        Fences any current writer, so that no request is in flight. Raises `MetastoreDegraded` or `Unavailable`.
         """
         return self._retried(lambda: self._look(require_key(key)))
 
     def _look(self, key: str) -> Applied | None:
-        with self._turn():
+        with self._write_lock():
             producer = self.log.producer()
             try:
                 producer.init()
@@ -174,7 +173,7 @@ class Metastore:
                 producer.close()
 
     def _require_current(self) -> Position:
-        """Apply everything before now. Raises `MetastoreDegraded`."""
+        """Catch up with the log as its writer, and return the position. Raises `MetastoreDegraded`."""
         fault = self._follower.catch_up(writer=True)
         if fault is not None:
             raise fault.error(self.log.topic_name)
@@ -183,11 +182,11 @@ class Metastore:
     # Writing.
 
     def execute(self, statement: Statement, key: str | None = None) -> Outcome:
-        """Put the statement into the log and apply it, or raise what is wrong with it.
+        """Validate the statement, write it to the log and apply it.
 
-        `key` makes sending it again harmless. Raises `SqlError`, `InvalidInput`, `InvalidConfig` for a refused
-        statement, `MetastoreDegraded`, and `Unavailable` with the key when its fate could not be learnt or other
-        writers were always faster.
+        Resending it with the same idempotency `key` is safe. Raises `SqlError`, `InvalidInput` or `InvalidConfig` for
+        an invalid statement, and `MetastoreDegraded` for a damaged log. Raises `Unavailable`, with the key, if the
+        outcome is unknown or other writers fenced every attempt.
         """
         key = require_key(key or uuid.uuid4().hex)
         if statement.kind in (DEPLOY, SQL):
@@ -195,14 +194,14 @@ class Metastore:
             statement = replace(statement, text=text)
         check(statement, self._world.default_tasks)
         done, written = self._retried(lambda: self._attempt(statement, key), key)
-        outcome = self._shown(done, written)
+        outcome = self._apply_written(done, written)
         if outcome.applied:
-            for dropped in self._noted(statement, outcome) if written is None else written.dropped:
+            for dropped in self._pending_cleanup(statement, outcome) if written is None else written.dropped:
                 self.clean(dropped)
         return outcome
 
     def _earlier(self, statement: Statement) -> dict[str, Any] | None:
-        """The pipeline whose inferred columns a deployment keeps: the one of its name, or a clone's origin."""
+        """The definition whose inferred columns a deployment keeps: the pipeline of the same name, or a clone's origin."""
         if statement.kind != DEPLOY or not names_schema_format(statement.text):
             return None
         self.refresh()
@@ -210,10 +209,11 @@ class Metastore:
             found: dict[str, Any] | None = snapshot.get(PIPELINE, statement.pipeline)
             return found or snapshot.get(PIPELINE, statement.origin)
 
-    def _noted(self, statement: Statement, outcome: Outcome) -> list[str]:
-        """What to clean where nothing was written: sent again, the first sending may have been killed before it had cleaned.
+    def _pending_cleanup(self, statement: Statement, outcome: Outcome) -> list[str]:
+        """The `dropped` definitions to clean up for a resent statement, whose first attempt may have crashed before its
+        cleanup.
 
-        Under which names it had noted what it dropped is not known any more, and to clean a note twice is harmless.
+        It is no longer known which of them the statement added. Cleanup is idempotent, so all are returned.
         """
         if not outcome.repeated or statement.kind not in (DROP, SQL):
             return []
@@ -230,7 +230,10 @@ class Metastore:
             return []
 
     def clean(self, dropped: str) -> list[str]:
-        """Delete what a drop left in Kafka; gives the names. Killed or failing, `drift` finds the rest."""
+        """Delete the topics and groups that a drop left, and return their names.
+
+        If this fails, `drift` finds the rest.
+        """
         try:
             with self.projection.snapshot() as snapshot:
                 left = snapshot.get(DROPPED, dropped)
@@ -245,14 +248,14 @@ class Metastore:
             return []
 
     def _make_log(self) -> None:
-        """At the first statement of a service."""
+        """Create the command topic if this is the service's first statement."""
         if not self._follower.knows:
             fault = self.restore()
             if fault is not None:
                 raise fault.error(self.log.topic_name)
 
-    def _shown(self, outcome: Outcome, written: _Written | None) -> Outcome:
-        """Apply what was written here as well, as far as the database answers: it is committed in any case."""
+    def _apply_written(self, outcome: Outcome, written: _Written | None) -> Outcome:
+        """Apply committed records to the local projection. A database error only sets `applied` to False."""
         fault = None
         try:
             if written is not None:
@@ -270,8 +273,8 @@ class Metastore:
         return replace(outcome, applied=fault is None)
 
     def _await_readers(self, offset: int) -> None:
-        """Return when readers see the record: the answer to a commit may come before. No longer than a while."""
-        deadline = time.monotonic() + min(_READERS_S, self._patience_s)
+        """Wait, with a timeout, until `read_committed` readers can see the record. A commit can return before that."""
+        deadline = time.monotonic() + min(_READERS_S, self._timeout_s)
         try:
             while self.log.stable_end() <= offset and time.monotonic() < deadline:
                 time.sleep(0.01)
@@ -279,7 +282,7 @@ class Metastore:
             log.warning("could not confirm that the statement is visible to readers", offset=offset, error=str(error))
 
     def _retried(self, attempt: Callable[[], Answer], key: str = "") -> Answer:
-        """Run it again while other writers come in between, with growing random waits."""
+        """Run `attempt`, and retry with randomized exponential backoff if it is fenced, aborted or not acknowledged."""
         unknown = False
 
         def run() -> Answer:
@@ -294,21 +297,21 @@ class Metastore:
             retry=retry_if_exception_type((ProducerFatal, TransactionAborted, _OutcomeUnknown)),
             stop=stop_after_attempt(ATTEMPTS),
             wait=wait_random_exponential(multiplier=0.05, max=_WAIT_MAX_S),
-            retry_error_callback=lambda state: _gave_up(state, key, unknown),
+            retry_error_callback=lambda state: _raise_exhausted(state, key, unknown),
         )
         try:
             return again(run)
         except SQLAlchemyError as error:
-            raise _told_fate(unavailable(error), key, unknown) from error
+            raise _with_outcome(unavailable(error), key, unknown) from error
         except Unavailable as error:
             if "key" in error.fields:
                 raise
-            raise _told_fate(error, key, unknown) from error
+            raise _with_outcome(error, key, unknown) from error
 
     def _attempt(self, statement: Statement, key: str) -> _Done:
-        """One run of the protocol; the numbers are those above."""
+        """Run the write protocol once. The step numbers are those of the module docstring."""
         self._make_log()
-        with self._turn():
+        with self._write_lock():
             reach("statement.before-init")
             producer = self.log.producer()  # 1
             try:
@@ -348,7 +351,7 @@ class Metastore:
         return outcome, _Written(records, position, dropped)
 
     def _abort(self, producer: TransactionalProducer) -> None:
-        """End the transaction for readers. If that fails the next `init` of anybody ends it."""
+        """Abort the transaction to unblock readers. If that fails, the next writer's `init` aborts it."""
         try:
             producer.abort()
         except (ProducerFatal, TransactionAborted, Unavailable):
@@ -357,7 +360,7 @@ class Metastore:
     def _commit(
         self, producer: TransactionalProducer, values: list[bytes], key: str, *, kind: str = "statement"
     ) -> list[Record]:
-        """Produce and commit; gives the records as they are in the log."""
+        """Produce the values and commit. Returns the records with their offsets."""
         offsets: list[int] = []
         for value in values:
             self.log.produce(producer, value, key, offsets.append)  # 7
@@ -375,11 +378,14 @@ class Metastore:
     # Compaction, backup.
 
     def backup(self, path: Path) -> Backup:
-        """Save the log to a file, whatever state it is in. Raises `MetastoreDegraded` if there is none."""
+        """Save the log to a file, even if it is damaged. Raises `MetastoreDegraded` if the topic is missing."""
         return backup.save(self.log, self.service, path)
 
     def turned_by(self, path: Path) -> Turned:
-        """What `restore_backup` would do to pipelines, by what is known here. Raises as it does, and changes no log."""
+        """A dry run of `restore_backup`: which locally known pipelines it would stop and start.
+
+        Raises the same errors.
+        """
         found = backup.load(path)
         backup.require_restorable(self.log, found, self.service)
         self.refresh()
@@ -387,33 +393,36 @@ class Metastore:
             return backup.turned(found, snapshot)
 
     def restore_backup(self, path: Path) -> None:
-        """Replace the log by that of the file, and the projection with it."""
+        """Replace the log with the backup in the file, and rebuild the projection."""
         found = backup.load(path)
-        with self._turn():
+        with self._write_lock():
             backup.restore_file(self.log, self._follower, found, self.service)
 
     def restore_from_here(self) -> None:
         """Replace the log by a checkpoint of this machine's projection."""
-        with self._turn():
+        with self._write_lock():
             backup.restore_projection(self.log, self._follower, self.projection)
 
     def rebuild(self, *, accept_loss: bool = False) -> Fault | None:
-        """Replace the projection by what the log says. One that lacks applied commands is refused, or taken with `accept_loss`."""
+        """Rebuild the projection from the log.
+
+        If the log lacks applied commands, return a fault unless `accept_loss` is set.
+        """
         topic = self.log.topic()
         if topic is None:
             return Fault(Reason.MISSING)
         return self._follower.rebuild(topic, *self.log.settled(), accept_loss=accept_loss)
 
     def checkpoint(self, key: str | None = None) -> Outcome:
-        """Write a checkpoint of everything and delete the commands before it. Raises as `execute` does."""
+        """Write a checkpoint, and delete the commands before it. Raises the errors of `execute`."""
         key = require_key(key or uuid.uuid4().hex)
-        outcome = self._shown(*self._retried(lambda: self._checkpoint(key), key))
+        outcome = self._apply_written(*self._retried(lambda: self._checkpoint(key), key))
         self.trim()
         return outcome
 
     def _checkpoint(self, key: str) -> _Done:
         self._make_log()
-        with self._turn():
+        with self._write_lock():
             producer = self.log.producer()
             try:
                 producer.init()
@@ -431,13 +440,16 @@ class Metastore:
                 producer.close()
 
     def trim(self) -> int:
-        """Delete what the newest checkpoint has replaced; gives the log's first offset. Safe at any time and twice."""
+        """Delete the records before the newest checkpoint, and return the log's start offset.
+
+        Idempotent, and safe at any time.
+        """
         start, end = self.log.settled()
         at = newest_checkpoint(self.log, start, end)
         if at is not None and at > start:
             self.log.trim(before=at)
             reach("checkpoint.trimmed")
-            # Whoever follows finds the log whole from there.
+            # Verify and record the log's new start offset.
             self._follower.catch_up()
         return start if at is None else at
 
@@ -446,7 +458,7 @@ def newest_checkpoint(log: CommandLog, start: int, end: int) -> int | None:
     """Offset of the first part of the newest checkpoint."""
     found = None
     for record in log.read(start, end):
-        # Looking at every command's JSON would be most of the time.
+        # Parsing every command's JSON would dominate the run time.
         if record.value and b'"checkpoint"' in record.value:
             command = _checkpoint_part(record.value)
             if command is not None and command.other.get("part") == 0:
@@ -488,7 +500,10 @@ def _encoded(statement: Statement, accepted: Accepted, head: Head, key: str) -> 
 
 
 def _require_applicable(value: bytes, head: Head, snapshot: Snapshot) -> None:
-    """A command that does not read back or cannot be applied would be set aside by everybody: it is not written."""
+    """Check that the encoded command can be decoded and applied.
+
+    Otherwise every reader would skip it, so it is not written.
+    """
     replay = Replay(head, snapshot.has)
     replay.feed([Record(None, value, 0, 0)])
     if replay.set_aside or replay.fault is not None:
@@ -504,8 +519,11 @@ def _repeated(known: Applied, statement: Statement) -> Outcome:
     return Outcome(known.key, known.sequence, changed=True, repeated=True)
 
 
-def _told_fate(error: Unavailable, key: str, unknown: bool) -> Unavailable:
-    """The same error, saying what is known of the statement with this key. `unknown`: a commit was not answered."""
+def _with_outcome(error: Unavailable, key: str, unknown: bool) -> Unavailable:
+    """Add to the error whether the statement may have been written.
+
+    `unknown` means that a commit was not acknowledged.
+    """
     if not key:
         return error
     fate = "the statement may or may not have been written" if unknown else "nothing was written"
@@ -514,7 +532,7 @@ def _told_fate(error: Unavailable, key: str, unknown: bool) -> Unavailable:
     return Unavailable(f"{fate}: {error.message}", **fields, hint="; ".join(filter(None, (error.hint, hint))))
 
 
-def _gave_up(state: RetryCallState, key: str, unknown: bool) -> None:
+def _raise_exhausted(state: RetryCallState, key: str, unknown: bool) -> None:
     error = state.outcome.exception() if state.outcome is not None else None
     raise Unavailable(
         "outcome of the statement is unknown"

@@ -1,4 +1,4 @@
-"""Compares the sources of a statement with the Schema Registry: completes them, and warns about what does not match."""
+"""Checks a statement's sources against the Schema Registry: infers their columns, and warns about mismatches."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _WARNINGS_MAX = 20
 
 
 def completed(text: str, settings: Settings, deployed: dict[str, Any] | None = None, *, replaces: bool = False) -> str:
-    """`with_inferred_columns` for a pipeline with this `deployed` definition."""
+    """The SQL with columns inferred from the Schema Registry.
+
+    `deployed` is the pipeline's current definition, if any.
+    """
     schemas.connect(settings)
     if not names_schema_format(text):
         return text
@@ -32,12 +35,14 @@ def completed(text: str, settings: Settings, deployed: dict[str, Any] | None = N
 
 
 def pipeline_warnings(text: str, stored: str, settings: Settings) -> list[str]:
-    """`schema_warnings` for a file, whose completed text is `stored`."""
+    """`schema_warnings` for a SQL file. `stored` is its text with the inferred columns filled in."""
     return schema_warnings(text, _sources(stored), settings) if names_schema_format(text) else []
 
 
 def schema_warnings(text: str, sources: Sequence[Source], settings: Settings) -> list[str]:
-    """The fields that inference leaves out of the text's sources, and the columns that do not match their schemas."""
+    """Warnings about schema fields that inference omits from the sources, and about columns that do not match their
+    schemas.
+    """
     schemas.connect(settings)
     found: list[str] = []
     sample = _sample(settings)
@@ -73,7 +78,7 @@ def _mismatches(source: Source, sample: Sample, *, key: bool) -> Iterator[str]:
 
 
 def _sources(sql: str) -> Sequence[Source]:
-    """Empty for a script, and for statements that are no longer valid."""
+    """The sources that the SQL defines. Empty for a PySpark script, and for SQL that is no longer valid."""
     try:
         return parse_in_any_edition(sql, pipeline="p").sources
     except SqlError:

@@ -1,4 +1,4 @@
-"""The projection's tables. Only `projection` writes them, only from the log."""
+"""The projection's database tables. Only `projection.py` writes them, and only from the command log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pipelines.database import Base
 
 
 class DefinitionRow(Base):
-    """One definition: `body` is JSON text, `sequence` that of the command that put it."""
+    """One definition. `body` is JSON text, and `sequence` is the number of the command that last wrote it."""
 
     __tablename__ = "definitions"
     kind: Mapped[str] = mapped_column(String(255), primary_key=True)
@@ -19,7 +19,10 @@ class DefinitionRow(Base):
 
 
 class CommandRow(Base):
-    """One applied command, by which a client learns that its statement is in. A checkpoint keeps the newest."""
+    """One applied command, so that a client can look up its statement by key.
+
+    A checkpoint keeps only the newest ones.
+    """
 
     __tablename__ = "commands"
     sequence: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
@@ -32,7 +35,10 @@ class CommandRow(Base):
 
 
 class SetAsideRow(Base):
-    """A record that could not be applied. `newer`: because it needs a later program. `value` is its text or base64."""
+    """A record that could not be applied.
+
+    `newer` means that it needs a newer release. `value` is its text, or base64.
+    """
 
     __tablename__ = "set_aside"
     sequence: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
@@ -43,10 +49,11 @@ class SetAsideRow(Base):
 
 
 class PositionRow(Base):
-    """How far the log is applied.
+    """How far the log has been applied.
 
-    `next_offset` is the next to read, `sequence` and `head` the chain there, `start` the log's first offset when it was
-    last found whole, `version` that of the commands that the program could read.
+    `next_offset` is the next offset to read. `sequence` and `head` are the next sequence number and the last record's
+    hash. `start` is the log's start offset when it was last verified, and `version` the command format version of the
+    release that applied it.
     """
 
     __tablename__ = "log_position"
