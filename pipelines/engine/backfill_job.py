@@ -226,6 +226,7 @@ class _Scratch:
     notes: dict[str, int] = field(default_factory=dict)
     stream_time_ms: int = -1
     late: int = 0
+    output_partitions: int = 0
     failed_rows: FailedRows | None = None
     primary: RawState = field(default_factory=lambda: Overlay(None))
 

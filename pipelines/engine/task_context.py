@@ -38,6 +38,7 @@ class AttemptContext:
         self.notes = dict(attempt.notes)
         self.stream_time_ms = attempt.stream_time_ms
         self.late = 0
+        self.output_partitions = attempt.results.partitions
         self._attempt = attempt
         self._topic = topic
 

@@ -63,6 +63,7 @@ class TaskContext(Protocol):
         them in place. After each batch the stage's clock sees the notes of all tasks.
     stream_time_ms: the committed stream time, -1 at first. Set it to advance it.
     late: add the number of late rows to it.
+    output_partitions: the output topic's number of partitions; 0 if it is not known.
     failed_rows: set while the driver isolates the rows on which user code fails. Add those rows to it.
     """
 
@@ -72,6 +73,7 @@ class TaskContext(Protocol):
     notes: dict[str, int]
     stream_time_ms: int
     late: int
+    output_partitions: int
     failed_rows: FailedRows | None
 
     @property

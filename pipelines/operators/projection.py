@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.encode import KeyEncoder, ValueEncoder
+from pipelines.formats.foreign.partitioners import partitions_of
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.groups import Bools, flags
 from pipelines.operators.base import Inputs, TaskContext
@@ -105,6 +106,9 @@ class Projection:
         records = pa.record_batch([keys, values, times], schema=RECORDS)
         for name, column in headers_of(rows).items():
             records = records.append_column(name, column)
+        if self.partitioner and context.output_partitions:
+            bare = pc.binary_slice(keys, 0, -_BOUND_BYTES * len(self.bounds)) if self.bounds else keys
+            records = records.append_column(PARTITION, partitions_of(bare, self.partitioner, context.output_partitions))
         return records.filter(~self._whole_records(rows, dropped)) if dropped.any() else records
 
     def _values(self, rows: pa.RecordBatch) -> pa.BinaryArray:

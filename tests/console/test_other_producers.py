@@ -2,6 +2,7 @@
 
 import io
 import json
+from collections import Counter
 
 import confluent_kafka as ck
 import fastavro
@@ -87,6 +88,7 @@ def by_select(desk, kafka, _folder, streets):
         (by_values, "consistent_random"),
         (by_produce, "fnv1a_random"),
         (by_select, "murmur2_random"),
+        (by_select, "consistent_random"),
     ],
 )
 def test_written_records_are_those_that_the_topics_producer_writes(desk, kafka, tmp_path, write, partitioner):
@@ -172,6 +174,19 @@ def test_a_table_whose_key_schema_got_a_new_version_has_the_same_rows_everywhere
     assert expected == desk.rows("SELECT * FROM @.docks;") == desk.rows("SELECT * FROM @.copied;")
     assert expected == sorted(tuple(row.values()) for row in dataset(tmp_path / "sink/copied").to_table().to_pylist())
     assert [("Oak", 4)] == desk.rows("SELECT * FROM @.counts;")
+
+
+def test_the_final_windows_of_a_key_are_in_one_partition(desk, kafka):
+    create_topic(kafka, desk.name, 4)
+    send_input(kafka, desk.name, [{"id": key, "n": time} for time in range(0, 9_000, 1_000) for key in range(6)])
+    desk.deploy("""CREATE STREAM src (id INT, n BIGINT) WITH (kafka_topic='@in', value_format='json', timestamp='n');
+        CREATE TABLE r WITH (kafka_topic='@') AS
+        SELECT id, COUNT(*) AS c FROM src WINDOW TUMBLING (SIZE 1 SECOND) GROUP BY id EMIT FINAL;""")
+    desk.run()
+    create_topic(kafka, f"{desk.name}model", 4)
+    send(kafka, f"{desk.name}model", [(key.to_bytes(4), b"") for key in range(6)])
+    expected = {(each.key(), each.partition()): 8 for each in read_topic(kafka, f"{desk.name}model")}
+    assert expected == Counter((each.key()[:-8], each.partition()) for each in read_topic(kafka, desk.name))
 
 
 def test_a_row_that_the_topics_schema_rejects_is_a_dead_letter(desk, kafka):

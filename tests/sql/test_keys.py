@@ -22,6 +22,7 @@ from pipelines.reads.result_table import newest_records
 from pipelines.sources.parts import GivenPart, SourcePart
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import MemoryQuery, Message
+from statestore.columnar.murmur2 import partitions_of
 from statestore.kafka.schema_registry import Schema
 from tests.support.flows import SOURCES, message
 
@@ -135,6 +136,29 @@ def test_within_a_partition_offsets_decide_and_not_timestamps():
     places = [(0, 50), (1, 90), (1, 60), (0, 55)]
     records = [message("b", "p", time, partition, name=str(time)) for partition, time in places]
     assert {("p",): ("60",)} == Run(SOURCES + "CREATE TABLE r AS SELECT * FROM b;").table(records)
+
+
+WINDOWED = """CREATE TABLE w AS SELECT k, COUNT(*) AS v FROM s WINDOW TUMBLING (SIZE 1 SECOND) GROUP BY k;"""
+COUNT = "CREATE TABLE r WITH (key_format='avro') AS SELECT s.k, COUNT(*) AS n FROM {} WINDOW {} GROUP BY s.k {};"
+WINDOWS = {
+    "final": (COUNT.format("s", "TUMBLING (SIZE 1 SECOND)", "EMIT FINAL"), 8),
+    "hopping final": (COUNT.format("s", "HOPPING (SIZE 2 SECONDS, ADVANCE BY 1 SECOND)", "EMIT FINAL"), 8),
+    "session": (COUNT.format("s", "SESSION (1 SECOND)", ""), 16),
+    "final session": (COUNT.format("s", "SESSION (1 SECOND)", "EMIT FINAL"), 16),
+    "after a join": (COUNT.format("s LEFT JOIN b ON s.k = b.id", "TUMBLING (SIZE 1 SECOND)", ""), 8),
+    "copy": (WINDOWED + "CREATE TABLE r AS SELECT * FROM w;", 8),
+}
+
+
+@pytest.mark.parametrize(("sql", "suffix"), WINDOWS.values(), ids=WINDOWS)
+def test_all_windows_of_a_key_are_in_the_partition_of_that_key(sql, suffix):
+    records = [message("s", key, time, v=1) for time in range(5_000, 50_000, 5_000) for key in "pqrs"]
+    records += [Message("p-w", each.key + each.time_ms.to_bytes(8), each.value, each.time_ms) for each in records]
+    results = Run(SOURCES + sql).messages(records)
+    keys = pa.array([each.key[:-suffix] for each in results])
+    assert (4, True) == (len(keys.unique()), len(results) >= 32)
+    assert partitions_of(keys, PARTITIONS).tolist() == [each.partition for each in results]
+    assert {None} == {each.partition for each in Run(SOURCES + sql, ALL_ORIGINAL).messages(records)}
 
 
 BY_TWO = "CREATE STREAM r AS SELECT c, v, k FROM s PARTITION BY c, v;"
