@@ -189,7 +189,7 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     app.include_router(_open_routes(service))
     for router in (_routes(service), *more):
         app.include_router(router, dependencies=[Depends(_bearer)])
-    app.add_middleware(_Gate, token=token)
+    app.add_middleware(_AuthMiddleware, token=token)
     app.exception_handler(StarletteHTTPException)(_refused)
     app.exception_handler(RequestValidationError)(_malformed)
     app.exception_handler(RollforwardError)(_expected_error)
@@ -199,7 +199,7 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     return app
 
 
-class _Gate:
+class _AuthMiddleware:
     """Checks the token and Content-Length before the body is read. FastAPI's own checks would read the body first."""
 
     def __init__(self, app: ASGIApp, token: str) -> None:
