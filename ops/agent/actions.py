@@ -30,7 +30,7 @@ from statestore.errors import FormatUnsupported, InvalidInput, RollforwardError,
 
 @dataclass(frozen=True)
 class Call:
-    """One request in progress. `settings` name no agent, so everything happens on this machine."""
+    """One request in progress. Its `settings` have no agent, so the action runs on this machine."""
 
     settings: Settings
     registry: Registry
@@ -39,12 +39,12 @@ class Call:
 
     @property
     def pipeline(self) -> str:
-        """The pipeline's name, which is safe in a path."""
+        """The pipeline's name, validated so that it is safe in a file path."""
         return require_name(self.request.pipeline, "pipeline")
 
 
 def perform(call: Call) -> Any:
-    """The request's result, as plain values."""
+    """Run the request's action, and return its JSON-serializable result."""
     action = _ACTIONS.get(call.request.action)
     if action is None:
         hint = "run the same version of Rollforward everywhere"
@@ -53,7 +53,7 @@ def perform(call: Call) -> Any:
 
 
 def describe(error: Exception, agent: str) -> dict[str, Any]:
-    """The error as plain values, from which the caller makes one of the same class."""
+    """Serialize an error, so that the client can raise one of the same class."""
     if isinstance(error, SQLAlchemyError):
         error = unavailable(error)
     elif isinstance(error, InfraError):

@@ -1,7 +1,7 @@
-"""Asking an agent for something, and waiting for its answer.
+"""Sends requests to an agent, and waits for the results.
 
-What concerns an existing driver goes to the agent that started it (`agent_of`). Starting a driver, and reading logs and
-stores, goes to the agent that the setting `agent` names.
+Requests about an existing driver go to the agent that started it (`agent_of`). Requests to start a driver, or to read
+logs and stores, go to the agent in the `agent` setting.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from statestore import errors
 from statestore.errors import RollforwardError, Unavailable
 
 START_HINT = "start `rollforward agent` on the machine for the drivers, with the same `agent` and `metastore_url`"
-# How long a caller waits for an agent that went away with its request, which a supervisor may be restarting.
+# How long a caller waits for an agent that dies during a request, since a supervisor may restart it.
 RESTART_S = 60.0
 _POLL_S = 0.1
 
@@ -30,7 +30,10 @@ def agent_of(driver: DriverRow) -> str:
 
 
 def problem(registry: Registry, agent: str) -> str:
-    """Why the agent cannot take requests; empty if it can, or if `agent` is empty. The same text until that changes."""
+    """Why the agent cannot take requests, or empty if it can or `agent` is empty.
+
+    The text is stable during one outage.
+    """
     if not agent:
         return ""
     row = Mailbox(registry.engine, agent).process()
@@ -56,7 +59,10 @@ def ask(
     /,
     **arguments: Any,
 ) -> Any:
-    """The result of one of `ops.agent.actions`. Raises what the action raised, and `Unavailable` without an agent."""
+    """Have the agent run one of `ops.agent.actions`.
+
+    Raises the action's error, or `Unavailable` if the agent is down.
+    """
     if reason := problem(registry, agent):
         raise Unavailable(reason, pipeline=pipeline, hint=START_HINT)
     mailbox = Mailbox(registry.engine, agent)
@@ -83,7 +89,7 @@ def ask(
 def ask_configured(
     settings: Settings, action: str, pipeline: str, tell: Callable[[str, str], None], /, **arguments: Any
 ) -> Any:
-    """`ask` the agent of these settings."""
+    """Like `ask`, with the agent and the database that the settings name."""
     with closing(Registry(settings.metastore)) as registry:
         return ask(registry, settings.agent, action, pipeline, tell, **arguments)
 

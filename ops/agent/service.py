@@ -1,7 +1,7 @@
-"""The agent's loop: send heartbeats, carry out requests, and record the drivers that have died.
+"""The agent's main loop: send heartbeats, run requests, and record drivers that have died.
 
-The agent decides nothing and keeps nothing in memory that a successor needs. Dagster's sensor decides when a driver
-starts or recovers, and drivers have sessions of their own, so they outlive the agent's process.
+The agent makes no decisions and keeps no state that a restart would lose. Dagster's sensor decides when a driver starts
+or recovers. Drivers run in their own process sessions, so they outlive the agent.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from statestore.failpoints import reach
 log = structlog.get_logger()
 _POLL_S, _WATCH_S, _HEARTBEAT_S, _TIDY_S = 0.2, 1.0, 2.0, 600.0
 _STOP_S = 60.0
-# `rollforward logs -f` and `top` send these over and over.
+# Not logged, because `rollforward logs -f` and `top` poll with these.
 _QUIET = (LOG, METRICS)
 
 
 class Agent:
-    """Makes this process the agent that `settings.agent` names."""
+    """Runs this process as the agent that `settings.agent` names."""
 
     def __init__(self, settings: Settings, registry: Registry) -> None:
         # Drivers inherit it, and write it to their rows.
@@ -82,7 +82,10 @@ class Agent:
             list(threads.map(lambda driver: end_process(driver[1].pid, timeout_s=_STOP_S), drivers))
 
     def _acquire_name(self, stop: threading.Event) -> bool:
-        """A predecessor on another machine has the name until it stops or its heartbeat is stale. False if stopped first."""
+        """Wait until any previous agent of this name has stopped or its heartbeat is stale.
+
+        False if `stop` is set first.
+        """
         deadline, other = time.monotonic() + 2 * SILENT_S, self._mailbox.heartbeat()
         if other is not None:
             log.info("waiting for the previous agent to exit", **_where(other))
@@ -100,25 +103,28 @@ class Agent:
             raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
 
     def _watch(self) -> None:
-        """Only this machine can see that a driver's process is gone. Others would wait for its heartbeat to go stale."""
+        """Record drivers whose process has exited.
+
+        Other machines could notice that only once the heartbeat is stale.
+        """
         with self._watching:
             for name, driver in self._registry.drivers().items():
                 if driver.agent != self.name or control.is_elsewhere(driver) or control.is_alive(driver):
                     continue
-                # A launch collects the exit status of its own driver.
+                # A launch in progress reaps its own driver.
                 if not control.is_launching(self._settings, name):
                     cause = reap(driver.pid)
                     if driver.state in control.LIVING and self._registry.driver_died(driver, cause):
                         log.warning("driver died", pipeline=name, pid=driver.pid, cause=cause or "unknown")
 
     def _dispatch(self) -> None:
-        # Before the query: a thread that ends after it has answered a request that is still in the list.
+        # Prune before the query. Otherwise a request answered in between would look open and unassigned, and run again.
         self._working = {number: thread for number, thread in self._working.items() if thread.is_alive()}
         ending: set[str] = set()
         for request in self._mailbox.open_requests():
             if request.action == END:
                 ending.add(request.pipeline)
-            # It would take the driver that is about to be ended for its own.
+            # Otherwise the launch would adopt the driver that is about to be stopped.
             waits = request.action == LAUNCH and request.pipeline in ending
             if request.id not in self._working and not waits:
                 self._working[request.id] = threading.Thread(target=self._serve, args=(request,), daemon=True)
@@ -133,7 +139,7 @@ class Agent:
         try:
             call = actions.Call(self._settings, self._registry, request, self._progress_of(request))
             answer = {"result": actions.perform(call)}
-            # An answer that the database rejects would have the request repeated for ever.
+            # If the answer could not be stored, the request would be repeated forever.
             json.dumps(answer, allow_nan=False)
         except Exception as error:
             answer = {"error": actions.describe(error, self.name)}
@@ -143,7 +149,7 @@ class Agent:
             # The request may have failed only because this agent is stopping its drivers. The next one repeats it.
             return
         try:
-            # The caller reads the driver's row next.
+            # Update the driver's row first, because the caller reads it next.
             self._watch()
             self._mailbox.finish(request.id, answer)
         except SQLAlchemyError as error:

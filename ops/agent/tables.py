@@ -20,12 +20,12 @@ from pipelines.processes import runs, started_of
 LAUNCH, END, LOG, METRICS = "launch", "end", "log", "metrics"
 PLAN, VERIFY, SNAPSHOT, DELETE = "plan", "verify", "snapshot", "delete"
 SILENT_S = 15.0
-# How long an answer waits for a caller that may have died.
+# How long an unread answer is kept. Its caller may have died.
 _ANSWER_KEPT_S = 3600.0
 
 
 class AgentRow(Base):
-    """The newest process of the agent with this name. `stopped` is set when it exits in order."""
+    """The latest process of the agent with this name. `stopped` is set on a clean exit."""
 
     __tablename__ = "agents"
     name: Mapped[str] = mapped_column(String(100), primary_key=True)
@@ -66,7 +66,7 @@ class Mailbox:
         self._engine = engine
 
     def process(self) -> AgentRow | None:
-        """None if the agent has never run with this database."""
+        """The agent's latest process, or None if it has never run with this database."""
         with Session(self._engine) as session:
             return session.get(AgentRow, self.agent)
 
@@ -99,7 +99,7 @@ class Mailbox:
             return session.get(RequestRow, number)
 
     def open_requests(self) -> list[RequestRow]:
-        """Those without an answer, oldest first."""
+        """The requests without an answer, oldest first."""
         wanted = select(RequestRow).where(RequestRow.agent == self.agent, RequestRow.finished_at.is_(None))
         with Session(self._engine) as session:
             return list(session.scalars(wanted.order_by(RequestRow.id)))

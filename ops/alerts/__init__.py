@@ -1,1 +1,1 @@
-"""From alerts to runs: what Alertmanager says becomes incidents, rows of our own, and each incident gets one run."""
+"""Turns Alertmanager's alerts into incidents in the database. Each incident starts at most one Dagster run."""

@@ -14,9 +14,9 @@ import structlog
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
-# In one webhook request, and of this service in one poll.
+# The limit per webhook request, and on this service's alerts per poll.
 ALERTS_MAX = 1_000
-# Labels of one alert, and its annotations.
+# The limit on one alert's labels, and on its annotations.
 FIELDS_MAX = 100
 TEXT_MAX = 4_096
 _FINGERPRINT_MAX = 255
@@ -27,9 +27,9 @@ _HINT = "send what Alertmanager sends: API version 2 or webhook payload version 
 
 @dataclass(frozen=True)
 class Alert:
-    """Times are in seconds since 1970. `fingerprint` is the hash of the labels: the same for every episode.
+    """One alert. Times are Unix seconds. `fingerprint` hashes the labels, so it is the same each time the alert fires.
 
-    `ended_at` is None while it fires: the API's end of a firing alert is a time-out in the future, not an end.
+    `ended_at` is None while the alert fires: the API's `endsAt` is then only an expiry time in the future.
     """
 
     fingerprint: str
@@ -54,7 +54,10 @@ def from_api(alerts: Any) -> list[Alert]:
 
 
 def from_webhook(payload: Any) -> list[Alert]:
-    """A webhook's body: firing and resolved alerts. Raises as `from_api` does, and for more than `ALERTS_MAX`."""
+    """Parse a webhook's firing and resolved alerts.
+
+    Raises like `from_api`, and also for more than `ALERTS_MAX` alerts.
+    """
     entries = _list(payload.get("alerts") if isinstance(payload, dict) else None)
     if len(entries) > ALERTS_MAX:
         hint = f"set max_alerts: {ALERTS_MAX} in Alertmanager's webhook_configs, or group by more labels"
@@ -79,7 +82,10 @@ def _list(entries: Any) -> list[Any]:
 
 
 def _readable(entries: list[Any], read: Callable[[Any], Alert]) -> list[Alert]:
-    """One malformed alert must not hide the others, and Alertmanager does not resend a rejected request."""
+    """Parse the entries and skip malformed ones.
+
+    Alertmanager does not resend a rejected request, so the rest would be lost.
+    """
     alerts, problem = [], ""
     for entry in entries:
         try:
@@ -113,7 +119,7 @@ def _read(entry: dict[str, Any], *, ended: bool, muted: bool) -> Alert:
 
 
 def _fingerprint(text: str) -> str:
-    """One that cannot be stored is hashed, so that different alerts stay different."""
+    """The fingerprint, or its hash if it cannot be stored as it is. Truncating it could merge different alerts."""
     if text == storable(text, _FINGERPRINT_MAX):
         return text
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()

@@ -1,15 +1,15 @@
-"""Incidents: rows that say what happened, what was started about it and how it ended.
+"""Incidents: database rows that record an alert, the run started for it, and the outcome.
 
-    firing alert, no open incident of its fingerprint    a new incident
-    firing alert, an open one                            the same: seen again, whatever `startsAt` says by now
-    firing alert that began before the last one closed   that one, opened again: Alertmanager was away, or a delivery late
-    resolved by webhook, after the incident began        closed
-    not in Alertmanager's list for QUIET_S               closed; an empty list may be an Alertmanager that restarted
-    closed before a run could begin                      gets none: what is healthy again is left alone
-    silenced or inhibited                                no new incident; one that is open stays
+    alert fires, no open incident has its fingerprint    open a new incident
+    alert fires, its incident is open                    update `seen_at`, even if `startsAt` has changed
+    alert fires, began before its last incident closed   reopen that one: Alertmanager was down, or delivery was late
+    webhook resolves it after the incident began         close the incident
+    absent from Alertmanager's list for QUIET_S          close it; the delay allows for an Alertmanager restart
+    incident closes before its run starts                start no run: the pipeline is healthy again
+    alert is silenced or inhibited                       open no incident, but keep an open one
 
-At most one incident of a fingerprint is open, which the database sees to: the poll and the webhook may tell the same
-alert at the same moment from two processes.
+A unique constraint allows one open incident per fingerprint, because the poll and the webhook can report the same alert
+concurrently from two processes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from ops.alerts.alert import Alert, storable, storable_fields
 from ops.alerts.routes import Route, route_of
 from pipelines.database import Base, writing
 
-# Prometheus sends again each minute, so a restarted Alertmanager is empty for that long.
+# Prometheus resends alerts every minute, so a restarted Alertmanager can be empty for that long.
 QUIET_S = 150.0
 KEPT = 2_000
 _NAME_MAX, _PIPELINE_MAX = 255, 100
@@ -48,7 +48,7 @@ _MISSED = "was over before a run could begin"
 
 
 class IncidentRow(Base):
-    """One incident. Times in seconds since 1970; `job` is empty where no run is wanted; `run_id` until it is known."""
+    """One incident. Times are Unix seconds. `job` is empty if no run is needed, and `run_id` until the run is known."""
 
     __tablename__ = "incidents"
     id: Mapped[int] = mapped_column(BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True)
@@ -72,14 +72,17 @@ _TABLE = cast(Table, IncidentRow.__table__)
 
 
 class Incidents:
-    """Access to the rows. Every call is one short transaction; many processes may call at once."""
+    """Reads and updates incidents. Each call is one short transaction, so processes may call concurrently."""
 
     def __init__(self, engine: Engine, routes: Sequence[Route]) -> None:
         self._engine = engine
         self._routes = routes
 
     def take_in(self, alerts: Sequence[Alert], *, complete: bool, now: float | None = None) -> None:
-        """What was heard. `complete`: these are all that fire, as the API lists them; a webhook tells some."""
+        """Update the incidents from these alerts.
+
+        `complete` means that they include all firing alerts, as in a poll.
+        """
         moment = time.time() if now is None else now
         with self._writing() as connection:
             for alert in alerts:
@@ -132,32 +135,35 @@ class Incidents:
         )
 
     def waiting(self) -> list[dict[str, Any]]:
-        """Open incidents that want a run and are not known to have one, oldest first."""
+        """Open incidents that need a run and have none recorded, oldest first."""
         return self._read(_without_run().where(_TABLE.c.closed_at.is_(None)))
 
     def over(self) -> list[dict[str, Any]]:
-        """As `waiting`, those that are closed: a run may have begun before."""
+        """Closed incidents that needed a run and have none recorded.
+
+        A run may still have started before they closed.
+        """
         return self._read(_without_run().where(_TABLE.c.closed_at.is_not(None)))
 
     def unfinished(self) -> list[dict[str, Any]]:
-        """Incidents whose run is known and not how it went."""
+        """Incidents that have a run but no outcome yet."""
         return self._read(select(_TABLE).where(_TABLE.c.run_id != "", _TABLE.c.outcome == "").order_by(_TABLE.c.id))
 
     def newest(self, limit: int = 50, *, pipeline: str = "") -> list[dict[str, Any]]:
-        """The newest first."""
+        """The latest incidents, newest first, optionally of one pipeline."""
         wanted = select(_TABLE).order_by(_TABLE.c.id.desc()).limit(limit)
         return self._read(wanted.where(_TABLE.c.pipeline == storable(pipeline)) if pipeline else wanted)
 
     def link(self, incident: int, *, run_id: str, url: str) -> None:
-        """The run that was started about it."""
+        """Record the run that was started for the incident."""
         self._set(incident, run_id=run_id, run_url=url)
 
     def finish(self, incident: int, outcome: str) -> None:
-        """How its run went, or why there is none."""
+        """Record the outcome of the incident's run, or the reason why it has none."""
         self._set(incident, outcome=outcome)
 
     def pass_over(self, incident: int) -> None:
-        """It was over before a run could begin, and gets none unless it is opened again, or was meanwhile."""
+        """Record that the incident closed before a run could start. Does nothing if it has been reopened since."""
         closed = update(_TABLE).where(_TABLE.c.id == incident, _TABLE.c.closed_at.is_not(None))
         with self._writing() as connection:
             connection.execute(closed.values(outcome=_MISSED))
@@ -175,7 +181,7 @@ class Incidents:
 
 
 def _readable(row: dict[str, Any]) -> dict[str, Any]:
-    """Earlier versions stored labels and annotations as they came, including text that cannot be encoded."""
+    """Sanitize a row's labels and annotations. Earlier releases stored them as received, including unencodable text."""
     return row | {name: storable_fields(row[name]) for name in ("labels", "annotations")}
 
 
@@ -184,13 +190,13 @@ def _without_run() -> Select[Any]:
 
 
 def _seen(connection: Connection, alert: Alert, now: float) -> bool:
-    """Whether an incident of the alert is open; then it was seen now."""
+    """Update `seen_at` of the alert's open incident. Returns whether there is one."""
     mine = update(_TABLE).where(_TABLE.c.open_fingerprint == alert.fingerprint)
     return bool(connection.execute(mine.values(seen_at=now, annotations=dict(alert.annotations))).rowcount)
 
 
 def _resolved(connection: Connection, alert: Alert, now: float) -> None:
-    """A resolved alert of an earlier episode, delivered late, ends nothing."""
+    """Close the alert's open incident, unless this is a late resolution of an earlier firing."""
     mine = update(_TABLE).where(_TABLE.c.open_fingerprint == alert.fingerprint, _TABLE.c.starts_at <= alert.ended_at)
     connection.execute(mine.values(open_fingerprint=None, closed_at=now))
 

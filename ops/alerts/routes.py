@@ -1,12 +1,12 @@
-"""Which alert starts which job: the table `alert_routes` in `rollforward.toml`.
+"""Maps alerts to Dagster jobs, as configured by `alert_routes` in `rollforward.toml`.
 
     [[alert_routes]]
-    match = { alertname = "RollforwardCommitStalled" }    # every label named here must be equal
+    match = { alertname = "RollforwardCommitStalled" }    # all of these labels must match
     job = "recover_pipeline"                              # or launch_pipeline, snapshot_pipelines, none
-    restart = true                                        # end a driver that lives too, if it began before the alert
-    pipeline = "{pipeline}"                               # from the alert's labels, or a name
+    restart = true                                        # also restart a live driver that is older than the alert
+    pipeline = "{pipeline}"                               # a template over the alert's labels, or a name
 
-The first route that matches counts. Without the table, ROUTES. Routes see only this service's alerts: see `is_own`.
+The first matching route applies. The default is `ROUTES`. Only this service's alerts are routed; see `is_own`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ JOBS = (RECOVER, "launch_pipeline", SNAPSHOT, COLLECT, NONE)
 
 @dataclass(frozen=True)
 class Route:
-    """Alerts with the labels of `match` start `job` for the pipeline that `pipeline` names.
+    """Alerts with the labels in `match` start `job` for the pipeline that `pipeline` names.
 
-    With `restart` a recovery ends a driver that looks well too, if it began before the alert.
+    With `restart`, a recovery also restarts a driver that looks healthy, if it started before the alert.
     """
 
     match: Mapping[str, str]
@@ -38,11 +38,11 @@ class Route:
     restart: bool = False
 
     def takes(self, labels: Mapping[str, str]) -> bool:
-        """Whether every named label is equal."""
+        """Whether the labels contain every entry of `match`."""
         return all(labels.get(name) == value for name, value in self.match.items())
 
     def pipeline_of(self, labels: Mapping[str, str]) -> str:
-        """The pipeline's name; empty if the alert does not tell."""
+        """The pipeline's name from the alert's labels, or empty if they do not provide it."""
         try:
             return self.pipeline.format_map(labels)
         except (KeyError, ValueError, IndexError, AttributeError, TypeError):
@@ -55,12 +55,12 @@ def _named(alert: str, job: str, *, restart: bool = False) -> Route:
 
 ROUTES = (
     _named("RollforwardCommitStalled", RECOVER, restart=True),
-    # A driver whose figures alone cannot be had goes on with its work.
+    # No restart: the driver may be working, with only its metrics unreachable.
     _named("RollforwardDriverDown", RECOVER),
     _named("RollforwardTaskDown", RECOVER, restart=True),
     _named("RollforwardSnapshotOld", SNAPSHOT),
     _named("RollforwardStateDiskFull", COLLECT),
-    # A person decides: a run would not mend what the records or the machine lack.
+    # These need an operator: a run cannot fix bad records or a lack of resources.
     _named("RollforwardLagHigh", NONE),
     _named("RollforwardRecoverySlow", NONE),
     _named("RollforwardRecomputeSlow", NONE),
@@ -70,7 +70,7 @@ ROUTES = (
 
 
 def routes_of(settings: Settings) -> tuple[Route, ...]:
-    """The configured routes, else ours."""
+    """The configured routes, or else the defaults."""
     if not settings.alert_routes:
         return ROUTES
     return tuple(Route(route.match, route.job, route.pipeline, route.restart) for route in settings.alert_routes)
@@ -94,6 +94,6 @@ def is_own(labels: Mapping[str, str], settings: Settings) -> bool:
 
 
 def route_of(routes: Sequence[Route], labels: Mapping[str, str]) -> Route | None:
-    """The first route that takes the alert and starts something; None where none does."""
+    """The first matching route, or None if there is none or its job is `none`."""
     found = next((route for route in routes if route.takes(labels)), None)
     return None if found is None or found.job == NONE else found

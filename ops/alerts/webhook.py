@@ -1,10 +1,9 @@
-"""`POST /alerts`: Alertmanager's webhook, as part of `rollforward serve`, behind the same token.
+"""`POST /alerts`: the receiver of Alertmanager's webhook. It is part of `rollforward serve`, and needs the same token.
 
-It only writes rows. Deliveries come more than once and in any order; what is said twice changes nothing. The sensor
-`alerts` starts the runs.
+It only records incidents; the `alerts` sensor starts the runs. Duplicate and out-of-order deliveries are harmless.
 """
 
-# Annotations stay real here: FastAPI reads them.
+# No `from __future__ import annotations`: FastAPI needs evaluated annotations.
 from contextlib import closing
 from typing import Annotated, Any
 
@@ -18,7 +17,7 @@ from pipelines.settings import Settings
 
 
 def alert_routes(settings: Settings) -> APIRouter:
-    """The path, for an application that asks for the token."""
+    """The alert and incident routes. The app that includes them checks the token."""
     router = APIRouter(tags=["alerts"])
 
     @router.post("/alerts", status_code=status.HTTP_202_ACCEPTED)
@@ -40,7 +39,7 @@ def alert_routes(settings: Settings) -> APIRouter:
 
 
 class _Database:
-    """The metastore's database for one request: a home that was wiped meanwhile is not held by an old connection."""
+    """Opens the metastore's database for one request, so that no connection outlives a wipe of the home directory."""
 
     def __init__(self, settings: Settings) -> None:
         self.engine = open_database(settings.metastore)
