@@ -1,4 +1,4 @@
-"""`acls`: what the user of the pipelines must be allowed in Kafka, and no more."""
+"""`acls`: print the minimum Kafka permissions that pipelines need."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def agent(
         logs.json_to_stderr()
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        # The interrupted thread may hold the event's lock.
+        # Set the event from another thread, because the interrupted one may hold its lock.
         signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())
     with registry_of(settings) as registry:
         service = Agent(settings, registry)

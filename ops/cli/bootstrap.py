@@ -1,4 +1,4 @@
-"""`bootstrap`: start a new pipeline with all history, the archive's first."""
+"""`bootstrap`: start a new pipeline from the archive, then continue with the live topic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`clone`: a copy of a pipeline, at a batch or a time, with topics of its own."""
+"""`clone`: copy a pipeline's state as of a batch or a time into a new pipeline with its own topics."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def clone(
             hint = f"choose another name; if that pipeline is this copy, `rollforward start {name}` resumes it"
             require_stopped(settings, registry, name, hint=hint)
         made = make(row, name, settings, registry, batch=at_batch, at_ms=time_ms(at), tell=tell)
-        # Whoever starts what is to run must find a whole copy, so it is wanted last.
+        # Mark it as running last, or Dagster could start an incomplete copy.
         pid = None if stopped else control.start(settings, registry, name, on_progress=tell)
     if json:
         state = {"state": "stopped" if stopped else "running", "pid": pid}

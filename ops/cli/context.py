@@ -1,4 +1,4 @@
-"""What the commands work on: the settings, the registry, the local stack."""
+"""Shared set-up for commands: the settings, the registry and the local stack."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
 
 
 def settings_of_here() -> Settings:
-    """The settings of this folder and environment, with the running local stack's broker where none is configured."""
+    """The settings from the working directory and environment. Kafka defaults to the running local stack's broker."""
     from ops.environment import settings_now
 
     return settings_now()
 
 
 def configured() -> Settings:
-    """The settings as they are written, without the local stack's broker."""
+    """The settings as configured, without defaults from the local stack."""
     from pipelines.settings import load_settings
 
     return load_settings()
@@ -34,7 +34,10 @@ def configured() -> Settings:
 
 @contextmanager
 def registry_of(settings: Settings) -> Iterator[Registry]:
-    """The registry with what the log says now, closed at the end. Makes the home, where its database need not be."""
+    """Open the registry, caught up with the command log.
+
+    Creates the home directory even if the database is elsewhere.
+    """
     from pipelines.home import in_home
     from pipelines.metastore.embedded import refresh
     from pipelines.registry import Registry
@@ -49,10 +52,10 @@ def registry_of(settings: Settings) -> Iterator[Registry]:
 
 
 def has_registry(settings: Settings) -> bool:
-    """Whether there may be a registry: looking for one must not create it."""
+    """Whether a registry may exist, checked without creating its database."""
     prefix = "sqlite:///"
     if settings.bootstrap_servers:
-        # What others have deployed is in Kafka.
+        # The command log in Kafka may hold pipelines deployed from other machines.
         return True
     return not settings.metastore.startswith(prefix) or Path(settings.metastore.removeprefix(prefix)).exists()
 
@@ -70,7 +73,9 @@ def dagster_yaml() -> Path:
 
 
 def stack_environment(settings: Settings) -> dict[str, str]:
-    """The settings for Dagster's processes, spelled out: they run in another folder and read no file."""
+    """The settings as environment variables for Dagster's processes, which run in another directory and read no
+    settings file.
+    """
     from infra.process import MARK
     from ops.environment import driver_environment
     from statestore.server.transport import CA
@@ -79,10 +84,10 @@ def stack_environment(settings: Settings) -> dict[str, str]:
     environment = driver_environment(settings.model_copy(update={"bootstrap_servers": placeholder}))
     ours = {name: value for name, value in environment.items() if name.startswith("ROLLFORWARD_") and name != MARK}
     if not settings.bootstrap_servers:
-        # The stack's own broker, whose address the stack adds.
+        # The stack adds its own broker's address.
         ours.pop("ROLLFORWARD_BOOTSTRAP_SERVERS")
     if CA in ours:
         ours[CA] = str(Path(ours[CA]).expanduser().absolute())
-    # They need no file, and one that is named would have to stay where it is.
+    # They need no settings file, and would break if a named one were moved.
     ours["ROLLFORWARD_CONFIG"] = os.devnull
     return ours

@@ -130,7 +130,10 @@ def _report(done: Replayed, *, as_json: bool) -> None:
 
 
 def _export(letters: Iterable[dict[str, Any]], path: Path) -> int:
-    """Write all letters or no file. Only its owner can read it, because it holds records."""
+    """Write the letters to a new file, which is deleted on failure.
+
+    Only its owner can read it, because it holds records.
+    """
     count = 0
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
         try:

@@ -1,4 +1,4 @@
-"""`demo`: the main job on real flights, with three faults."""
+"""`demo`: run the example pipelines on real flight data, with three injected faults."""
 
 from __future__ import annotations
 

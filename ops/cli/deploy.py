@@ -1,4 +1,4 @@
-"""`deploy`: a PySpark script or a file of SQL becomes a pipeline."""
+"""`deploy`: register a PySpark script or a SQL file as a pipeline."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def deploy(
         request = dataclasses.replace(deploy_script.request_of(pipeline, file, *for_script), replaces=replace)
         deploy_script.deploy(request, json=json, dry_run=dry_run)
         return
-    # Every SQL pipeline is exactly-once.
+    # `--require` is allowed, because every SQL pipeline is exactly-once.
     if any((arguments, py_files, files, env, start_from, deterministic)):
         raise typer.BadParameter(
             "arguments, --py-files, --files, --env, --start-from and --deterministic need a .py file"

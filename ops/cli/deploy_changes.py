@@ -25,7 +25,7 @@ DryRun = Annotated[
 
 
 def show_changes(changes: Sequence[QueryChange]) -> None:
-    """One row per query, then what migrations mean for the results."""
+    """Print one row per query, then notes on how state migrations affect the results."""
     rows = [
         (each.query, each.change, ", ".join(f"{name}: {fate}" for name, fate in each.stores.items()), each.reason)
         for each in changes
@@ -50,7 +50,7 @@ def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool) -
 
 
 def switch(settings: Settings, registry: Registry, before: PipelineDefinition) -> None:
-    """Move a pipeline that is to run to its new version."""
+    """Restart the pipeline's driver on the new version, if its desired state is running."""
     from ops.replace import switch_driver
 
     with progress(f"Switching {before.name} to the new version") as tell:

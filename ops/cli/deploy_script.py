@@ -74,7 +74,7 @@ def request_of(
     start_from: Start | None,
     deterministic: bool,
 ) -> Request:
-    """The options as a request. Raises `typer.BadParameter`."""
+    """Build the deploy request from the options. Raises `typer.BadParameter`."""
     from pipelines.scripts.definition import Request
 
     variables = {}

@@ -1,4 +1,4 @@
-"""`doctor`: what stands in the way, each thing with its fix."""
+"""`doctor`: check the environment for problems, and suggest a fix for each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`drift`: where the world differs from what the metastore says."""
+"""`drift`: show where the actual cluster state differs from the metastore."""
 
 from __future__ import annotations
 

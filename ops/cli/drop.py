@@ -1,4 +1,4 @@
-"""`drop`: a stopped pipeline goes."""
+"""`drop`: delete a stopped pipeline and its state."""
 
 from __future__ import annotations
 

@@ -27,14 +27,17 @@ _WRONG_USAGE = 2
 
 
 class Guarded(TyperGroup):
-    """The root command: turns errors into messages, for all commands below it."""
+    """The root command group. It turns the expected errors of all subcommands into messages."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         _unwrap_help(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Take in the words. A command says itself whether it answers in JSON, unless its own words cannot be parsed."""
+        """Parse the arguments.
+
+        A literal `--json` selects JSON errors until the subcommand has parsed its own options.
+        """
         ctx.ensure_object(dict)["json"] = "--json" in args
         ctx.obj["words"] = list(args)
         with _usage_errors(ctx):
@@ -47,7 +50,7 @@ class Guarded(TyperGroup):
                 return super().invoke(ctx)
         except (KeyboardInterrupt, typer.Abort) as error:
             if isinstance(error, typer.Abort) and not isinstance(error.__context__, KeyboardInterrupt):
-                # Somebody was asked and said no.
+                # The user declined a confirmation prompt.
                 raise
             note("interrupted")
             raise typer.Exit(130) from None
@@ -71,7 +74,10 @@ def _unwrap_help(command: Any) -> None:
 
 @contextmanager
 def _usage_errors(ctx: Any) -> Iterator[None]:
-    """Typer prints these itself, and quotes the user's words in them."""
+    """Report usage errors as JSON, or escaped, where needed.
+
+    Typer would print them with the user's arguments unescaped.
+    """
     try:
         yield
     except typer.TyperException as error:
@@ -101,7 +107,7 @@ def describe(error: Exception) -> dict[str, str] | None:
     """Kind, message and hint of an expected error, with its code and runbook if it has them; None for any other."""
     described = _described(error)
     code = getattr(error, "code", None)
-    # SQLAlchemy's errors have a `code` too, which is a page of its manual.
+    # SQLAlchemy's errors have a `code` too, but it refers to SQLAlchemy's documentation.
     if described is not None and isinstance(code, str) and not _is_database_error(error):
         described["code"] = str(code)
     return described
@@ -112,11 +118,11 @@ def _described(error: Exception) -> dict[str, str] | None:
     if isinstance(error, RollforwardError):
         text = str(error)
         described = {"kind": kind, "message": text.removesuffix(f"; hint: {error.hint}"), "hint": error.hint}
-        # Who typed something wrong needs no page.
+        # Invalid input needs no runbook.
         return described if isinstance(error, InvalidInput) else {**described, "runbook": page_of(error)}
     if isinstance(error, InfraError):
         return {"kind": kind, "message": str(error).removesuffix(f" hint: {error.hint}"), "hint": error.hint}
-    # Named, not imported: only a command that has loaded SQL or a database can raise their errors.
+    # Match by name, to avoid importing the SQL and database packages in commands that do not use them.
     if kind == "SqlError":
         hint = getattr(error, "hint", None) or ""
         return {"kind": kind, "message": str(error).removesuffix(f"\n  hint: {hint}"), "hint": hint}
@@ -134,7 +140,7 @@ def _is_database_error(error: Exception) -> bool:
 
 
 def error_text(described: dict[str, str]) -> str:
-    """The lines that people see of an error that `describe` has described."""
+    """Format the result of `describe` for the terminal."""
     lines = [f"error: {described['message'].strip()}"]
     if described["hint"]:
         lines.append(f"  hint: {described['hint']}")

@@ -1,4 +1,4 @@
-"""`incidents`: what alerts have started."""
+"""`incidents`: list alerts and the runs that they started."""
 
 from __future__ import annotations
 

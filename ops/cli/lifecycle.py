@@ -111,24 +111,25 @@ def run(
         settings = with_jars(with_spark(settings, tell), row, tell)
     settings = settings.model_copy(update={"accept_loss": accept_loss or settings.accept_loss})
     _log_to_stderr()
-    with _stdout_alone() as stdout:
+    with _exclusive_stdout() as stdout:
         from pipelines.run import run_pipeline
 
-        with _desired(pipeline, settings):
-            figures = run_pipeline(pipeline, settings, until_end=until_end)
+        with _marked_running(pipeline, settings):
+            summary = run_pipeline(pipeline, settings, until_end=until_end)
         if until_end:
-            stdout.write(json.dumps(figures) + "\n")
+            stdout.write(json.dumps(summary) + "\n")
     if row.script is not None:
         # Python would wait for the threads that the script has left running.
         os._exit(0)
 
 
 @contextmanager
-def _desired(pipeline: str, settings: Settings) -> Iterator[None]:
-    """`running` is desired within, or the driver would end at once, or Dagster end it; behind it again what was before.
+def _marked_running(pipeline: str, settings: Settings) -> Iterator[None]:
+    """Mark the pipeline as running during the block, and restore its previous desired state afterwards.
 
-    Somebody who starts the pipeline meanwhile wants it to run behind that, too. A process that is killed leaves it desired,
-    and Dagster goes on with the pipeline, as after any driver's death.
+    Without that mark, the driver would exit at once or be stopped by Dagster. The pipeline stays marked as running if
+    someone starts it in the meantime. It also does if this process is killed, and Dagster then recovers it as after any
+    driver crash.
     """
     from pipelines.metastore.embedded import want
     from pipelines.metastore.lent import lent
@@ -141,7 +142,7 @@ def _desired(pipeline: str, settings: Settings) -> Iterator[None]:
         try:
             yield
         except Fenced:
-            # The driver that has taken over is to go on.
+            # Leave it marked as running for the driver that has taken over.
             was_stopped = False
             raise
         finally:
@@ -150,7 +151,10 @@ def _desired(pipeline: str, settings: Settings) -> Iterator[None]:
 
 
 def _stop_again(pipeline: str, settings: Settings) -> None:
-    """Behind a run. What goes wrong is told and not raised: what has ended the run is raised."""
+    """Mark the pipeline as stopped after `run`.
+
+    Errors are only printed, so that they do not hide the run's own error.
+    """
     from sqlalchemy.exc import SQLAlchemyError
 
     from pipelines.metastore.embedded import want
@@ -165,8 +169,10 @@ def _stop_again(pipeline: str, settings: Settings) -> None:
 
 
 @contextmanager
-def _stdout_alone() -> Iterator[IO[str]]:
-    """Gives stdout to the caller only: what Java, Spark and their children print goes to stderr."""
+def _exclusive_stdout() -> Iterator[IO[str]]:
+    """Yield the real stdout, and redirect everything else to stderr, including the output of the JVM and child
+    processes.
+    """
     sys.stdout.flush()
     with os.fdopen(os.dup(1), "w") as mine:
         os.dup2(2, 1)
@@ -241,7 +247,7 @@ def _print_log(path: Path, *, lines: int, follow: bool) -> None:
             if added:
                 say(added, end="")
             elif os.fstat(file.fileno()).st_size < os.lseek(file.fileno(), 0, os.SEEK_CUR):
-                # It was cut, as logrotate's copytruncate does: what is added begins anew.
+                # The file was truncated, as by logrotate's copytruncate: continue from its start.
                 file.seek(0)
             else:
                 time.sleep(_FOLLOW_S)

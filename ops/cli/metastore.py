@@ -1,4 +1,4 @@
-"""`metastore …`: the command log itself: look, save, restore, compact."""
+"""`metastore …`: inspect, back up, restore and compact the command log."""
 
 from __future__ import annotations
 
@@ -153,9 +153,9 @@ def backup(
     with metastore(settings_of_here()) as opened:
         saved = opened.backup(file)
     fault = saved.fault
-    told: dict[str, Any] = {"file": str(file), "records": len(saved.records), "bytes": file.stat().st_size}
+    summary: dict[str, Any] = {"file": str(file), "records": len(saved.records), "bytes": file.stat().st_size}
     if json:
-        answer({**told, "degraded": None if fault is None else fault.to_json()})
+        answer({**summary, "degraded": None if fault is None else fault.to_json()})
         return
     say(f"Saved {counted(len(saved.records), 'command')} to {file}.")
     if fault is not None:
@@ -207,7 +207,7 @@ def restore(
 
 
 def _warn(turned: Turned) -> None:
-    """Beside the question, which is on stderr as well."""
+    """List the pipelines that the restore would stop or start, on stderr like the confirmation prompt."""
     for name, why in turned.ends.items():
         note(f"Pipeline {name} will stop: {why}.")
     for name in turned.begins:

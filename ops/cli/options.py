@@ -8,7 +8,7 @@ import typer
 
 
 def _remember(ctx: typer.Context, value: bool) -> bool:
-    """Tell the root that errors have to be JSON as well."""
+    """Record `--json` on the root context, so that errors are printed as JSON too."""
     ctx.find_root().ensure_object(dict)["json"] = value
     return value
 

@@ -163,7 +163,7 @@ def confirm(question: str) -> None:
 
 
 def log_to_stderr() -> None:
-    """Send this process's log to stderr, in lines for people."""
+    """Send this process's log to stderr, in a human-readable format."""
 
     def escaped(_logger: object, _level: str, event: dict[str, Any]) -> dict[str, Any]:
         return {name: printable(value) if isinstance(value, str) else value for name, value in event.items()}
@@ -176,12 +176,12 @@ def log_to_stderr() -> None:
 
 
 def counted(number: int, noun: str) -> str:
-    """`1 error`, `2 errors`."""
+    """A number with its noun: `1 error`, `2 errors`."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def duration(seconds: float | None) -> str:
-    """12 s, 3 min, 2 h 5 min; a dash for None."""
+    """Format a duration as `12 s`, `3 min` or `2 h 5 min`, and None as a dash."""
     if seconds is None:
         return "-"
     minutes = int(seconds // 60)

@@ -1,4 +1,4 @@
-"""Options that name a version of the past."""
+"""The options that select a point in time: `--at-batch` and `--at`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ At = Annotated[
 
 
 def time_ms(text: str | None) -> int | None:
-    """A time as people give it, in ms since the epoch. Raises `typer.BadParameter`."""
+    """Parse an ISO time (UTC by default), or `-N` for N seconds ago, into epoch milliseconds.
+
+    Raises `typer.BadParameter`.
+    """
     if text is None:
         return None
     try:

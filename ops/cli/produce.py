@@ -136,7 +136,7 @@ def _target(read: DataFile, topic: str, readers: list[Relation], key: str | None
 
 
 def _readers(topic: str, settings: Settings) -> list[Relation]:
-    """How the topic is declared. Rejects one that Rollforward writes."""
+    """The streams and tables declared over the topic. Rejects an internal topic, and a table that a query maintains."""
     from pipelines.metastore.file_relations import WholeCatalogue
     from pipelines.metastore.projection import Snapshot
     from pipelines.metastore.validate import require_writable

@@ -1,4 +1,4 @@
-"""`query`: look into a store."""
+"""`query`: read a state store."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def query(
 def _past(
     deployed: DeployedQuery, settings: Settings, batch: int | None, at_ms: int | None
 ) -> Iterator[PastVersion | None]:
-    """None for the present, where neither a batch nor a time is given."""
+    """Yield the state as of a batch or a time, or None if neither is given."""
     from pipelines.reads.as_of import past_version
 
     if batch is None and at_ms is None:
@@ -154,7 +154,7 @@ def _aggregate_reader(
 
 
 def _show(rows: Iterator[Row], limit: int | None) -> None:
-    """A table in memory, so its length is bounded; `--json` is not."""
+    """Print the rows as a table. It is built in memory, so unlike `--json` it has a default row limit."""
     bound = limit or _TABLE_ROWS
     shown = list(islice(rows, bound))
     if not shown:

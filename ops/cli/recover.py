@@ -1,4 +1,4 @@
-"""`recover`: show the way back to the committed version of every task, or go it."""
+"""`recover`: show or run each task's recovery plan, or rewind a pipeline."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def _show_plans(pipeline: str, *, json: bool) -> None:
     if json:
         answer({"pipeline": pipeline, "dry_run": True, "running": running, "tasks": plans})
     else:
-        _tell_plans(plans)
+        _print_plans(plans)
         if running:
             say(
                 "\nThe driver is running, so these numbers are changing. A task that is one batch behind is applying that batch."
@@ -97,7 +97,7 @@ def _show_plans(pipeline: str, *, json: bool) -> None:
         raise typer.Exit(1)
 
 
-def _tell_plans(plans: list[dict[str, Any]]) -> None:
+def _print_plans(plans: list[dict[str, Any]]) -> None:
     table(
         ("task", "committed batch", "local batch", "strategy", "offsets to replay", "estimate", "reason"),
         [_row(plan) for plan in plans],
@@ -105,7 +105,7 @@ def _tell_plans(plans: list[dict[str, Any]]) -> None:
     say("\nAll strategies, with their estimated cost on this machine:")
     table(
         ("task", "strategy", "estimate", "bytes", "offsets", "verdict"),
-        [_way(plan["task"], way) for plan in plans for way in plan["ways"]],
+        [_strategy_row(plan["task"], way) for plan in plans for way in plan["ways"]],
     )
 
 
@@ -114,15 +114,15 @@ def _row(plan: dict[str, Any]) -> tuple[object, ...]:
     return (plan["task"], *batches, plan["way"], plan["offsets"], estimate(plan["estimated_seconds"]), plan["reason"])
 
 
-def _way(task: str, way: dict[str, Any]) -> tuple[object, ...]:
-    """A way's row. One that cannot be gone has no cost; one that only takes longer has."""
+def _strategy_row(task: str, way: dict[str, Any]) -> tuple[object, ...]:
+    """The table row of one recovery strategy. An unusable strategy shows no cost; one that is merely slower does."""
     impossible = bool(way["refused"]) and not way["detail"]
-    figures = (None, None, None) if impossible else (estimate(way["seconds"]), way["bytes"], way["records"])
-    return (task, way["way"], *figures, "chosen: " + way["detail"] if way["chosen"] else way["refused"])
+    cost = (None, None, None) if impossible else (estimate(way["seconds"]), way["bytes"], way["records"])
+    return (task, way["way"], *cost, "chosen: " + way["detail"] if way["chosen"] else way["refused"])
 
 
 def estimate(seconds: float | None) -> str | None:
-    """About how long, in words."""
+    """Format an estimated duration."""
     if seconds is None:
         return None
     return f"{seconds:.1f} s" if 0 < seconds < 10 else duration(seconds)
@@ -139,16 +139,16 @@ def _recover(pipeline: str, *, json: bool) -> None:
     plans: list[dict[str, Any]] = []
     with registry_of(settings) as registry:
         before = control.status(registry, pipeline)
-        # What it would be recovered of counts only where it is to run.
+        # Skip planning only if the driver is healthy and the pipeline is marked as running.
         if before.desired != RUNNING or not control.is_up(before):
             with progress(f"Planning the recovery of {pipeline}") as tell:
                 plans = plans_of(registry.pipeline(pipeline), settings, tell)
             if not json:
-                _tell_plans(plans)
+                _print_plans(plans)
         lost = [plan["task"] for plan in plans if plan["way"] == UNRECOVERABLE]
         pid = None
         if not lost:
-            # Behind the look at the tasks: whoever keeps pipelines as desired would start the driver.
+            # Only after the tasks are known to be recoverable, because Dagster may then start the driver.
             want(pipeline, RUNNING, settings, registry)
             before = control.status(registry, pipeline)
             with progress(f"Recovering {pipeline}") as tell:
@@ -161,19 +161,19 @@ def _recover(pipeline: str, *, json: bool) -> None:
     relaunched = pid is not None and pid != before.pid
     if json:
         cause = before.needs_recovery or None
-        told = {"pipeline": pipeline, "pid": pid, "relaunched": relaunched, "cause": cause}
-        answer({**told, "plans": plans, "tasks": tasks})
+        summary = {"pipeline": pipeline, "pid": pid, "relaunched": relaunched, "cause": cause}
+        answer({**summary, "plans": plans, "tasks": tasks})
     elif lost:
         say(f"\nNothing was started. The committed state of these tasks cannot be restored: {', '.join(lost)}.")
     elif not relaunched:
         say(f"Nothing to recover: driver {pid} is running.")
     else:
-        _tell_recovered(pipeline, pid, before.needs_recovery, tasks)
+        _print_recovered(pipeline, pid, before.needs_recovery, tasks)
     if lost:
         raise typer.Exit(1)
 
 
-def _tell_recovered(pipeline: str, pid: int | None, cause: str, tasks: list[dict[str, Any]]) -> None:
+def _print_recovered(pipeline: str, pid: int | None, cause: str, tasks: list[dict[str, Any]]) -> None:
     say(f"\nPipeline {pipeline} is running again (driver {pid})." + (f" Cause: {cause}." if cause else ""))
     table(
         ("task", "committed batch", "strategy", "offsets", "records", "seconds", "reason"),

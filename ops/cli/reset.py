@@ -1,4 +1,4 @@
-"""`reset`: empty a stopped pipeline's stores and begin at other offsets."""
+"""`reset`: delete a stopped pipeline's state and choose new starting offsets."""
 
 from __future__ import annotations
 
@@ -104,12 +104,12 @@ def _confirm(pipeline: str, looked: list[WasReset], *, yes: bool, json: bool) ->
 
 
 def show(done: list[WasReset]) -> None:
-    """The table of what was or would be reset."""
+    """Print what was reset, or would be."""
     table(
         ("query", "new batch", "starts at", "offsets to reprocess", "offsets skipped", "keys deleted"),
-        [(o.query, o.as_batch, _places(o.offsets), o.again, o.skipped, o.keys_deleted) for o in done],
+        [(o.query, o.as_batch, _offsets_text(o.offsets), o.again, o.skipped, o.keys_deleted) for o in done],
     )
 
 
-def _places(offsets: dict[str, int]) -> str:
+def _offsets_text(offsets: dict[str, int]) -> str:
     return " ".join(f"{partition}:{offset}" for partition, offset in offsets.items())

@@ -1,4 +1,4 @@
-"""`serve`: the metastore over HTTP."""
+"""`serve`: run the metastore's HTTP API."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ def serve(
     app = create_app(settings, token, alert_routes(settings), table_routes(settings), query_routes(settings))
     with _listening(host, port) as listening:
         say(f"Metastore  {_url(listening)}  (docs at /docs, token in {where})")
-        # A statement that is under way is answered, unless Kafka keeps it waiting: then its key tells.
+        # On shutdown, finish requests in flight. If Kafka delays one longer, its client can look it up by idempotency
+        # key.
         bound = int(settings.request_timeout_s) + 1
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=bound))
         server.run(sockets=[listening])
@@ -63,7 +64,10 @@ def serve(
 
 @contextmanager
 def _listening(host: str, port: int) -> Iterator[socket.socket]:
-    """Listens from here on, so that the address that is told answers. Raises `InvalidConfig` for one that is taken."""
+    """Open the listening socket, so that the printed address already accepts connections.
+
+    Raises `InvalidConfig` on failure.
+    """
     try:
         listening = socket.create_server((host, port), family=_family(host))
     except OSError as error:
@@ -85,24 +89,24 @@ def _url(listening: socket.socket) -> str:
 
 
 def api_token(settings: Settings) -> tuple[str, str]:
-    """The token and where it is kept: the environment, or a file of this home that only its owner reads."""
+    """The API token and its location: the environment, or an owner-only file in the home directory."""
     given = os.environ.get(TOKEN_VARIABLE, "")
     if given:
         return given, f"${TOKEN_VARIABLE}"
     path = settings.home / "api-token"
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    _make(path)
+    _create_token(path)
     return path.read_text(encoding="ascii").strip(), str(path)
 
 
-def _make(path: Path) -> None:
-    """Write a new token, whole or not at all, unless there is one."""
-    beside = path.with_name(f"{path.name}.{os.getpid()}.tmp")
+def _create_token(path: Path) -> None:
+    """Atomically create the token file, unless it exists."""
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
     try:
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
             file.write(secrets.token_urlsafe(32) + "\n")
-        os.link(beside, path)
+        os.link(temporary, path)
     except FileExistsError:
         return
     finally:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""`sql`: statements from a shell, a file or the command line."""
+"""`sql`: run statements from an interactive shell, a file or the command line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How results of statements are shown: tables for people, a line of JSON a statement for machines."""
+"""Prints the results of statements: as tables, or as one line of JSON per statement."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ def show_json(parsed: Parsed, result: Result) -> None:
 
     A push query has `columns` instead of `rows`, and a line for each row follows.
     """
-    told: dict[str, Any] = {"statement": parsed.text}
+    fields: dict[str, Any] = {"statement": parsed.text}
     if result.message:
-        told["message"] = result.message
+        fields["message"] = result.message
     if result.chunks is not None:
-        answer(told | {"columns": result.columns})
+        answer(fields | {"columns": result.columns})
         for row in result.rows:
             answer({"row": dict(zip(result.columns, row, strict=True))})
         return
     if result.columns:
-        told["rows"] = [dict(zip(result.columns, row, strict=True)) for row in result.rows]
-    answer(told)
+        fields["rows"] = [dict(zip(result.columns, row, strict=True)) for row in result.rows]
+    answer(fields)
 
 
 def show(result: Result, *, paged: bool = False) -> None:

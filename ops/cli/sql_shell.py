@@ -1,6 +1,6 @@
-"""The interactive shell: history in a file, completion of words and names, statements over several lines.
+"""The interactive SQL shell, with history, completion and multi-line statements.
 
-Ctrl-C drops the line, Ctrl-D or `exit` ends. An error is shown and the shell goes on.
+Ctrl-C discards the current input, and Ctrl-D or `exit` quits. An error is printed and the shell continues.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _WORD = re.compile(r"[A-Za-z0-9_.]+$")
 
 
 class SqlCompleter(Completer):
-    """Words of the language, functions, and the names that exist at this moment."""
+    """Completes keywords, functions and the names that are currently defined."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._words = sorted({*RESERVED, *READERS, *SHOWN, *MORE_WORDS, *SCALARS, *AGGREGATES, *PROPERTIES})
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
-        """Whatever begins with the word before the cursor, names first."""
+        """The completions of the word before the cursor, defined names first."""
         begun = _WORD.search(document.text_before_cursor)
         if begun is None:
             return
@@ -51,7 +51,7 @@ class SqlCompleter(Completer):
 def run_shell(session: Session, history: Path, *, input: Input | None = None, output: Output | None = None) -> None:
     """Read and run statements until the end of the input."""
     history.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    # Statements may hold values that are nobody else's affair.
+    # Only the owner may read the history, because statements can hold secrets.
     os.close(os.open(history, os.O_CREAT | os.O_APPEND, 0o600))
     prompt: PromptSession[str] = PromptSession(
         history=FileHistory(str(history)),

@@ -1,4 +1,4 @@
-"""`up`, `status`, `down`: the local stack, and the pipelines that run in its home."""
+"""`up`, `status`, `down`: manage the local stack and the pipelines in its home directory."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def up(
 
 
 def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False) -> StackStatus:
-    """Start what is missing. `settings` are the configured ones, without the stack's own broker in them."""
+    """Start the components that are not running. `settings` must not include the stack's own broker as a default."""
     from infra.stack import MONITORING, SCHEMA_REGISTRY
     from ops import warm_up
 
@@ -111,7 +111,7 @@ def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = F
 
 
 def monitored(settings: Settings) -> Monitored:
-    """What Prometheus watches of this home."""
+    """The Prometheus targets, rules and webhook for this home directory."""
     from infra.monitoring import Monitored
     from ops import observability
 
@@ -227,9 +227,9 @@ def _data_text(home: Path, *, wipe: bool) -> str:
 
 
 def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -> dict[str, Any]:
-    """Pipelines first, so that they end between two batches, then the stack.
+    """Stop the pipelines, so that they end between batches, and then the stack.
 
-    What is wrong with the registry is raised when all of it has ended, unless its database went with the wipe.
+    A registry error is raised only after everything has stopped, and not at all if the wipe deleted its database.
     """
     import psutil
 
@@ -241,13 +241,13 @@ def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -
     try:
         pipelines = stop_pipelines(on_local_stack(settings), tell)
     except Exception as error:
-        # Whatever it is: there is no other command that ends these processes.
+        # Whatever the error, go on: no other command stops these processes.
         pipelines = _stop_without_registry(settings, tell, error)
         if not wipe:
             raise
         status = stack.down(wipe=True, on_progress=tell)
         if isinstance(error, psutil.Error) or not _is_wiped(settings.metastore, settings.home):
-            # A driver that could not be ended, or a database that is as wrong as before.
+            # A driver could not be stopped, or the faulty database still exists.
             raise
     else:
         status = stack.down(wipe=wipe, on_progress=tell)
@@ -255,7 +255,7 @@ def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -
 
 
 def _stop_without_registry(settings: Settings, tell: Progress, error: Exception) -> list[str]:
-    """Drivers as the machine's processes tell of them, then the stack, and drivers that Dagster has started meanwhile."""
+    """Stop the drivers found in the process table, then the stack, then any drivers that Dagster started meanwhile."""
     from ops import control
 
     reason = str(error).partition("\n")[0]
@@ -270,13 +270,16 @@ def _stop_without_registry(settings: Settings, tell: Progress, error: Exception)
 
 
 def _is_wiped(metastore: str, home: Path) -> bool:
-    """Whether the database of this URL was in the home, and is not any more."""
+    """Whether this URL's database was in the home directory and has been deleted."""
     database = Path(metastore.removeprefix("sqlite:///").partition("?")[0])
     return database.is_relative_to(home) and not database.exists()
 
 
 def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
-    """End every driver of this registry on this machine, of dropped pipelines too; gives the names of those that ran."""
+    """Stop all of this registry's drivers on this machine, including those of dropped pipelines.
+
+    Returns the names of those that ran.
+    """
     if not has_registry(settings):
         return []
     from ops import control
@@ -301,7 +304,7 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
 
 
 def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
-    """Nothing is to be left running, whatever the log says of it later; that is told of what runs or was to run."""
+    """Mark the pipeline as stopped. If that fails, only warn, and only if it is running or marked as running."""
     from ops import control
     from pipelines.metastore.embedded import want
     from pipelines.registry import STOPPED
@@ -317,13 +320,13 @@ def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progr
 
 
 def _end(settings: Settings, registry: Registry, name: str, tell: Progress) -> bool:
-    """End its driver, and one that is being started; whether any ran."""
+    """Stop the pipeline's driver, including one that is starting. Returns whether there was one."""
     from ops import control
     from statestore.errors import Unavailable
 
     try:
         return control.end_running(settings, registry, name, whatever_desired=True, on_progress=tell)
     except Unavailable as error:
-        # The others are to be ended all the same.
+        # Continue with the other pipelines.
         tell(name, str(error))
         return False

@@ -1,4 +1,4 @@
-"""`test`: a pipeline checked without deploying it."""
+"""`test`: run a pipeline over sample records without deploying it."""
 
 from __future__ import annotations
 
