@@ -1,8 +1,8 @@
-"""The least that the user of a pipeline must be allowed in Kafka, as rows for `rollforward acls` and docs/security.md.
+"""The minimum Kafka ACLs that pipelines need, for `rollforward acls` and docs/security.md.
 
-Names of a pipeline's topics, groups and transactional ids begin with its own name and `-`, which no other pipeline's
-does, so prefixes grant no more than is needed. Only results of the SQL shell, of INSERT INTO and of `kafka_topic` in a
-WITH have names of their own.
+A pipeline's topics, groups and transactional ids start with `<pipeline>-`. No other pipeline shares that prefix, so
+prefixed ACLs grant no more than is needed. The exceptions are result topics from the SQL shell, INSERT INTO or a
+`kafka_topic` property.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Resource = Literal["topic", "group", "transactional-id", "cluster"]
 
 @dataclass(frozen=True)
 class Access:
-    """Operations on a resource; `prefixed`: on all whose names begin so."""
+    """One ACL: operations on a resource or, if `prefixed`, on all resources whose names start with `name`."""
 
     resource: Resource
     name: str
@@ -28,7 +28,7 @@ class Access:
     why: str
 
     def command(self, user: str) -> str:
-        """What grants it, for Kafka's own tool."""
+        """The `kafka-acls.sh` command that grants this access."""
         words = ["kafka-acls.sh --bootstrap-server HOST:9092 --add", f"--allow-principal {shlex.quote(f'User:{user}')}"]
         words += [f"--operation {operation}" for operation in self.operations]
         words.append("--cluster" if self.resource == "cluster" else f"--{self.resource} {_quoted(self.name)}")
@@ -36,7 +36,7 @@ class Access:
 
 
 def _quoted(word: str) -> str:
-    """For a shell, always in single quotes."""
+    """Quote a word for the shell, always with single quotes."""
     return "'" + word.replace("'", "'\\''") + "'"
 
 
@@ -48,9 +48,9 @@ def accesses(
     *,
     callbacks: bool = False,
 ) -> list[Access]:
-    """Everything for these pipelines of a service, which read these source topics and write these results.
+    """The ACLs that these pipelines need to read the source topics and write the result topics.
 
-    Result topics that have a pipeline's prefix need not be named. `callbacks`: a `foreachBatch` function may write to Kafka.
+    Result topics with a pipeline's prefix may be omitted. `callbacks` adds the ACLs for Kafka writes in `foreachBatch`.
     """
     commands = names.command_topic(service)
     found = [

@@ -1,4 +1,4 @@
-"""Archiving the source topics of pipelines: which topics those are, one after the other."""
+"""Finds the source topics of pipelines, and archives them one at a time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from pipelines.sources.archive import Archived, archive_each, archive_topic
 
 
 def source_topics(registry: Registry, pipeline: str | None) -> list[str]:
-    """Topics that queries of the pipeline read, or of all, and that no query writes."""
+    """The topics that the pipeline reads, or that any pipeline reads if it is None.
+
+    Topics that a query writes are left out.
+    """
     rows = registry.pipelines()
     stages = [q.stage for row in rows if pipeline in (None, row.name) for q in deployed_queries(row)]
     read = {source.topic for stage in stages for source in stage.inputs}
@@ -20,13 +23,13 @@ def source_topics(registry: Registry, pipeline: str | None) -> list[str]:
 
 
 def archive_all(topics: list[str], settings: Settings, tell: Progress = lambda _step, _detail: None) -> list[Archived]:
-    """Add to the archive what the topics have got since the last time. Safe to run twice, also at once.
+    """Append the topics' new records to the archive. Idempotent, and safe to run concurrently.
 
-    A topic or partition that fails stops none of the others; the first error is raised behind them.
+    A failing topic or partition does not stop the others. The first error is raised at the end.
     """
 
     def one(topic: str) -> list[Archived]:
-        kafka, archive, most = settings.kafka_config(), settings.archive_config(), settings.archive_file_records
-        return archive_topic(topic, kafka, archive, records_max=most, tell=tell)
+        kafka, archive, limit = settings.kafka_config(), settings.archive_config(), settings.archive_file_records
+        return archive_topic(topic, kafka, archive, records_max=limit, tell=tell)
 
     return archive_each(topics, one)

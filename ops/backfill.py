@@ -26,7 +26,10 @@ class PipelineStopped(Unavailable):
 
 @dataclass(frozen=True)
 class Backfilled:
-    """One query's answer. `batch` is that of the last slice, None for a dry run; `figures` are those of `Compared`."""
+    """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
+
+    `figures` are the counts of `Compared`.
+    """
 
     query: str
     period_from: str
@@ -37,7 +40,7 @@ class Backfilled:
 
     @classmethod
     def of(cls, row: RecomputeRow) -> Backfilled:
-        """The finished slices of a request."""
+        """The result of the slices of a request that have finished so far."""
         return cls(row.query, moment(row.from_ms), moment(row.next_ms), row.dry_run, row.batch, row.counts)
 
     @property
@@ -46,13 +49,12 @@ class Backfilled:
         return sum(self.figures.get(name, 0) for name in ("changed", "added", "removed"))
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         plain = asdict(self)
         return {**plain, **plain.pop("figures"), "corrected": self.corrected}
 
 
 def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
-    """The queries meant: the one that is named, or all that are grouped by time. Raises `InvalidInput`."""
+    """The queries to backfill: the named one, or all that are grouped by time. Raises `InvalidInput`."""
     row = registry.pipeline(pipeline)
     queries = [deployed.query for deployed in sql_queries(row)]
     others = deployed_chains(row).keys() - {each.name for each in queries}
@@ -144,7 +146,10 @@ def _wait(
     tell: Progress,
     until_stop: bool,
 ) -> RecomputeRow:
-    """Until the request is settled. A driver that dies meanwhile is waited for: the next one goes on with it."""
+    """Wait until the request is done or has failed.
+
+    If the driver dies, keep waiting: the next driver resumes the request.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         row = rows.get(request)
@@ -172,5 +177,5 @@ def _wait(
 
 
 def moment(time_ms: int) -> str:
-    """A time as people write it: `2026-03-01T12:00`, of UTC."""
+    """Format epoch milliseconds as a UTC time such as `2026-03-01T12:00`."""
     return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M")

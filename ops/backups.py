@@ -1,4 +1,4 @@
-"""Backups of the metastore in files of the home, the oldest going as new ones come."""
+"""Rotating backups of the metastore in the home directory."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ DAMAGED = "-damaged.jsonl"
 
 
 def back_up(settings: Settings, *, keep: int) -> Path:
-    """Write the whole command log to `<home>/backups/<time>.jsonl` and leave the newest `keep`; gives the new file.
+    """Back up the command log to `<home>/backups/<service>-<time>.jsonl`, and keep the newest `keep`. Returns the new
+    file.
 
-    A damaged log is written to `…-damaged.jsonl`, which no count has and nothing deletes, and no good backup goes for
-    it. Raises `MetastoreDegraded` then.
+    A damaged log is saved as `…-damaged.jsonl` and raises `MetastoreDegraded`. Such files are never deleted and do not
+    count towards `keep`, so they never displace a good backup.
     """
     folder = in_home(settings.home, "backups")
     path = folder / f"{settings.service}-{datetime.now(UTC).strftime('%Y%m%dT%H%M%SZ')}.jsonl"
-    # It gets the name of a backup when it is known to be one.
+    # The file gets its final name only once the log is known to be intact.
     unproven = path.with_name(f"{path.stem}{DAMAGED}")
     with metastore(settings) as opened:
         saved = opened.backup(unproven)
-        # The file alone does not tell that the log has lost its end, or was made again.
+        # The file alone cannot show that the log was truncated or recreated.
         fault = saved.fault or opened.refresh()
         topic = opened.log.topic_name
     if fault is not None:

@@ -1,9 +1,8 @@
-"""Starting, stopping and watching the detached drivers. The command line and Dagster both go through here.
+"""Starts, stops and monitors detached drivers, for both the command line and Dagster.
 
-A driver lives in a session of its own: it outlives the run or the terminal that started it. At most one is started at
-a time (a file lock and the registry's row see to that); should two ever run, the newer fences the older in Kafka.
-
-With the setting `agent`, these functions ask the agent, which calls them on its own machine.
+A driver runs in its own process session, so it outlives the run or terminal that started it. A file lock and the
+driver's registry row prevent concurrent launches. If two drivers do run, the newer one fences the older one in Kafka.
+With the `agent` setting, these functions delegate to the agent, which calls them on its own machine.
 """
 
 from __future__ import annotations
@@ -70,16 +69,16 @@ __all__ = [
     "stop",
 ]
 _LOOK_S = 0.2
-# How long `start` waits for a driver that is stopping. Whoever stops it has a time limit of his own.
+# How long `start` waits for a driver that is stopping. The process that stops it has its own timeout.
 _STOPPING_S = 60.0
-# How long whoever ends a driver that is being started waits for its row, and then for who has started it to see its end.
+# How long a stop waits for a starting driver to write its row, and then for its launcher to see it exit.
 _LAUNCH_S = 60.0
 _LOCKS = "locks"
 
 
 def is_running(settings: Settings, registry: Registry, name: str) -> bool:
-    """Whether a driver of the pipeline lives, or is being started, which has no row yet."""
-    # In this order: who has started one has seen its row before he lets go of the lock.
+    """Whether the pipeline has a live driver, or one that is starting and has no row yet."""
+    # Check the lock first: a launcher releases it only after it has seen the driver's row.
     if _is_starting(settings, registry, name):
         return True
     driver = registry.driver(name)
@@ -87,7 +86,7 @@ def is_running(settings: Settings, registry: Registry, name: str) -> bool:
 
 
 def is_out_of_reach(settings: Settings, driver: DriverRow) -> bool:
-    """Whether the driver lives on another machine, where this process can neither stop nor replace it."""
+    """Whether the driver is alive on another machine, where this process can neither stop nor replace it."""
     return is_alive(driver) and is_elsewhere(driver) and not (settings.agent and driver.agent)
 
 
@@ -108,10 +107,10 @@ def _launch_lock(settings: Settings, name: str) -> Path:
 
 
 def is_launching(settings: Settings, name: str) -> bool:
-    """Whether somebody is starting the pipeline's driver at this moment."""
+    """Whether a process on this machine is starting the pipeline's driver now."""
     try:
         with _launch_lock(settings, name).open() as file:
-            # Shared: two that look are no launch to each other.
+            # A shared lock, so that concurrent checks do not mistake each other for a launch.
             flock(file, LOCK_SH | LOCK_NB)
     except FileNotFoundError:
         return False
@@ -129,11 +128,11 @@ def launch(
     accept_loss: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> int:
-    """Start the pipeline's driver, detached, unless it runs; gives its pid once it is running or has finished.
+    """Start a detached driver unless a healthy one exists. Returns its pid once it is running or has finished.
 
-    A process of an earlier driver whose heartbeat is stale, or of an earlier deployment, is ended first; one that is
-    stopping may end by itself, and is killed after a minute. Raises
-    `Unavailable` with the cause if the driver does not come up, while one lives on another machine, and if the agent is down.
+    A driver with a stale heartbeat, or from an earlier deployment, is killed first. One that is stopping gets a minute
+    to exit. Raises `Unavailable` with the cause if the driver does not start, if one is alive on another machine, or if
+    the agent is down.
     """
     registry.pipeline(name)
     accept_loss = accept_loss or settings.accept_loss
@@ -141,7 +140,7 @@ def launch(
         how = {"timeout_s": timeout_s, "accept_loss": accept_loss}
         return int(client.ask(registry, settings.agent, LAUNCH, name, on_progress, **how))
     with _launching(settings, name):
-        # Before the look at the row, which the orphan may write at any moment.
+        # Do this before reading the row, which the orphan may write at any moment.
         orphan = _orphan(settings, registry, name)
         running = _running(registry, name, on_progress)
         earlier = registry.driver(name)
@@ -160,7 +159,7 @@ def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progr
     on_progress("driver", "looking for Java")
     row = registry.pipeline(name)
     environment = driver_environment(with_jars(with_spark(settings, on_progress), row, on_progress))
-    # Whoever ends the local stack's processes, as Dagster's, must not take a driver that one of them started.
+    # Remove the stack's marker, so that stopping Dagster's processes does not kill a driver that Dagster started.
     environment.pop(MARK, None)
     in_home(settings.home, driver_logs.FOLDER)
     with driver_log(settings, name).open("ab") as output:
@@ -175,7 +174,10 @@ def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progr
 
 
 def _orphan(settings: Settings, registry: Registry, name: str) -> Adopted | None:
-    """A driver whose launcher was killed, and that has not written its row yet. One that takes too long is ignored."""
+    """A driver whose launcher was killed and that has not written its row yet.
+
+    One older than `_LAUNCH_S` is ignored.
+    """
     driver = registry.driver(name)
     for pipeline, process in detached_drivers(settings.home):
         if pipeline != name or process.age_s > _LAUNCH_S:
@@ -193,7 +195,10 @@ def _is_row_of(driver: DriverRow, process: Adopted) -> bool:
 
 
 def _running(registry: Registry, name: str, on_progress: Progress) -> Adopted | None:
-    """A driver that is as it should be; one that lives and is not is ended, one that ends is waited for."""
+    """The healthy driver of the current deployment, or None.
+
+    Any other live driver is killed, after a wait if it is stopping.
+    """
     row, driver = registry.pipeline(name), registry.driver(name)
     if driver is None or not is_alive(driver):
         return None
@@ -206,7 +211,7 @@ def _running(registry: Registry, name: str, on_progress: Progress) -> Adopted | 
             hint=f"`rollforward stop {name}` stops it there; a dead one is detected after {HEARTBEAT_STALE_S:.0f} s",
         )
     seen = status(registry, name)
-    # A deployment never changes: it is dropped and made anew, and a driver of before may not have noticed.
+    # The pipeline may have been dropped and redeployed without the old driver noticing.
     if is_up(seen) and is_of(driver, row.deployed_at):
         return Adopted(driver.pid, driver.process_started)
     if driver.state == STOPPING and not seen.needs_recovery:
@@ -225,11 +230,14 @@ def _await_running(
     timeout_s: float,
     on_progress: Progress,
 ) -> int:
-    """The pid once the driver runs. In a container the `earlier` one may have had the same, whose row says nothing of it."""
+    """Wait until the driver runs, and return its pid.
+
+    The `earlier` driver's row is ignored: in a container it may have the same pid.
+    """
     before = None if earlier is None else earlier.started_at
     deadline, log = time.monotonic() + timeout_s, driver_log(settings, name)
     while time.monotonic() < deadline:
-        # In this order: a driver writes its last state before it exits.
+        # Poll the process first, because a driver writes its final state before it exits.
         code, driver = process.poll(), registry.driver(name)
         if driver is not None and (driver.pid != process.pid or driver.started_at == before or is_elsewhere(driver)):
             driver = None
@@ -260,16 +268,20 @@ def start(
     accept_loss: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> int:
-    """Make `running` the desired state and launch the driver; gives its pid once it runs. Raises as `launch` does."""
+    """Mark the pipeline as running and launch its driver.
+
+    Returns the pid once it runs. Raises the errors of `launch`.
+    """
     want(name, RUNNING, settings, registry)
     return launch(settings, registry, name, accept_loss=accept_loss, on_progress=on_progress)
 
 
 def stop(settings: Settings, registry: Registry, name: str, *, timeout_s: float = 60.0) -> bool:
-    """Make `stopped` the desired state and wait for the driver to finish its batch; False if none was running.
+    """Mark the pipeline as stopped, and wait for the driver to finish its batch. Returns False if none was running.
 
-    Shortly before `timeout_s` it is told to give the batch up, and after it it is killed. Neither loses anything: the
-    batch rolls back and runs again at the next start. One on another machine ends by itself; raises as `end_driver` does.
+    Shortly before `timeout_s` the driver is told to abort the batch, and after it the driver is killed. Neither loses
+    data: the batch rolls back and runs again at the next start. A driver on another machine exits by itself. Raises the
+    errors of `end_driver`.
     """
     want(name, STOPPED, settings, registry)
     return end_running(settings, registry, name, timeout_s=timeout_s)
@@ -284,18 +296,19 @@ def end_running(
     whatever_desired: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> bool:
-    """As `end_driver`, and so for a driver that is being started: before it has a row nobody could end it.
+    """Like `end_driver`, but also waits for a driver that is still starting, which cannot be stopped until it has a
+    row.
 
-    Somebody else may have begun to start it, as Dagster in a loop of crashes. A pipeline that is to run is not waited for,
-    unless `whatever_desired`: another one may want it by now. Raises `Unavailable` also if it has neither come up nor
-    ended after a minute.
+    Another process may be starting one, such as Dagster during a crash loop. The launch is not waited for if the
+    pipeline is marked as running, since someone may have restarted it, unless `whatever_desired` is set. Also raises
+    `Unavailable` if the launch has neither finished nor failed after a minute.
     """
     ended, deadline = False, time.monotonic() + _LAUNCH_S
     while True:
-        # In this order: who has started one has seen its row before he lets go of the lock.
+        # Check the lock first: a launcher releases it only after it has seen the driver's row.
         launching = _is_starting(settings, registry, name)
         if end_driver(registry, name, timeout_s=timeout_s):
-            # That may have taken longer than a launch.
+            # Restart the timeout, because stopping the driver may have used it up.
             ended, deadline = True, time.monotonic() + _LAUNCH_S
         if not launching or (not whatever_desired and _is_desired(registry, name)):
             return ended
@@ -307,10 +320,11 @@ def end_running(
 
 
 def end_driver(registry: Registry, name: str, *, timeout_s: float = 60.0) -> bool:
-    """Let the driver finish its batch, whatever is desired; False if none was running.
+    """Stop the driver after its current batch, without changing the desired state. Returns False if none was running.
 
-    An agent's driver is ended by that agent. Any other on another machine, and one whose agent is down, is only waited
-    for: that `stopped` is desired is how it learns. Raises `Unavailable` if it is to run, or has not ended after `timeout_s`.
+    A driver that an agent started is stopped by that agent. Any other driver on another machine, or one whose agent is
+    down, is only waited for: it exits when it sees that the pipeline is marked as stopped. In that case, raises
+    `Unavailable` if the pipeline is marked as running or the driver is still alive after `timeout_s`.
     """
     driver = registry.driver(name)
     agent = client.agent_of(driver) if driver is not None and driver.state in LIVING else ""
@@ -328,10 +342,10 @@ def end_driver(registry: Registry, name: str, *, timeout_s: float = 60.0) -> boo
 
 
 def end_drivers_of(home: Path, *, timeout_s: float = 60.0) -> list[str]:
-    """As `end_driver`, for every detached driver of this home on this machine, where no registry tells of them.
+    """Stop every detached driver of this home directory on this machine, without the registry. Returns their pipelines.
 
-    They are known by their command and environment. `rollforward run` in a terminal is not: its home may be its folder's
-    alone. Gives the names of their pipelines.
+    Drivers are identified by their command line and environment. A foreground `rollforward run` is not found, because
+    its home may be implied by its working directory alone.
     """
     drivers = list(detached_drivers(home))
     for _, process in drivers:
