@@ -127,7 +127,7 @@ class _Compiler:
 
     def _record(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert:
         columns = fields.matched(type_, (field["name"] for field in part["fields"]), path)
-        converts, nulls = [], {}
+        converts, undeclared = [], dict[str, bytes | None]()
         for field in part["fields"]:
             if field["name"] in columns:
                 name, inner = columns[field["name"]]
@@ -135,11 +135,11 @@ class _Compiler:
             elif "default" not in field:
                 if not (isinstance(field["type"], list) and "null" in field["type"]):
                     raise Mismatch(f"the schema requires {fields.child(path, field['name'])}, which is not declared")
-                nulls[field["name"]] = None
+                undeclared[field["name"]] = None
             elif isinstance(field["default"], str) and self._is_binary(field["type"]):
                 # A default gives each byte as one character.
-                nulls[field["name"]] = field["default"].encode("latin-1")  # type: ignore[assignment]
-        return lambda value: nulls | {field: convert(value[name]) for field, name, convert in converts}
+                undeclared[field["name"]] = field["default"].encode("latin-1")
+        return lambda value: undeclared | {field: convert(value[name]) for field, name, convert in converts}
 
     def _is_binary(self, schema: Any) -> bool:
         return self.resolved(schema[0] if isinstance(schema, list) else schema)["type"] in ("bytes", "fixed")
@@ -156,8 +156,8 @@ def _by_branch(branches: list[dict[str, Any]], type_: SqlType) -> dict[str, tupl
 def _scalar(part: dict[str, Any], type_: SqlType, path: str) -> Convert | None:
     kind, written = type_.kind, part["type"]
     if written in _BITS and (type_.is_integer or type_.is_time):
-        mark = part.get("logicalType") or part.get("connect.name")
-        its_kind, ticks = _TIMES.get(mark, (None if mark else kind, 1)) if type_.is_time else (kind, 1)
+        mark = part.get("logicalType") or part.get("connect.name", "")
+        its_kind, ticks = _TIMES.get(mark, ("" if mark else kind, 1)) if type_.is_time else (kind, 1)
         return fields.within(-(2 ** _BITS[written]), 2 ** _BITS[written], path, ticks) if its_kind == kind else None
     if kind == "decimal":
         return _decimal(part, type_, path)
