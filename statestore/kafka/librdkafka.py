@@ -328,8 +328,8 @@ def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int,
     _require_fits(max(key_bytes, value_bytes))
     keys, values = _Field.of(len(found), key_bytes), _Field.of(len(found), value_bytes)
     offsets, times_ms = np.empty(len(found), np.int64), np.empty(len(found), np.int64)
-    messages.copy(messages.MEMORY, found, keys.place, values.place, offsets, times_ms)
-    lists = _headers(found) if headers else None
+    may_have_headers = messages.copy(messages.MEMORY, found, keys.place, values.place, offsets, times_ms)
+    lists = _headers(found) if headers and may_have_headers else None
     return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, lists)
 
 
@@ -355,7 +355,7 @@ class _Field:
 
 def _headers(found: Integers) -> pa.ListArray | None:
     """None if no message has any."""
-    count, name_bytes, value_bytes = messages.header_sizes(found)
+    count, name_bytes, value_bytes = messages.header_sizes(messages.MEMORY, found)
     if not count:
         return None
     _require_fits(max(name_bytes, value_bytes))
@@ -364,5 +364,5 @@ def _headers(found: Integers) -> pa.ListArray | None:
         _Field.of(count, name_bytes),
         _Field.of(count, value_bytes),
     )
-    messages.copy_headers(found, ends, names.place, values.place)
+    messages.copy_headers(messages.MEMORY, found, ends, names.place, values.place)
     return from_parts(ends, names.column(), values.column())

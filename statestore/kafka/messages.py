@@ -18,7 +18,7 @@ import numpy.typing as npt
 from numba import types
 
 from statestore.columnar.buffers import Ends, Field
-from statestore.columnar.jit import compiled, external, fixed, memcpy
+from statestore.columnar.jit import compiled, external, fixed, inlined, memcpy
 
 Integers = npt.NDArray[np.int64]
 
@@ -58,6 +58,7 @@ def _client(name: str, result: Any, *arguments: Any) -> Any:
 _message_timestamp = _client("message_timestamp", types.int64, types.intp, types.intp)
 _message_destroy = _client("message_destroy", types.void, types.intp)
 _produceva = _client("produceva", types.intp, types.intp, types.intp, types.intp)
+_leader_epoch = _client("message_leader_epoch", types.int32, types.intp)
 _message_headers = _client("message_headers", types.int32, types.intp, types.intp)
 _header_get_all = _client("header_get_all", types.int32, *[types.intp] * 5)
 _headers_new = _client("headers_new", types.intp, types.intp)
@@ -91,6 +92,20 @@ def run(memory: Integers, messages: Integers, start: int) -> tuple[int, int, int
     return end, keys, values
 
 
+@inlined
+def _has_no_headers(memory: Integers, message: int) -> bool:
+    """Whether the record's header count is known to be 0. The client would allocate a buffer to find that out.
+
+    A value points into the fetched record, where the count follows it. That holds in record format 2, the only one with a
+    leader epoch. It is not part of librdkafka's ABI, so a test compares the headers with those of the binding.
+    """
+    at = message // _WORD - 1
+    if memory[at + LEN] == 0 or _leader_epoch(message) < 0:
+        return False
+    count_at = memory[at + PAYLOAD] + memory[at + LEN]
+    return bool((memory[count_at // _WORD - 1] >> (count_at % _WORD * 8)) & 0xFF == 0)
+
+
 @compiled
 def copy(
     memory: Integers,
@@ -99,13 +114,15 @@ def copy(
     values: Field,
     offsets: Integers,
     times_ms: Integers,
-) -> None:
+) -> bool:
     """Copy a run's keys, values, offsets and timestamps into the given buffers.
 
     The `ends` of `keys` and `values` are Arrow offsets: one more than there are records, starting with 0.
+    Returns whether a record may have headers, which is cheapest to see while its value is in the cache.
     """
     (key_bytes, key_ends, key_nulls), (value_bytes, value_ends, value_nulls) = keys, values
     key_end = value_end = 0
+    may_have_headers = False
     key_ends[0] = value_ends[0] = 0
     for row in range(len(messages)):
         at = messages[row] // _WORD - 1
@@ -118,16 +135,18 @@ def copy(
         key_ends[row + 1], value_ends[row + 1] = key_end, value_end
         offsets[row] = memory[at + OFFSET]
         times_ms[row] = _message_timestamp(messages[row], 0)
+        may_have_headers = may_have_headers or not _has_no_headers(memory, messages[row])
+    return may_have_headers
 
 
 @compiled
-def header_sizes(messages: Integers) -> tuple[int, int, int]:
+def header_sizes(memory: Integers, messages: Integers) -> tuple[int, int, int]:
     """The number of headers in a run of records, and the total bytes of their names and of their values."""
     # The results of the client's calls: a message's header list, then a header's name, value and value size.
     out = np.zeros(4, np.int64)
     at, count, names, values = np.int64(out.ctypes.data), 0, 0, 0
     for message in messages:
-        if _message_headers(message, at):
+        if _has_no_headers(memory, message) or _message_headers(message, at):
             continue
         first = count
         while not _header_get_all(out[0], count - first, at + _WORD, at + 2 * _WORD, at + 3 * _WORD):
@@ -138,14 +157,14 @@ def header_sizes(messages: Integers) -> tuple[int, int, int]:
 
 
 @compiled
-def copy_headers(messages: Integers, ends: Ends, names: Field, values: Field) -> None:
+def copy_headers(memory: Integers, messages: Integers, ends: Ends, names: Field, values: Field) -> None:
     """Copy a run's headers into columns of the sizes that `header_sizes` gave. `ends` are each record's Arrow offsets."""
     (name_bytes, name_ends, name_nulls), (value_bytes, value_ends, value_nulls) = names, values
     out = np.zeros(4, np.int64)
     at, count = np.int64(out.ctypes.data), 0
     ends[0] = name_ends[0] = value_ends[0] = 0
     for row in range(len(messages)):
-        if not _message_headers(messages[row], at):
+        if not _has_no_headers(memory, messages[row]) and not _message_headers(messages[row], at):
             while not _header_get_all(out[0], count - ends[row], at + _WORD, at + 2 * _WORD, at + 3 * _WORD):
                 size = _strlen(out[1])
                 memcpy(name_bytes + name_ends[count], out[1], size)
@@ -216,7 +235,7 @@ def ready() -> None:
     written, read = (0, no_ends, no_nulls), (0, fixed(no_ends), fixed(no_nulls))
     run(MEMORY, np.array([nobody.ctypes.data]), 0)
     copy(MEMORY, none, written, written, none, none)
-    header_sizes(none)
-    copy_headers(none, no_ends, written, written)
+    header_sizes(MEMORY, none)
+    copy_headers(MEMORY, none, no_ends, written, written)
     give_back(none)
     queue(0, 0, 0, read, read, 0, fixed(none), (fixed(no_ends), read, read))

@@ -56,6 +56,21 @@ def results(desk, query):
     return [((each.key() or b"").decode(), *json.loads(each.value()).values()) for each in records]
 
 
+def test_a_correction_has_its_headers_and_needs_them_only_if_the_query_reads_them(desk, tmp_path, monkeypatch):
+    monkeypatch.setattr("pipelines.admin.replay._GAP_MAX", 0)
+    send(desk, *[{"n": "x"}] * 5, headers=[("h", b"kept")])
+    tagged = ORDERS.replace("orders", "tagged").replace("n INT", "n INT, h BYTES HEADER('h')")
+    queries = "CREATE STREAM copied AS SELECT n FROM orders; CREATE STREAM shown AS SELECT h FROM tagged;"
+    desk.deploy(ORDERS + tagged + queries)
+    desk.run(keep_servers=True)
+    Admin(desk.settings.kafka_config()).trim(f"{desk.name}in", 0, before=1)
+    queued, skipped = replayed(desk, corrected(desk, tmp_path / "right.jsonl", {"n": 4}))
+    assert ({"copied": 5, "shown": 4}, [1]) == (queued, list(skipped.values()))
+    desk.run()
+    records = read_topic(desk.settings.bootstrap_servers, f"{desk.name}-copied")
+    assert [[]] + [[("h", b"kept")]] * 4 == sorted(each.headers() or [] for each in records)
+
+
 def test_a_correction_reaches_only_the_query_that_rejected_it(desk, tmp_path):
     send(desk, {"shop": "a", "n": 1}, {"n": 2}, {"shop": "a", "n": "x"}, headers=[("h", b"kept")])
     tagged = ORDERS.replace("n INT", "n INT, h BYTES HEADER('h')")

@@ -276,5 +276,6 @@ class _Builder:
             return projection
         node, filters = self.flow.rows, [self.flow.query.where]
         while isinstance(node, Compute):
-            node, filters = node.rows, [*filters, node.where]
+            filters.append(node.where)
+            node = node.rows
         return DeletingShown(projection, (*projection.stored_keys.names, *projection.bounds), any(filters))
