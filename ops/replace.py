@@ -9,20 +9,16 @@ Killed after 1, the old driver still stops by itself, and Dagster or a repeated 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from ops import control
 from ops.environment import Progress
-from pipelines.admin.stages import log_of
-from pipelines.deploy import deployed_queries
 from pipelines.formats import schemas
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.replacement import sql_changes
 from pipelines.metastore.validate import PIPELINE
-from pipelines.plan.replacement import QueryChange, is_same_script
-from pipelines.plan.stage import Stage, stage_from_json
+from pipelines.plan.replacement import QueryChange
 from pipelines.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.settings import Settings
 from pipelines.sql.planner.inference import with_inferred_columns
@@ -50,29 +46,6 @@ def is_switching(registry: Registry, row: PipelineDefinition) -> bool:
     """Whether a replacement is stored, and no driver has run it yet although the pipeline is to run."""
     driver = registry.driver(row.name)
     return row.desired == RUNNING and driver is not None and driver.revision not in (None, row.revision)
-
-
-def require_finishable(settings: Settings, registry: Registry, row: PipelineDefinition, new: Sequence[Stage]) -> None:
-    """Reject new code for a script that crashed in a commit: only the code that began that batch can finish it."""
-    if control.is_running(settings, registry, row.name):
-        return
-    wanted = {stage.name: stage for stage in new}
-    for deployed in deployed_queries(row):
-        log = log_of(deployed, settings)
-        past = log.driver_log(uncommitted=True)
-        if past.planned is None or past.planned.batch <= past.done:
-            continue
-        positions = (log.position(task) for task in range(deployed.stage.tasks))
-        is_begun = any(position is not None and position.batch >= past.planned.batch for position in positions)
-        stage, text = wanted.get(deployed.stage.name), past.plans.get(past.planned.plan)
-        began = deployed.stage if text is None else stage_from_json(text)
-        if is_begun and (stage is None or not (stage.fingerprint == past.planned.plan or is_same_script(began, stage))):
-            raise InvalidInput(
-                "the deployed script has to finish a partly committed batch first",
-                query=deployed.stage.query,
-                batch=past.planned.batch,
-                hint=f"run `rollforward start {row.name}`, then repeat this command",
-            )
 
 
 def switch_driver(

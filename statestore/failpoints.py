@@ -145,6 +145,8 @@ REWRITE_POINTS = (
 )
 # Reached only by a reset or rewind of a query with several stages.
 REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
+# Of a driver that has a script's earlier version finish a batch: in the driver, then in that version's process.
+EARLIER_VERSION_POINTS = ("earlier.spawned", "earlier.finished")
 REPLACE_POINTS = ("replace.stored", "replace.stopped")
 # In the order of an agent's request to start a driver. Every launch reaches the second.
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
@@ -220,6 +222,7 @@ ALL_POINTS = (
     *REWRITE_POINTS,
     *REWRITE_CHAIN_POINTS,
     *REPLACE_POINTS,
+    *EARLIER_VERSION_POINTS,
     *AGENT_POINTS,
     *CLONE_POINTS,
     *ROLLBACK_POINTS,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ops.environment import Progress, driver_environment, with_spark
-from ops.replace import current_body, require_finishable
+from ops.replace import current_body
 from ops.scripts.jvm_output import filtered_stderr
 from pipelines.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
@@ -21,10 +21,11 @@ from pipelines.metastore.jobs import require_same_code
 from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.names import require_name
-from pipelines.plan.replacement import REMOVED, QueryChange
+from pipelines.plan.replacement import QueryChange
 from pipelines.registry import PipelineDefinition, Registry
 from pipelines.scripts import variables
 from pipelines.scripts.definition import Inspection, Request, Script
+from pipelines.scripts.unfinished import codes_in_use
 from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
@@ -54,17 +55,13 @@ def deploy_script(
         require_same_code(pipeline, None, {})
     found = _inspect(request, with_spark(settings, on_progress), registry)
     changes: tuple[QueryChange, ...] = ()
+    keep: frozenset[str] = frozenset()
     if before is not None and request.replaces:
-        changes = tuple(stage_changes(current_body(settings, registry, pipeline), found.stages))
-        require_finishable(
-            settings,
-            registry,
-            before,
-            [stage for change in changes for stage in change.stages if change.change != REMOVED],
-        )
+        body = current_body(settings, registry, pipeline)
+        changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
     # First: a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
-    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode())
+    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces), settings)
     row = registry.pipeline(pipeline)
     assert row.script is not None

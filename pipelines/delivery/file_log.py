@@ -92,25 +92,34 @@ class FileLog:
             )
 
 
+def last_written(session: SparkSession, writer: Writer, checkpoint: str) -> int:
+    """The last batch that Spark's file or Delta sink holds of the query with this checkpoint; -1 if there is none."""
+    kind, path = _target(session, writer)
+    if path is not None and kind == "delta" and (metadata := Folder(session, checkpoint).read("metadata")):
+        return committed_version(delta_table(session, path=path), json.loads(metadata)["id"])
+    if path is not None and is_file_format(kind) and Folder(session, path).exists(_LOG):
+        return FileLog(session, path).last()
+    return -1
+
+
+def _target(session: SparkSession, writer: Writer) -> tuple[str, str | None]:
+    about = {} if writer.table is None else describe_table(session, writer.table)
+    return about.get("Provider", writer.format).lower(), about.get("Location", writer.options.get("path"))
+
+
 def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) -> None:
     """For a query that Spark runs as written. Raises `InvalidInput` if its file or Delta sink would skip new batches."""
-    about = {} if writer.table is None else describe_table(session, writer.table)
-    kind, path = about.get("Provider", writer.format).lower(), about.get("Location", writer.options.get("path"))
-    if path is None:
-        return
-    if kind == "delta" and (metadata := Folder(session, checkpoint).read("metadata")):
-        last = committed_version(delta_table(session, path=path), json.loads(metadata)["id"])
-        hint = "the checkpoint is older than the table; restore its newest copy, or choose a new checkpointLocation"
-    elif is_file_format(kind) and Folder(session, path).exists(_LOG):
-        last = FileLog(session, path).last()
-        hint = "use the checkpointLocation of the job that wrote the folder, or write to an empty folder"
-    else:
+    if (last := last_written(session, writer, checkpoint)) < 0:
         return
     planned = max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)
     if last > planned:
+        kind, path = _target(session, writer)
+        hint = "use the checkpointLocation of the job that wrote the folder, or write to an empty folder"
+        if kind == "delta":
+            hint = "the checkpoint is older than the table; restore its newest copy, or choose a new checkpointLocation"
         raise InvalidInput(
             "the output folder holds batches that the checkpoint does not know, so Spark would skip new batches",
-            folder=without_secrets(path),
+            folder=without_secrets(str(path)),
             skipped_batches=last - planned,
             hint=hint,
         )

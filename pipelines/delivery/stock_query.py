@@ -26,6 +26,7 @@ from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.ledger import later_batch_error
 from pipelines.delivery.rows import DeliveredRows, tickets_of
 from pipelines.delivery.writer import Writer
+from pipelines.spark.streams import stop_query
 
 _QUERY_OPTIONS = {
     # Spark allows complete mode only after an aggregate, and ours is in an earlier stage.
@@ -43,6 +44,20 @@ _COMMIT = 'v1\n{"nextBatchWatermarkMs":0}'
 def cloned(session: SparkSession) -> SparkSession:
     """A copy of the session. The original does not list the copy's queries, and its listeners do not hear them."""
     return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
+
+
+def stream_writer(frame: DataFrame, said: Writer) -> DataStreamWriter:
+    """Spark's writer with the script's settings, apart from the trigger, the checkpoint and a `foreachBatch` function."""
+    writer = DataStreamWriter(frame).outputMode(said.output_mode)
+    writer = writer.foreach(said.function) if said.format == "foreach" else writer.format(said.format)
+    writer.options(**{name: value for name, value in said.options.items() if name != "checkpointlocation"})
+    if said.query_name:
+        writer.queryName(said.query_name)
+    if said.partition_by:
+        writer.partitionBy(*said.partition_by)
+    if said.cluster_by:
+        writer.clusterBy(*said.cluster_by)
+    return writer
 
 
 @dataclass
@@ -138,7 +153,7 @@ class StockQuerySink:
         stream = sql.execution.streaming.runtime.MemoryStream.apply(
             self._session._jsparkSession, tasks, sql.Encoders.BINARY()
         )
-        writer = self._configured(self._rows.of_tickets(DataFrame(stream.toDF(), self._session)))
+        writer = stream_writer(self._rows.of_tickets(DataFrame(stream.toDF(), self._session)), self._writer)._jwrite
         checkpoint = Path(tempfile.mkdtemp(prefix="delivery-", dir=self._java.System.getProperty("java.io.tmpdir")))
         try:
             _write_checkpoint(checkpoint, identity, batch_id)
@@ -154,20 +169,6 @@ class StockQuerySink:
             self._share_view(str(self._writer.query_name))
         return running
 
-    def _configured(self, frame: DataFrame) -> Any:
-        """The JVM's DataStreamWriter."""
-        said = self._writer
-        writer = DataStreamWriter(frame).outputMode(said.output_mode)
-        writer = writer.foreach(said.function) if said.format == "foreach" else writer.format(said.format)
-        writer.options(**{name: value for name, value in said.options.items() if name != "checkpointlocation"})
-        if said.query_name:
-            writer.queryName(said.query_name)
-        if said.partition_by:
-            writer.partitionBy(*said.partition_by)
-        if said.cluster_by:
-            writer.clusterBy(*said.cluster_by)
-        return writer._jwrite
-
     def _share_view(self, name: str) -> None:
         plan = self._session.table(name)._jdf.queryExecution().analyzed()
         dataset = self._java.org.apache.spark.sql.classic.Dataset
@@ -178,7 +179,7 @@ class StockQuerySink:
             running, self._running = self._running, None
         if running is not None:
             try:
-                running.query.stop()
+                stop_query(running.query, self._session.sparkContext)
             finally:
                 shutil.rmtree(running.checkpoint, ignore_errors=True)
 

@@ -19,6 +19,9 @@ from statestore.failpoints import reach
 from statestore.log.batch_log import PARTIAL, Planned, Range
 from statestore.runtime.clock import now_ms
 
+# The entry of a script stage's definition that has the end offsets, by slot, of the batch that Spark left uncommitted.
+FIRST_TRIGGER = "first_trigger"
+
 
 class Triggers:
     """Plans the batches of a query whose first stage `has_triggers`."""
@@ -45,6 +48,15 @@ class Triggers:
             return {int(slot): min(end, available.get(int(slot), 0)) for slot, end in first.newest.trigger_ends.items()}
         if self.is_open and PARTIAL not in first.done.progress:
             return first.intake.ends
+        if (
+            first.newest is None
+            and isinstance(first.stage.definition, dict)
+            and FIRST_TRIGGER in first.stage.definition
+        ):
+            fixed, starts = first.stage.definition[FIRST_TRIGGER], first.intake.ends
+            return {
+                slot: max(at, min(fixed.get(str(slot), at), available.get(slot, at))) for slot, at in starts.items()
+            }
         return dict(available) if unlimited else self._limits.ends(first.intake.ends, available, waits=waits)
 
     def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:

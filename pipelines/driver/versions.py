@@ -1,12 +1,13 @@
 """A batch that a replacement has caught between two stages. The earlier stage has committed rows of the old version.
 
 The later stage takes them with its new code if it expects the same rows, so that a fix reaches a stage that keeps failing.
-Otherwise the old version finishes the batch.
+Otherwise the old version finishes the batch. For a script, that happens before this driver starts its queries
+(`scripts/earlier_versions.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -34,7 +35,7 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
             "a partly committed batch must be finished by the version of the query that began it",
             query=driver.stage.query,
             batch=batch,
-            hint="deploy the previous version, run it until the batch is done, then deploy this one again",
+            hint="start the pipeline again; if this error stays, deploy the previous version and let it finish the batch",
         ) from error
 
 
@@ -58,11 +59,15 @@ def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
     if before.newest is None or before.newest.plan == before.journal.hash:
         return None
     text = before.past.plans.get(before.newest.plan)
-    version = None if text is None else _version(stage_from_json(text))
-    for plan, stored in driver.past.plans.items() if version else ():
+    return plan_for_rows(None if text is None else _version(stage_from_json(text)), driver.past.plans, driver.stage)
+
+
+def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> str | None:
+    """The hash of that version's plan among the stage's `plans`, if `stage` cannot take the rows that it passed on."""
+    for plan, stored in plans.items() if version else ():
         earlier = stage_from_json(stored)
         if _version(earlier) == version:
-            return None if _taken(earlier) == _taken(driver.stage) else plan
+            return None if _taken(earlier) == _taken(stage) else plan
     return None
 
 

@@ -60,6 +60,11 @@ def drop(kind: str, name: str) -> Change:
     return Change("drop", kind, name)
 
 
+def is_code_of(pipeline: str, name: str) -> bool:
+    """Whether the `code` definition with this name holds a version of the pipeline's script."""
+    return name.partition("/")[0] == pipeline
+
+
 @dataclass(frozen=True)
 class Head:
     """Where the chain stands: `sequence` is the next one's, `hash` the newest record's (empty before the first)."""

@@ -3,6 +3,9 @@
 A script is a `pipeline` definition with empty `sql`, its stages in `queries`, and a `script` (see
 `pipelines.scripts.definition`). Its files and arguments may hold secrets, so they are a separate `code` definition that
 no route or page shows. Only `rollforward deploy` and the pipeline's driver make these statements.
+
+A replacement lists in `earlier` the versions that may have a batch to finish, and keeps their `code` definitions. The
+first deploy's is named after the pipeline, and later ones `<pipeline>/<fingerprint>`.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import time
 from functools import partial
 from typing import Any
 
-from pipelines.metastore.command import CODE, Change, drop, put
+from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.replacement import next_revision, stage_changes, with_changes
 from pipelines.metastore.statement import DEPLOY_JOB, Job, Statement
 from pipelines.metastore.validate import (
@@ -93,9 +96,29 @@ def _replaced(pipeline: str, old: dict[str, Any], job: Job, snapshot: Definition
     records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]
     read = sorted({topic for query in records for topic in query["topics"]})
     sources = [{"name": topic, "topic": topic} for topic in read]
-    body = next_revision({**body, "sources": sources, "script": {**job.script, "queries": records}})
-    changes = (put(PIPELINE, pipeline, body), put(CODE, pipeline, {"archive": job.archive}))
+    earlier = [each for each in old.get("earlier", ()) if each["script"]["code"] in job.keep]
+    earlier.append({"script": old["script"], "queries": old["queries"], "revision": old.get("revision", 1)})
+    earlier = [each for each in earlier if each["script"]["code"] != job.script["code"]]
+    script = {**job.script, "queries": records}
+    body = next_revision({**body, "sources": sources, "script": script, "earlier": earlier})
+    kept = {_archive_name(snapshot, pipeline, each["script"]["code"]) for each in earlier}
+    new = f"{pipeline}/{script['code']}"
+    unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]
+    changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive})]
+    changes += [drop(CODE, name) for name in unused]
     return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def stored_archive(snapshot: Definitions, pipeline: str, code: str) -> str:
+    """The files of the version with this fingerprint, in base64. Raises `InvalidInput` if they are no longer stored."""
+    stored = snapshot.get(CODE, _archive_name(snapshot, pipeline, code))
+    if stored is None:
+        raise InvalidInput("the script was replaced or dropped while its driver started", pipeline=pipeline)
+    return str(stored["archive"])
+
+
+def _archive_name(snapshot: Definitions, pipeline: str, code: str) -> str:
+    return f"{pipeline}/{code}" if f"{pipeline}/{code}" in snapshot.names(CODE) else pipeline
 
 
 def require_same_code(pipeline: str, deployed: dict[str, Any] | None, script: dict[str, Any]) -> None:

@@ -41,11 +41,15 @@ _VERBS = {"RESUME": START, "PAUSE": STOP}
 
 @dataclass(frozen=True)
 class Job:
-    """A PySpark script's description, the stages of its queries, and at deploy its files as a ZIP archive in base64."""
+    """A PySpark script's description, the stages of its queries, and at deploy its files as a ZIP archive in base64.
+
+    keep: for a replacement, the fingerprints of earlier versions that may still have a batch to finish.
+    """
 
     script: dict[str, Any]
     stages: tuple[Stage, ...]
     archive: str = field(default="", repr=False)
+    keep: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from pipelines import names
-from pipelines.metastore.command import CODE, Change, drop, put
+from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.replacement import (
     all_entries,
     next_revision,
@@ -359,7 +359,8 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     changes = [drop(PIPELINE, pipeline)]
     # Several queries of a pipeline may write one topic.
     results: set[str] = set()
-    changes += [drop(kind, pipeline) for kind in (DESIRED, CODE) if snapshot.get(kind, pipeline) is not None]
+    changes += [] if snapshot.get(DESIRED, pipeline) is None else [drop(DESIRED, pipeline)]
+    changes += [drop(CODE, name) for name in snapshot.names(CODE) if is_code_of(pipeline, name)]
     for stored in all_entries(body):
         stage = stage_from_json(stored["plan"])
         left["topics"][names.batches_topic(pipeline, stage.name)] = stored["batches_topic_id"]

@@ -42,6 +42,8 @@ class QueryRecord:
     stages: the names of its stages, in order. None for a query on Spark.
     is_bounded: its trigger is `once` or `availableNow`.
     writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
+    latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
+        None if an earlier release registered it.
     """
 
     name: str
@@ -59,6 +61,7 @@ class QueryRecord:
     stages: tuple[str, ...] = ()
     is_bounded: bool = False
     writes: tuple[tuple[str, str, str, str], ...] = ()
+    latest_offsets: tuple[tuple[str, tuple[int, ...]], ...] | None = None
 
     @property
     def runs_on(self) -> str:

@@ -24,14 +24,16 @@ from pipelines.child_environment import keep_environment
 from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.services import Services
-from pipelines.metastore.command import CODE
 from pipelines.metastore.embedded import want
+from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.validate import PIPELINE
 from pipelines.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.scripts import program, variables
 from pipelines.scripts.bundle import Bundle
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.definition import Packages, Script, ScriptFailed
+from pipelines.scripts.earlier_versions import EarlierVersions
 from pipelines.scripts.failures import failure_of, with_ansi_hint
 from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
@@ -70,6 +72,7 @@ class ScriptDriver(PipelineDriver):
             *(pipeline, self._script, registry, services, self._queries, self._secrets, self._drivers, self._done),
             hurries=until_end,
         )
+        self._queries.on_wait = self._launcher.waits
         self._is_replaced = self._has_finished = self._was_cut_short = self._is_at_end = False
         self._start_error: RollforwardError | None = None
 
@@ -81,7 +84,22 @@ class ScriptDriver(PipelineDriver):
         self._folder.mkdir(exist_ok=True)
         self._await_predecessor()
         if not self._stop.is_set():
+            self._finish_earlier_batches()
+        if not self._stop.is_set() and not self._is_replaced:
             self._host.start()
+
+    def _finish_earlier_batches(self) -> None:
+        with self._registry.engine.connect() as connection:
+            body = Snapshot(connection).get(PIPELINE, self.name)
+        if body is None or body.get("revision", 1) != self._row.revision:
+            return
+        earlier = EarlierVersions(self._row, body, self._settings, lambda: self._stop.is_set() or self._is_replaced)
+        earlier.note_jars()
+        if earlier.have_work():
+            self._state = "recovering"
+            self._heart.beat_now()
+            earlier.finish()
+            self._state = "starting"
 
     def _await_predecessor(self) -> None:
         """Kafka fences neither the script nor its queries on Spark. The old driver sees our registry row and exits."""
@@ -97,7 +115,7 @@ class ScriptDriver(PipelineDriver):
     def _run_script(self) -> None:
         script = self._script
         with self._registry.engine.connect() as connection:
-            packed = base64.b64decode(Snapshot(connection).get(CODE, self.name)["archive"])
+            packed = base64.b64decode(stored_archive(Snapshot(connection), self.name, script.code))
         bundle = Bundle.unpacked(packed, script.code)
         values = variables.load(self._settings.home, self.name, script.code, script.variables)
         self._secrets.learn(values)

@@ -32,7 +32,7 @@ _ANSI_ERROR = re.compile(
 _ANSI_HINT = f"Spark 4 turns ANSI mode on by default; if the script was written for Spark 3, set {_ANSI} to false"
 
 
-def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: object) -> RollforwardError:
+def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: str) -> RollforwardError:
     """The error as ours, without secrets. Prints its traceback."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("pipelines.scripts."):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +16,7 @@ from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
+from pipelines.delivery.stock_query import stream_writer
 from pipelines.delivery.writer import Writer
 from pipelines.deploy import DeployedQuery, deployed_chains
 from pipelines.driver.chain import BatchDone, Chain
@@ -26,16 +28,17 @@ from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import PIPELINE
 from pipelines.registry import PipelineDefinition, Registry
-from pipelines.scripts.definition import Script
+from pipelines.scripts.definition import QueryRecord, Script
+from pipelines.scripts.latest import Ends, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner, checkpoint_root, is_recoverable, own_checkpoint
-from pipelines.scripts.query import CompiledQuery
 from pipelines.scripts.running import EngineQuery, SparkQuery
 from pipelines.scripts.session import job_session
+from pipelines.scripts.unfinished import find_unfinished
 from pipelines.scripts.variables import Secrets
 from pipelines.scripts.writes import WriteReports
 from pipelines.spark.session import SparkStart
-from statestore.errors import text_of
+from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
@@ -73,26 +76,61 @@ class Launcher:
             retired = retired_stages(Snapshot(connection).get(PIPELINE, row.name) or {})
         self._planner = Planner(row.name, script, retired | stored, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
+        self.reports_writes = True
+        self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
         # A pipeline that is dropped and deployed again must not find the old one's checkpoints.
         self._deployment = f"{row.deployed_at * 1000:.0f}"
+
+    def plan(self, frame: DataFrame, writer: Writer) -> PlannedQuery:
+        """How the query runs. Nothing is registered."""
+        with self._planner.lock:
+            self._planner.latest.ends = self._shared_latest()
+            return self._planner.plan(frame, writer, self._queries)
 
     def start(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
         """What `writeStream.start()` does."""
         with self._planner.lock:
-            planned = self._planner.plan(frame, writer, self._queries)
-            if self._queries.is_closing:
-                raise KeyboardInterrupt
-            if planned.is_new:
-                self._register(planned)
-            record = planned.record
-            log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
-            if planned.compiled is None:
-                return self._on_spark(frame.sparkSession, planned, native)
-            return self._on_engine(frame.sparkSession, planned, planned.compiled)
+            return self.run(frame, self.plan(frame, writer), native)
 
-    def _register(self, planned: PlannedQuery) -> None:
+    def run(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
+        """Register the query if it is new, and start it."""
+        if self._queries.is_closing:
+            raise KeyboardInterrupt
         for notice in planned.notices:
             log.warning(notice)
+        if planned.is_new:
+            self._register(planned)
+        record = planned.record
+        log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
+        if planned.compiled is None:
+            return self._on_spark(frame, planned, native)
+        return self._on_engine(frame.sparkSession, planned)
+
+    def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
+        """Take the query's open batch through its first `stages`. If those include its sink, finish the trigger too."""
+        with closing(self._chain(session, planned, self._on_batch, stages)) as chain:
+            if chain.stages[-1].stager.is_sink:
+                chain.launch(once=True)
+                chain.join()
+                if chain.error is not None:
+                    raise chain.error
+            else:
+                chain.own()
+                for driver in chain.stages:
+                    driver.tasks.open("start")
+                chain.resume()
+
+    def _shared_latest(self) -> Ends:
+        """In the first run, a query that the deploy did not see starts with the running ones, unless it follows a wait."""
+        if self._has_batches or self._has_waited:
+            return {}
+        return dict(pair for query in self._queries.active() for pair in query.record.latest_offsets or ())
+
+    def waits(self) -> None:
+        """The script is about to wait for a query."""
+        self._has_waited = True
+
+    def _register(self, planned: PlannedQuery) -> None:
         job = Job(replace(self._script, queries=(planned.record,)).to_json(), planned.stages)
         reach("script.before-register")
         execute(add_query(self._row.name, job), self._settings)
@@ -100,14 +138,32 @@ class Launcher:
         # Another driver may have registered it first, with other starting offsets.
         self._deployed = deployed_chains(self._registry.pipeline(self._row.name))
         self._planner.remember(planned.record, [each.stage for each in self._deployed.get(planned.record.name, [])])
+        self._require_no_earlier_batch(planned.record.name)
 
-    def _on_engine(self, session: SparkSession, planned: PlannedQuery, compiled: CompiledQuery) -> LiveQuery:
-        name, writer, deployed = planned.record.name, planned.writer, self._deployed[planned.record.name]
+    def _require_no_earlier_batch(self, query: str) -> None:
+        """A query that a replacement had retired may have one. Only a driver that is starting can have it finished."""
+        with self._registry.engine.connect() as connection:
+            body = Snapshot(connection).get(PIPELINE, self._row.name)
+        if find_unfinished(self._row, body, self._settings, only=query):
+            hint = "start the pipeline again; it does so by itself"
+            raise Unavailable("the previous version has to finish a batch of the query first", query=query, hint=hint)
+
+    def _chain(
+        self,
+        session: SparkSession,
+        planned: PlannedQuery,
+        on_done: Callable[[BatchDone], None],
+        count: int | None = None,
+    ) -> Chain:
+        """The chain of the query's stages, or of the first `count`."""
+        name, writer, compiled = planned.record.name, planned.writer, planned.compiled
+        assert compiled is not None
+        deployed = self._deployed[name][:count]
         stages: list[tuple[DeployedQuery, Runner | None]] = [
             (each, ProgramRunner(each.stage, program))
             for each, (_, program) in zip(deployed, compiled.stages, strict=False)
         ]
-        if compiled.delivered is not None:
+        if compiled.delivered is not None and len(deployed) > len(stages):
             sink = sink_of(session, compiled.delivered, writer, **self._guarding(name))
             sink.open()
             stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink)))
@@ -115,9 +171,13 @@ class Launcher:
         settings = self._settings.model_copy(update={"accept_loss": accepts_loss or self._settings.accept_loss})
         frozen = job_session(session)
         services = replace(self._services, settings=settings, spark=_ScriptSpark(lambda: frozen))
+        return Chain(stages, services, on_done)
+
+    def _on_engine(self, session: SparkSession, planned: PlannedQuery) -> LiveQuery:
+        name, writer = planned.record.name, planned.writer
         identity = f"{self._row.name}/{self._deployment}/{name}"
         query = EngineQuery(self._queries, planned.record, writer.query_name, identity, self._on_batch)
-        chain = Chain(stages, services, query.batch_done)
+        chain = self._chain(session, planned, query.batch_done)
         self._chains.append(chain)
 
         def close() -> None:
@@ -131,8 +191,12 @@ class Launcher:
         query.run(chain, close, self._secrets, **mode, triggered=not self._hurries)
         return query
 
-    def _on_spark(self, session: SparkSession, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
-        name, writer = planned.record.name, planned.writer
+    def _on_spark(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
+        name, writer, session = planned.record.name, planned.writer, frame.sparkSession
+        if (pinned := self._planner.latest.pinned(frame, self._first_offsets(planned.record))) is not frame:
+            native = stream_writer(pinned, writer)
+            if writer.trigger:
+                native.trigger(**writer.trigger)
         if is_recoverable(writer):
             root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
             root = f"{root}/{self._row.name}" if root else checkpoint_root(self._settings, self._row.name)
@@ -150,9 +214,17 @@ class Launcher:
             started = native.toTable(
                 writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
             )
-        query = SparkQuery(self._queries, planned.record, started, self._secrets)
+        query = SparkQuery(self._queries, planned.record, started, session.sparkContext, self._secrets)
         query.run(self._on_batch, callback.close if callback else lambda: None)
         return query
+
+    def _first_offsets(self, record: QueryRecord) -> Ends:
+        """What `latest` means for a query on Spark. After its first batch, it is Spark's choice as without Rollforward."""
+        if self._registry.last_batches(self._row.name, record.name, limit=1):
+            return {}
+        if record.latest_offsets is not None:
+            return dict(record.latest_offsets)
+        return {} if self._has_batches else engine_starts(chain[0].stage for chain in self._deployed.values())
 
     def _guarding(self, query: str) -> dict[str, Any]:
         return {
@@ -160,5 +232,5 @@ class Launcher:
             "exactly_once": self._settings.exactly_once_writes,
             "kafka": self._settings.kafka_config(),
             "kafka_aliases": self._settings.kafka_aliases,
-            "on_write": lambda seen: self.writes.report(query, seen.to_json()),
+            "on_write": lambda seen: self.writes.report(query, seen.to_json()) if self.reports_writes else None,
         }

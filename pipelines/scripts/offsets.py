@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -11,25 +11,33 @@ from pyspark.sql import SparkSession
 
 from pipelines.plan.stage import StageInput
 from pipelines.scripts.definition import CHECKPOINT, EARLIEST, LATEST
+from pipelines.scripts.latest import EARLIEST_OFFSET, LATEST_OFFSET
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
+from statestore.log.batch_log import slot_of
 
-_LATEST, _EARLIEST = -1, -2
 # Offsets by topic, then by partition number as text.
 SourceOffsets = dict[str, dict[str, int]]
 
 
 @dataclass(frozen=True)
 class SparkCheckpoint:
-    """What Spark has committed: the next offsets of each source, and the id of its next batch."""
+    """What Spark has committed: the next offsets of each source, and the id of its next batch.
+
+    planned: where that batch ends in each source, if Spark has planned it. A sink may hold it already.
+    """
 
     sources: tuple[SourceOffsets, ...]
     next_batch: int
     has_state: bool
+    planned: tuple[SourceOffsets, ...] = ()
 
 
-def read_checkpoint(session: SparkSession, location: str) -> SparkCheckpoint | None:
-    """The checkpoint at a location, read through Hadoop like Spark does. None if Spark has not run there."""
+def read_checkpoint(session: SparkSession, location: str, written: Callable[[], int]) -> SparkCheckpoint | None:
+    """The checkpoint at a location, read through Hadoop like Spark does. None if Spark has not run there.
+
+    written: gives the last batch that the sink is known to hold, which counts as committed.
+    """
     java: Any = session._jvm
     root = java.org.apache.hadoop.fs.Path(location)
     files = root.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
@@ -50,14 +58,54 @@ def read_checkpoint(session: SparkSession, location: str) -> SparkCheckpoint | N
         finally:
             stream.close()
 
-    if commits := numbers("commits"):
+    def offsets(texts: Sequence[str]) -> tuple[SourceOffsets, ...]:
+        return tuple(json.loads(text[text.index("{") :]) for text in texts if "{" in text)
+
+    def ends(batch: int) -> tuple[SourceOffsets, ...]:
         # After a version line and the batch's metadata, each source has one line.
-        texts, next_batch = lines(f"offsets/{commits[-1]}")[2:], commits[-1] + 1
+        return offsets(lines(f"offsets/{batch}")[2:])
+
+    committed, planned = (max(numbers(folder), default=-1) for folder in ("commits", "offsets"))
+    if planned > committed and written() == planned:
+        committed = planned
+    if committed >= 0:
+        sources = ends(committed)
     else:
         # Spark has resolved the starting offsets, but has finished no batch.
-        texts, next_batch = [lines(f"sources/{n}/0")[-1] for n in numbers("sources") if numbers(f"sources/{n}")], 0
-    sources = tuple(json.loads(text[text.index("{") :]) for text in texts if "{" in text)
-    return SparkCheckpoint(sources, next_batch, bool(commits and numbers("state"))) if sources else None
+        sources = offsets([lines(f"sources/{n}/0")[-1] for n in numbers("sources") if numbers(f"sources/{n}")])
+    if not sources:
+        return None
+    has_state = committed >= 0 and bool(numbers("state"))
+    if planned > committed:
+        return SparkCheckpoint(sources, planned, has_state, ends(planned))
+    return SparkCheckpoint(sources, committed + 1, has_state)
+
+
+def continuation(
+    inputs: Sequence[StageInput], checkpoint: SparkCheckpoint | None, start_from: str
+) -> tuple[int, dict[str, int]]:
+    """The sink's first batch id, and the end offsets of that batch by slot if they are fixed.
+
+    A sink may skip a batch id that it has seen. So the id of Spark's uncommitted batch is used only for the same records.
+    """
+    if checkpoint is None or not checkpoint.planned:
+        return 0 if checkpoint is None else checkpoint.next_batch, {}
+    if checkpoint.has_state and start_from != CHECKPOINT:
+        return checkpoint.next_batch + 1, {}
+    return checkpoint.next_batch, {
+        str(slot_of(number, int(partition))): end
+        for number in range(len(inputs))
+        for partition, end in _of_input(inputs, number, checkpoint.planned).items()
+    }
+
+
+def _of_input(inputs: Sequence[StageInput], number: int, sources: Sequence[SourceOffsets]) -> dict[str, int]:
+    # Two sources may read one topic. Spark lists them in the order of the plan, as our inputs are.
+    topic = inputs[number].topic
+    earlier = sum(other.topic == topic for other in inputs[:number])
+    found = [source[topic] for source in sources if topic in source]
+    # Spark reads a topic that its checkpoint lacks from the beginning.
+    return found[min(earlier, len(found) - 1)] if found else {}
 
 
 def with_starts(
@@ -66,6 +114,7 @@ def with_starts(
     checkpoint: SparkCheckpoint | None,
     start_from: str,
     admin: Admin,
+    latest: Callable[[str], Sequence[int]],
 ) -> tuple[StageInput, ...]:
     """The inputs with their first offsets. Raises `InvalidInput` for a checkpoint with state, unless `start_from` is given."""
     if checkpoint is not None and checkpoint.has_state and not start_from:
@@ -79,21 +128,18 @@ def with_starts(
     started = []
     for number, (each, given) in enumerate(zip(inputs, options, strict=True)):
         if checkpoint is None:
-            start = _from_options(each.topic, given, admin)
+            start = _from_options(each.topic, given, admin, latest)
         else:
-            # Two sources may read one topic. Spark lists them in the order of the plan, as our inputs are.
-            earlier = sum(other.topic == each.topic for other in inputs[:number])
-            found = [source[each.topic] for source in checkpoint.sources if each.topic in source]
-            # Spark reads a topic that its checkpoint lacks from the beginning.
-            start = found[min(earlier, len(found) - 1)] if found else {}
+            start = _of_input(inputs, number, checkpoint.sources)
         started.append(replace(each, start=start))
     return tuple(started)
 
 
-def _from_options(topic: str, options: Mapping[str, str], admin: Admin) -> dict[str, int]:
+def _from_options(
+    topic: str, options: Mapping[str, str], admin: Admin, latest: Callable[[str], Sequence[int]]
+) -> dict[str, int]:
     partitions = admin.describe([topic])[topic].partitions
     numbers = [str(number) for number in range(partitions)]
-    ends = admin.stable_ends(topic, partitions=partitions)
     if "startingtimestamp" in options or "startingoffsetsbytimestamp" in options:
         if "startingtimestamp" in options:
             times = dict.fromkeys(numbers, int(options["startingtimestamp"]))
@@ -103,10 +149,13 @@ def _from_options(topic: str, options: Mapping[str, str], admin: Admin) -> dict[
         return {number: at[time][int(number)] for number, time in times.items()}
     wanted = options.get("startingoffsets", LATEST).strip().lower()
     if wanted in (EARLIEST, LATEST):
-        offsets = dict.fromkeys(numbers, _EARLIEST if wanted == EARLIEST else _LATEST)
+        offsets = dict.fromkeys(numbers, EARLIEST_OFFSET if wanted == EARLIEST else LATEST_OFFSET)
     else:
         offsets = _by_partition("startingOffsets", options, topic, numbers)
-    return {n: ends[int(n)] if offset == _LATEST else offset for n, offset in offsets.items() if offset != _EARLIEST}
+    # A partition that was added after `latest` was resolved is read from its beginning.
+    ends = {str(number): end for number, end in enumerate(latest(topic))} if LATEST_OFFSET in offsets.values() else {}
+    starts = {n: ends.get(n, EARLIEST_OFFSET) if offset == LATEST_OFFSET else offset for n, offset in offsets.items()}
+    return {number: offset for number, offset in starts.items() if offset != EARLIEST_OFFSET}
 
 
 def _by_partition(option: str, options: Mapping[str, str], topic: str, numbers: list[str]) -> dict[str, int]:
@@ -115,7 +164,7 @@ def _by_partition(option: str, options: Mapping[str, str], topic: str, numbers: 
         values = {number: int(given[number]) for number in numbers}
     except (ValueError, KeyError, TypeError):
         values = None
-    if values is None or min(values.values()) < _EARLIEST:
+    if values is None or min(values.values()) < EARLIEST_OFFSET:
         example = json.dumps({topic: dict.fromkeys(numbers[:3], 0)})
         raise InvalidInput(
             f"{option} must give a number for every partition of the topic",

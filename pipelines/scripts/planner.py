@@ -7,22 +7,27 @@ import re
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import IllegalArgumentException, ParseException
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.delivery.file_log import last_written
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
 from pipelines.delivery.hadoop import table_format
 from pipelines.delivery.stage import DELIVERY, delivery_stage
 from pipelines.delivery.writer import Writer
+from pipelines.driver.triggers import FIRST_TRIGGER
 from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import Stage
 from pipelines.scripts.catalyst import compile_query, kafka_sources, reads_socket
 from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, QueryRecord, Script
+from pipelines.scripts.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
+from pipelines.scripts.latest import LatestOffsets
 from pipelines.scripts.live import Queries
-from pipelines.scripts.offsets import read_checkpoint, with_starts
+from pipelines.scripts.offsets import continuation, read_checkpoint, with_starts
 from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.variables import Secrets
 from pipelines.settings import Settings
@@ -31,8 +36,6 @@ from pipelines.urls import share_a_broker
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import Admin
 
-_SERVERS = "kafka.bootstrap.servers"
-_SECURITY = ("kafka.security.", "kafka.sasl.", "kafka.ssl.")
 _NAME_LENGTH_MAX = 60
 # Spark has no data source for these.
 _BUILT_IN_SINKS = ("foreach", "foreachbatch", "memory")
@@ -71,6 +74,7 @@ class Planner:
         self._records = {record.name: record for record in script.queries}
         self._stages = {name: tuple(stages) for name, stages in stored.items()}
         self._admin = Admin(settings.kafka_config())
+        self.latest = LatestOffsets(self._admin, self._is_service_kafka)
         # The names given in this run, by what identifies the query in the script.
         self._names: dict[object, str] = {}
         self.lock = threading.RLock()
@@ -106,13 +110,15 @@ class Planner:
         if known is not None and known.engine == SPARK:
             record = self._record(request, _why_still_on_spark(known, request), ()) if self._replaces else known
             return PlannedQuery(record, writer, None, (), is_new=False)
-        compiled = compile_query(request)
+        compiled = _compile(request)
         if known is not None and not self._replaces:
-            return PlannedQuery(known, writer, _require_same(name, compiled, stored), stored, is_new=False)
+            compiled = _require_same(name, compiled, stored)
+            return PlannedQuery(known, writer, compiled, stored, False, _notices(request, compiled, is_new=False))
         if isinstance(compiled, RunsOnSpark):
             return PlannedQuery(self._record(request, compiled.reason, ()), writer, None, (), is_new=True)
-        stages, notices = self._new_stages(request, compiled)
-        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, () if known else notices)
+        stages, moved = self._new_stages(request, compiled)
+        notices = (*(() if known else moved), *_notices(request, compiled, is_new=known is None))
+        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, notices)
 
     def _name(self, writer: Writer) -> str:
         """Its `queryName`. An unnamed query is recognised by its checkpoint, or else by its position."""
@@ -136,22 +142,32 @@ class Planner:
     def _new_stages(self, request: QueryRequest, compiled: CompiledQuery) -> tuple[tuple[Stage, ...], tuple[str, ...]]:
         session, options = request.frame.sparkSession, compiled.source_options
         location = own_checkpoint(session, request.writer)
-        checkpoint = None if location is None else read_checkpoint(session, location)
+        checkpoint = None
+        if location is not None:
+            checkpoint = read_checkpoint(session, location, partial(last_written, session, request.writer, location))
         first, *rest = (stage for stage, _ in compiled.stages)
         try:
-            inputs = with_starts(first.inputs, options, checkpoint, self._script.start_from, self._admin)
+            inputs = with_starts(
+                first.inputs, options, checkpoint, self._script.start_from, self._admin, self.latest.of
+            )
         except InvalidInput as error:
             raise InvalidInput(error.message, query=request.name, **error.fields, hint=error.hint) from None
+        first_batch, ends = continuation(inputs, checkpoint, self._script.start_from)
+        if request.deployed and isinstance(deployed := request.deployed[0].definition, dict):
+            # Like its starting offsets, this is fixed when the query is first deployed.
+            ends = deployed.get(FIRST_TRIGGER, {})
+        if ends and isinstance(first.definition, dict):
+            first = replace(first, definition={**first.definition, FIRST_TRIGGER: ends})
         interval_s = _interval_s(session, request.writer)
         stages = [_limited(replace(first, inputs=inputs, interval_s=interval_s), options, session), *rest]
         if compiled.delivered is not None:
-            stages.append(delivery_stage(stages[-1], first_batch=0 if checkpoint is None else checkpoint.next_batch))
+            stages.append(delivery_stage(stages[-1], first_batch=first_batch))
         notices = []
         if checkpoint is not None:
             start = f"--start-from {self._script.start_from}" if checkpoint.has_state else "its committed offsets"
             notices.append(f"{request.name} has a Spark checkpoint and starts from {start}; stop the Spark job first")
-        if any(name.startswith(_SECURITY) for each in (*options, request.writer.options) for name in each):
-            notices.append(f"{request.name} connects to Kafka with the service's credentials, not the script's")
+        if ends:
+            notices.append(f"{request.name} first repeats batch {first_batch}, which Spark has not committed")
         return tuple(stages), tuple(notices)
 
     def _record(self, request: QueryRequest, reason: str, stages: Sequence[Stage]) -> QueryRecord:
@@ -165,9 +181,11 @@ class Planner:
             reads_socket=reads_socket(request.frame),
         )
         self._require_guarantee(request.name, guarantee.level, guarantee.reason)
-        ours = [each for each in kafka_sources(request.frame) if self._is_service_kafka(each.get(_SERVERS, ""))]
+        ours = [each for each in kafka_sources(request.frame) if self._is_service_kafka(each.get(SERVERS, ""))]
         topics = (topic.strip() for each in ours for topic in each.get("subscribe", "").split(","))
-        to_kafka = writer.format.lower() == "kafka" and self._is_service_kafka(writer.options.get(_SERVERS, ""))
+        to_kafka = writer.format.lower() == "kafka" and self._is_service_kafka(writer.options.get(SERVERS, ""))
+        known = self._records.get(request.name)
+        latest = tuple(self.latest.resolve(request.frame, ours).items()) if known is None else known.latest_offsets
         return QueryRecord(
             name=request.name,
             engine=ROLLFORWARD if stages else SPARK,
@@ -183,6 +201,7 @@ class Planner:
             columns=tuple((masked(field.name), field.dataType.simpleString()) for field in request.frame.schema),
             stages=tuple(stage.name for stage in stages),
             is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
+            latest_offsets=latest,
         )
 
     def _require_guarantee(self, query: str, level: str, reason: str) -> None:
@@ -215,9 +234,38 @@ class Planner:
         return share_a_broker(servers, [self._settings.bootstrap_servers, *self._settings.kafka_aliases])
 
 
+def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
+    """Leaves to Spark's Kafka connector what needs the Java client. A deployed query keeps its stages."""
+    deployed, needed = request.deployed, _java_sink_options(request)
+    uses_spark_sink = bool(needed) and (not deployed or deployed[-1].kind == DELIVERY)
+    compiled = compile_query(replace(request, uses_spark_sink=uses_spark_sink))
+    if compiled == STATELESS and uses_spark_sink:
+        return RunsOnSpark(f"its Kafka sink sets {needed}")
+    if (
+        isinstance(compiled, CompiledQuery)
+        and not deployed
+        and (needed := java_source_options(compiled.source_options))
+    ):
+        return RunsOnSpark(f"its Kafka source sets {needed}")
+    return compiled
+
+
+def _java_sink_options(request: QueryRequest) -> str:
+    return java_sink_options(request.writer.options) if request.writer.format.lower() == "kafka" else ""
+
+
+def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) -> tuple[str, ...]:
+    is_delivered = compiled.delivered is not None
+    sink = {} if is_delivered else request.writer.options
+    notices = ignored_notices(request.name, compiled.source_options, sink, is_new=is_new)
+    if is_new and is_delivered and (needed := _java_sink_options(request)):
+        notices.append(f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once")
+    return tuple(notices)
+
+
 def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
     """For the new version of a query on Spark. Raises `InvalidInput` if it has gained state or our Kafka as its sink."""
-    compiled = compile_query(request)
+    compiled = _compile(request)
     if isinstance(compiled, RunsOnSpark):
         return compiled.reason
     if known.reason == STATELESS.reason:

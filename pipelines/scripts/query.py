@@ -26,6 +26,7 @@ class QueryRequest:
     is_service_kafka: whether a `kafka.bootstrap.servers` value names the service's cluster.
     deterministic: the user has declared all code deterministic, so it may precede a shuffle.
     deployed: the stages that the query has in the metastore, whose state it must be able to read.
+    uses_spark_sink: Spark's sink writes the results, even to the service's Kafka.
     """
 
     pipeline: str
@@ -38,6 +39,7 @@ class QueryRequest:
     is_service_kafka: Callable[[str], bool]
     deterministic: bool = False
     deployed: tuple[Stage, ...] = ()
+    uses_spark_sink: bool = False
 
     @property
     def deployed_aggregates(self) -> dict[str, Mapping[str, Any]]:

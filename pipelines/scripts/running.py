@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from pyspark import SparkContext
 from pyspark.errors import StreamingQueryException
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
@@ -21,6 +22,7 @@ from pipelines.scripts.live import LiveQuery, Queries, timestamp
 from pipelines.scripts.variables import Secrets
 from pipelines.scripts.watermark_clock import USED
 from pipelines.spark.background import beside
+from pipelines.spark.streams import stop_query
 from statestore.errors import text_of
 from statestore.log.batch_log import slot_label, slot_of
 
@@ -150,10 +152,12 @@ class EngineQuery(LiveQuery):
 class SparkQuery(LiveQuery):
     """A query that Spark has started. Spark calls the listeners itself."""
 
-    def __init__(self, queries: Queries, record: QueryRecord, native: StreamingQuery, secrets: Secrets) -> None:
+    def __init__(
+        self, queries: Queries, record: QueryRecord, native: StreamingQuery, context: SparkContext, secrets: Secrets
+    ) -> None:
         super().__init__(queries, record, native.name, "")
         self._native, self._jsq, self._secrets = native, native._jsq, secrets
-        self._reported = -1
+        self._context, self._reported = context, -1
 
     def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         """Follow it. `on_batch` gets each finished batch, and `close` is called when it has ended."""
@@ -202,7 +206,7 @@ class SparkQuery(LiveQuery):
                 if not status["isDataAvailable"] and not status["isTriggerActive"]:
                     break
                 time.sleep(_POLL_S)
-            self._native.stop()
+            stop_query(self._jsq, self._context)
 
         beside(f"stop-{self.record.name}", stop_between_batches)
 
@@ -241,11 +245,12 @@ class SparkQuery(LiveQuery):
         return self._native.lastProgress
 
     def processAllAvailable(self) -> None:
+        self._queries.on_wait()
         self._native.processAllAvailable()
 
     def stop(self) -> None:
         if self.isActive:
-            self._native.stop()
+            stop_query(self._jsq, self._context)
             self._await_end()
 
     def explain(self, extended: bool = False) -> None:

@@ -338,9 +338,9 @@ class BatchesLog:
         """Epoch of the newest driver that started; -1 if none ever did."""
         return _epoch(self._newest(self.driver_partition))
 
-    def position(self, task: int) -> Position | None:
+    def position(self, task: int, *, uncommitted: bool = False) -> Position | None:
         """Where the task stands; None if it never committed. Call after `init_transactions` of the task's id."""
-        return self._position_in(self._newest(task))
+        return self._position_in(self._newest(task, uncommitted=uncommitted))
 
     def standing(self, task: int) -> Standing:
         """`newest_epoch`, what is done, and `position` with one reading."""

@@ -2,18 +2,25 @@
 
 import json
 from contextlib import ExitStack
+from functools import reduce
 
 import pytest
+from confluent_kafka.admin import AdminClient, NewPartitions
 from pyspark.errors import IllegalArgumentException
+from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
+from pipelines.scripts.catalyst import kafka_sources
 from pipelines.scripts.definition import Script
 from pipelines.scripts.intercept import intercept_queries
+from pipelines.scripts.latest import LatestOffsets, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import Planner
 from pipelines.scripts.variables import Secrets
 from statestore.errors import InvalidConfig, InvalidInput
+from statestore.kafka.producer import TransactionalProducer
 from tests.support.scripts import ScriptWorld
+from tests.support.waiting import await_
 
 
 class Run:
@@ -90,6 +97,91 @@ def test_a_spark_checkpoint_gives_the_start_unless_it_has_state(world, tmp_path)
     with pytest.raises(InvalidInput, match="--start-from earliest"):
         start()
     assert (start(start_from="checkpoint"), start(start_from="earliest")) == ({"0": 3, "1": 2}, {})
+
+
+def test_all_queries_of_a_deploy_get_the_same_latest_offsets(world):
+    planned = world.run()
+    world.read().writeStream.format("console").start()
+    world.send("d")
+    world.write_to(world.read()).start()
+    world.read(startingOffsets="earliest").writeStream.format("console").start()
+    assert starts(planned[1]) == {"0": 3, "1": 2}
+    assert [dict(each.record.latest_offsets) for each in planned] == [{world.name: (3, 2)}] * 2 + [{}]
+    assert engine_starts(planned[1].stages) == {world.name: (3, 2)}
+
+
+def test_a_query_on_spark_reads_what_arrived_since_latest_was_resolved(world, script_spark, unique):
+    name, servers = world.name, {"kafka.bootstrap.servers": world.settings.bootstrap_servers}
+    sources = {
+        "plain": {"subscribe": name},
+        "pattern": {"subscribePattern": f"{name}.*", "STARTINGOFFSETS": "Latest"},
+        "assigned": {"assign": json.dumps({name: [1]})},
+        "mixed": {"subscribe": name, "startingOffsets": json.dumps({name: {"0": -2, "1": -1, "2": -1}})},
+        "earliest": {"subscribe": name, "startingOffsets": "earliest"},
+    }
+    frames = [
+        script_spark.readStream.format("kafka").load(**servers, **options).selectExpr(f"'{label}'", "string(value)")
+        for label, options in sources.items()
+    ]
+    frame = reduce(DataFrame.union, frames)
+    latest = LatestOffsets(world.admin, lambda _servers: True)
+    ends = latest.resolve(frame, kafka_sources(frame))
+    client = AdminClient({"bootstrap.servers": world.settings.bootstrap_servers})
+    client.create_partitions([NewPartitions(name, 3)])[name].result()
+    await_("the new partition", lambda: world.admin.describe([name])[name].partitions == 3, 30)
+    world.send("d", "e")
+    producer = TransactionalProducer(world.settings.kafka_config(), name, transactions=False)
+    producer.produce(name, key=None, value=b"f", partition=2)
+    producer.flush()
+    writer = latest.pinned(frame, ends).writeStream.format("memory").queryName(unique)
+    writer.trigger(availableNow=True).start().awaitTermination()
+    rows = sorted(script_spark.table(unique).collect())
+    read = {label: "".join(value for each, value in rows if each == label) for label in sources}
+    assert read == {"plain": "def", "pattern": "def", "assigned": "e", "mixed": "acdef", "earliest": "abcdef"}
+
+
+def test_sparks_uncommitted_batch_keeps_its_id_only_with_its_offsets(world, tmp_path):
+    location, output = tmp_path / "checkpoint", str(tmp_path / "output")
+    for _ in range(2):
+        stock = DataStreamWriter(world.read(startingOffsets="earliest")).trigger(availableNow=True)
+        stock.start(output, "parquet", checkpointLocation=str(location)).awaitTermination()
+        world.send("d", "e")
+    (location / "commits" / "1").unlink()
+    (location / "state" / "0").mkdir(parents=True)
+
+    def first_batch(start_from, **sink):
+        planned = world.run(start_from=start_from)
+        world.read().dropDuplicates().writeStream.start(**sink, checkpointLocation=str(location))
+        first, *_, delivery = planned[0].stages
+        return delivery.definition["first_batch"], starts(planned[0]), first.definition.get("first_trigger")
+
+    assert first_batch("checkpoint", format="console") == (1, {"0": 3, "1": 2}, {"0": 5, "1": 4})
+    assert first_batch("earliest", format="console") == (2, {}, None)
+    # The file sink holds the batch already.
+    assert first_batch("checkpoint", format="parquet", path=output) == (2, {"0": 5, "1": 4}, None)
+
+
+def test_kafka_options_that_need_the_java_client_get_it(world):
+    partitioner = {"kafka.partitioner.class": "org.apache.kafka.clients.producer.RoundRobinPartitioner"}
+    planned = world.run()
+    world.write_to(world.read()).start(**partitioner)
+    world.write_to(world.read().dropDuplicates()).start(**{"kafka.interceptor.classes": "com.example.Audit"})
+    world.write_to(world.read(**{"kafka.isolation.level": "read_uncommitted"})).start()
+    world.write_to(world.read(**{"kafka.group.id": "g"})).queryName("tuned").start(**{"kafka.linger.ms": "5"})
+    assert [(each.record.engine, each.record.reason, each.record.guarantee) for each in planned] == [
+        ("spark", "its Kafka sink sets kafka.partitioner.class", "at-least-once"),
+        ("rollforward", "", "at-least-once"),
+        ("spark", "its Kafka source sets kafka.isolation.level", "at-least-once"),
+        ("rollforward", "", "exactly-once"),
+    ]
+    assert "sets kafka.interceptor.classes, so Spark's Kafka sink writes" in planned[1].notices[0]
+    assert "ignores kafka.group.id, kafka.linger.ms" in planned[3].notices[0]
+
+    # A query that is deployed keeps its stages, as one of an earlier release with such an option must.
+    again = world.run([planned[1], planned[3]])
+    world.write_to(world.read()).queryName("tuned").start(**partitioner)
+    assert (again[0].stages, again[0].compiled.delivered) == (planned[3].stages, None)
+    assert "ignores kafka.partitioner.class" in again[0].notices[0]
 
 
 def test_queries_keep_their_names_when_their_order_changes(world, script_spark):

@@ -14,12 +14,13 @@ from functools import partial
 from pipelines.plan.stage import SCRIPT, StageOutput
 from pipelines.scripts.catalyst import aggregate, deduplicate, join, jvm, kafka, prepare, processor, single_task  # noqa: F401
 from pipelines.scripts.catalyst.cutter import Cutter
-from pipelines.scripts.catalyst.kafka import kafka_sources, reads_socket
+from pipelines.scripts.catalyst.kafka import kafka_sources, reads_socket, with_source_option
 from pipelines.scripts.catalyst.stages import Layout
 from pipelines.scripts.catalyst.stored_aggregate import evaluate_buffers
+from pipelines.scripts.kafka_options import SERVERS
 from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 
-__all__ = ["SCRIPT", "compile_query", "evaluate_buffers", "kafka_sources", "reads_socket"]
+__all__ = ["SCRIPT", "compile_query", "evaluate_buffers", "kafka_sources", "reads_socket", "with_source_option"]
 
 
 def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> CompiledQuery | RunsOnSpark:
@@ -35,7 +36,8 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
         prepare.check(plan, writer.output_mode)
         if writer.trigger.keys() & {"continuous", "realTime"}:
             return RunsOnSpark("its trigger has no micro-batches")
-        to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(kafka.SERVERS, ""))
+        to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))
+        to_kafka &= not request.uses_spark_sink
         source_of = partial(kafka.kafka_source, is_service_kafka=request.is_service_kafka)
         cutter = Cutter(session, writer.output_mode.lower(), source_of, request.deployed_aggregates)
         try:

@@ -14,8 +14,8 @@ from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Plan, Unsupported
 from pipelines.scripts.catalyst.nodes import Node, Source
 from pipelines.scripts.kafka_columns import SinkColumns
+from pipelines.scripts.kafka_options import SERVERS
 
-SERVERS = "kafka.bootstrap.servers"
 _SINK_TYPES = {
     "key": ("string", "binary"),
     "value": ("string", "binary"),
@@ -29,6 +29,22 @@ def kafka_sources(frame: DataFrame) -> list[dict[str, str]]:
     """The options of each of the frame's streaming Kafka sources, in lower case. They may hold secrets."""
     leaves = jvm.items(frame._jdf.queryExecution().analyzed().collectLeaves())
     return [options for options in map(_kafka_options, leaves) if options is not None]
+
+
+def with_source_option(frame: DataFrame, name: str, value_of: Callable[[dict[str, str]], str | None]) -> DataFrame:
+    """The frame with this option set on each Kafka source for whose options `value_of` returns a value."""
+    plan, changed = frame._jdf.queryExecution().analyzed(), {}
+    for leaf in jvm.items(plan.collectLeaves()):
+        if (options := _kafka_options(leaf)) is not None and (value := value_of(options)) is not None:
+            given = leaf.extraOptions().asCaseSensitiveMap()
+            kept = {key: text for key, text in given.items() if key.lower() != name.lower()}
+            fields = {leaf.productElementName(at): leaf.productElement(at) for at in range(leaf.productArity())}
+            fields["extraOptions"] = jvm.sql_class("util.CaseInsensitiveStringMap")({**kept, name: value})
+            changed[leaf] = leaf.copy(*fields.values())
+    if not changed:
+        return frame
+    session, plan = frame.sparkSession, plan.transformUp(jvm.substitution(changed))
+    return DataFrame(jvm.sql_class("classic.Dataset").ofRows(session._jsparkSession, plan), session)
 
 
 def reads_socket(frame: DataFrame) -> bool:

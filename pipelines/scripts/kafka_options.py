@@ -1,0 +1,47 @@
+"""The Kafka client options of a query that the engine, which does not use the Java client, cannot apply."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+Options = Mapping[str, str]
+SERVERS = "kafka.bootstrap.servers"
+_SECURITY = ("kafka.security.", "kafka.sasl.", "kafka.ssl.")
+# Options that change which records are read or written, or where they go, with the values that match the engine.
+_OF_SINK = {
+    "kafka.partitioner.class": ("", "org.apache.kafka.clients.producer.internals.defaultpartitioner"),
+    "kafka.partitioner.ignore.keys": ("false",),
+    "kafka.interceptor.classes": ("",),
+}
+_OF_SOURCE = {"kafka.isolation.level": ("read_committed",)}
+
+
+def java_sink_options(options: Options) -> str:
+    """The names of the sink's options that need Spark's Kafka sink; empty if there are none."""
+    return _differing([options], _OF_SINK)
+
+
+def java_source_options(sources: Iterable[Options]) -> str:
+    """The names of the sources' options that need Spark's Kafka source; empty if there are none."""
+    return _differing(sources, _OF_SOURCE)
+
+
+def _differing(given: Iterable[Options], engine: Mapping[str, tuple[str, ...]]) -> str:
+    found = {name for each in given for name in each.keys() & engine if each[name].strip().lower() not in engine[name]}
+    return ", ".join(sorted(found))
+
+
+def ignored_notices(query: str, sources: Iterable[Options], sink: Options, *, is_new: bool) -> list[str]:
+    """Notices about the options of a query's sources and sink on the engine. They name no value.
+
+    Only a query that `is_new` is told about options that do not change its results.
+    """
+    sources, notices = list(sources), []
+    if needed := ", ".join(filter(None, (java_source_options(sources), java_sink_options(sink)))):
+        notices.append(f"{query} was deployed on the engine, which ignores {needed}; a new queryName applies that")
+    names = {name for each in (*sources, sink) for name in each if name.startswith("kafka.")} if is_new else set()
+    if any(name.startswith(_SECURITY) for name in names):
+        notices.append(f"{query} connects to Kafka with the service's credentials, not the script's")
+    if others := sorted(name for name in names - {SERVERS, *_OF_SINK, *_OF_SOURCE} if not name.startswith(_SECURITY)):
+        notices.append(f"{query} uses the service's Kafka client settings and ignores {', '.join(others)}")
+    return notices

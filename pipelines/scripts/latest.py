@@ -1,0 +1,118 @@
+"""Gives all queries of a script the same meaning of `startingOffsets=latest`, wherever they run.
+
+The offsets are resolved when a query is registered, and are stored in its record. Spark would resolve them at its first
+run, which is later. So a query on Spark is first started with the stored offsets in its source options.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import structlog
+from pyspark.sql import DataFrame
+
+from pipelines.plan.stage import Stage
+from pipelines.scripts.catalyst import kafka_sources, with_source_option
+from pipelines.scripts.definition import LATEST
+from statestore.errors import InvalidConfig
+from statestore.kafka.admin import Admin
+
+log = structlog.get_logger()
+# The end offset of each partition, by topic. A topic that did not exist has none.
+Ends = dict[str, tuple[int, ...]]
+Options = Mapping[str, str]
+LATEST_OFFSET, EARLIEST_OFFSET = -1, -2
+
+
+class LatestOffsets:
+    """`ends` holds the topics that were resolved so far."""
+
+    def __init__(self, admin: Admin, is_service_kafka: Callable[[str], bool]) -> None:
+        self.ends: Ends = {}
+        self._admin, self._is_service_kafka = admin, is_service_kafka
+
+    def of(self, topic: str) -> tuple[int, ...]:
+        """The topic's end offsets when they were first asked for."""
+        if topic not in self.ends:
+            self.ends[topic] = self._offsets(topic, self._admin.stable_ends)
+        return self.ends[topic]
+
+    def resolve(self, frame: DataFrame, sources: Iterable[Options]) -> Ends:
+        """The end offsets of the topics that these sources read from `latest`."""
+        found: Ends = {}
+        for options in filter(self._starts_at_latest, sources):
+            try:
+                found |= {topic: self.of(topic) for topic in self._topics(frame, options)}
+            except InvalidConfig as error:
+                # A query on Spark has its own credentials, which may allow more than the service's.
+                log.warning("could not resolve `latest`; Spark will do so at the first run", error=str(error))
+        return found
+
+    def pinned(self, frame: DataFrame, ends: Ends) -> DataFrame:
+        """The frame with `latest` replaced by these offsets. Spark ignores them if the query has a checkpoint."""
+
+        def starting_offsets(options: Options) -> str | None:
+            offsets = self._starts(frame, options, ends) if self._starts_at_latest(options) else None
+            return json.dumps(offsets) if offsets else None
+
+        if not ends or not any(map(self._starts_at_latest, kafka_sources(frame))):
+            return frame
+        return with_source_option(frame, "startingOffsets", starting_offsets)
+
+    def _starts_at_latest(self, options: Options) -> bool:
+        if options.keys() & {"startingtimestamp", "startingoffsetsbytimestamp"}:
+            return False
+        given = _json_option(options, "startingoffsets").values()
+        is_latest = options.get("startingoffsets", LATEST).strip().lower() == LATEST
+        is_latest |= any(isinstance(offsets, dict) and LATEST_OFFSET in offsets.values() for offsets in given)
+        return is_latest and self._is_service_kafka(options.get("kafka.bootstrap.servers", ""))
+
+    def _topics(self, frame: DataFrame, options: Options) -> list[str]:
+        if "subscribepattern" in options:
+            java: Any = frame.sparkSession._jvm
+            pattern = java.java.util.regex.Pattern.compile(options["subscribepattern"].strip())
+            topics = self._admin.topics().keys() - {"__consumer_offsets", "__transaction_state", "__share_group_state"}
+            return [topic for topic in sorted(topics) if pattern.matcher(topic).matches()]
+        named = _json_option(options, "assign") or options.get("subscribe", "").split(",")
+        return [topic.strip() for topic in named if topic.strip()]
+
+    def _starts(self, frame: DataFrame, options: Options, ends: Ends) -> dict[str, dict[str, int]] | None:
+        """An offset for each partition that the source has now, as Spark requires. None leaves the choice to Spark."""
+        given, assigned = _json_option(options, "startingoffsets"), _json_option(options, "assign")
+        starts = {}
+        for topic in self._topics(frame, options):
+            if topic not in ends and "subscribepattern" not in options:
+                return None
+            begins, now = self._offsets(topic, self._admin.begins), self._offsets(topic, self._admin.ends)
+            if not now:
+                return None
+            # A partition that is new, or whose topic was created again, has only records from after the deploy.
+            kept = {str(n): at for n, at in enumerate(ends.get(topic, ())[: len(now)]) if begins[n] <= at <= now[n]}
+            wanted = given.get(topic) or dict.fromkeys(map(str, assigned.get(topic, range(len(now)))), LATEST_OFFSET)
+            starts[topic] = {n: kept.get(n, EARLIEST_OFFSET) if at == LATEST_OFFSET else at for n, at in wanted.items()}
+        return starts
+
+    def _offsets(self, topic: str, ask: Callable[..., dict[int, int]]) -> tuple[int, ...]:
+        found = self._admin.describe([topic]).get(topic)
+        offsets = {} if found is None else ask(topic, partitions=found.partitions)
+        return tuple(offsets[number] for number in sorted(offsets))
+
+
+def engine_starts(stages: Iterable[Stage]) -> Ends:
+    """The latest start of these stages in each topic. Earlier releases stored `latest` nowhere else."""
+    found: Ends = {}
+    for source in (each for stage in stages for each in stage.inputs if each.start):
+        offsets = tuple(source.start.get(str(number), 0) for number in range(max(map(int, source.start)) + 1))
+        found[source.topic] = max(offsets, found.get(source.topic, ()), key=sum)
+    return found
+
+
+def _json_option(options: Options, name: str) -> dict[str, Any]:
+    """Empty unless the option is a JSON object. Spark reports one that is malformed."""
+    try:
+        value = json.loads(options.get(name, ""))
+    except ValueError:
+        return {}
+    return value if isinstance(value, dict) else {}

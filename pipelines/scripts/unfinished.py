@@ -1,0 +1,128 @@
+"""Finds the batches that an earlier version of a replaced script has to finish.
+
+A retry must send every row to the same task, so only the code that began a partly committed batch can complete it. And rows
+that wait between two stages can only be read by code that expects their columns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any
+
+from pipelines.admin.stages import log_of
+from pipelines.delivery.stage import DELIVERY
+from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries
+from pipelines.driver.batch_log import Journal
+from pipelines.driver.versions import plan_for_rows
+from pipelines.engine.clock import is_unfinished
+from pipelines.metastore.replacement import all_entries
+from pipelines.plan.replacement import script_code
+from pipelines.plan.stage import Stage, stage_from_json
+from pipelines.registry import PipelineDefinition
+from pipelines.settings import Settings
+from statestore.kafka.admin import Admin
+from statestore.log.batch_log import DriverLog
+
+Body = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Unfinished:
+    """The script with the fingerprint `code` has to take the query's `batch` through its first `stages`."""
+
+    query: str
+    batch: int
+    code: str
+    stages: int
+
+
+def codes_in_use(row: PipelineDefinition, body: Body, settings: Settings) -> set[str]:
+    """The fingerprints of the scripts that planned the newest batch of any stage, retired ones included."""
+    stages = deployed_queries(replace(row, queries=all_entries(body)))
+    return set(filter(None, (_planned_by(log_of(each, settings).driver_log(uncommitted=True)) for each in stages)))
+
+
+def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, only: str = "") -> list[Unfinished]:
+    """What the stored earlier versions have to finish, of all queries or `only` of one. May fence an older driver."""
+    earlier = {each["script"]["code"]: each["script"] for each in body.get("earlier", ())}
+    chains = deployed_chains(replace(row, queries=all_entries(body))) if earlier else {}
+    found = []
+    for name, chain in chains.items():
+        if only not in ("", name):
+            continue
+        logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
+        if earlier.keys().isdisjoint(map(_planned_by, logs)):
+            continue
+        logs = [_committed_log(each, settings) for each in chain]
+        begun = [_may_have_committed(each, past, settings) for each, past in zip(chain, logs, strict=True)]
+        columns = {code: _columns(script, name) for code, script in earlier.items()}
+        moved = {code for code, old in columns.items() if _are_moved(old, _columns(body["script"], name))}
+        need = unfinished_of([each.stage for each in chain], logs, begun, body["script"]["code"], moved)
+        if need is not None and need.code in earlier:
+            found.append(need)
+    return found
+
+
+def unfinished_of(
+    stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, moved: set[str]
+) -> Unfinished | None:
+    """The first part of a query's newest batch that needs another script than the `current` one.
+
+    begun: whether a task of each stage may have committed its planned batch.
+    moved: the scripts whose result columns the current one would take for others.
+    """
+    if logs[0].planned is None:
+        return None
+    batch, code, found = logs[0].planned.batch, current, None
+    # A sink gets the rows of a trigger when all of its batches are done.
+    is_in_trigger = any(is_unfinished(past.finished.progress) for past in logs)
+    for count, (stage, past, is_begun) in enumerate(zip(stages, logs, begun, strict=True), 1):
+        if stage.kind == DELIVERY:
+            code = _planned_by(logs[-2]) or code if is_in_trigger and code == current else code
+            is_needed = code in moved and (is_in_trigger or past.done < batch)
+        elif past.done >= batch or (is_begun and past.planned is not None and past.planned.batch == batch):
+            code, is_needed = _planned_by(past) or current, past.done < batch
+        else:
+            is_needed = code != current and plan_for_rows(code, past.plans, stage) is not None
+            code = code if is_needed else current
+        if is_needed and code != current:
+            if found is not None and found.code != code:
+                break
+            found = Unfinished(stage.query, batch, code, count)
+    return found
+
+
+def _planned_by(past: DriverLog) -> str | None:
+    text = None if past.planned is None else past.plans.get(past.planned.plan)
+    return None if text is None else script_code(stage_from_json(text))
+
+
+def _committed_log(deployed: DeployedQuery, settings: Settings) -> DriverLog:
+    """A killed driver's open transaction would block the read until it times out. Owning the stage aborts it."""
+    kafka, tasks = settings.kafka_config(), deployed.stage.tasks
+    admin = Admin(kafka)
+    end, stable = (ask(deployed.batches_topic, partitions=tasks + 1)[tasks] for ask in (admin.ends, admin.stable_ends))
+    if end == stable:
+        return log_of(deployed, settings).driver_log()
+    with closing(Journal(deployed, kafka, attempts=settings.batch_attempts)) as journal:
+        return journal.own()
+
+
+def _may_have_committed(deployed: DeployedQuery, past: DriverLog, settings: Settings) -> bool:
+    """An open or aborted transaction counts too, so that the read need not wait for its outcome."""
+    if past.planned is None or past.planned.batch <= past.done:
+        return False
+    log = log_of(deployed, settings)
+    positions = (log.position(task, uncommitted=True) for task in range(deployed.stage.tasks))
+    return any(each is not None and each.batch >= past.planned.batch for each in positions)
+
+
+def _columns(script: Mapping[str, Any], query: str) -> list[str]:
+    return [name for record in script["queries"] if record["name"] == query for name, _ in record["columns"]]
+
+
+def _are_moved(old: Sequence[str], new: Sequence[str]) -> bool:
+    """Delivery reads columns by position, which allows for renamed ones and for fewer at the end."""
+    return len(new) > len(old) or any(name in old and name != old[at] for at, name in enumerate(new))

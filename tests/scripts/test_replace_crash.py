@@ -1,0 +1,110 @@
+"""`deploy --replace` of a script whose driver has died in the middle of a commit."""
+
+import signal
+
+import psutil
+import pytest
+
+from pipelines.admin.stages import log_of
+from pipelines.deploy import deployed_queries
+from statestore import failpoints
+from tests.support.scripts import ScriptWorld
+from tests.support.waiting import await_
+
+pytestmark = pytest.mark.full
+JOB = """
+import os, sys
+from pyspark.sql import SparkSession, functions as F
+spark = SparkSession.builder.config("spark.sql.shuffle.partitions", 2).getOrCreate()
+kafka, topic = {"kafka.bootstrap.servers": os.environ["BROKERS"]}, os.environ["TOPIC"]
+words = (spark.readStream.format("kafka").load(**kafka, subscribe=topic, startingOffsets="earliest")
+    .selectExpr("string(value) AS key"))
+version = sys.argv[1]
+other = words.writeStream.queryName("other").foreachBatch(lambda frame, _: print(version, frame.count(), file=open("other", "a")))
+other.trigger(availableNow=True).start()WAIT
+counts = words.groupBy("key").count().select("key", F.concat_ws(":", F.lit(version), "count").alias("value"))
+counts.writeStream.queryName("counts").outputMode("update").start(format="kafka", **kafka, topic=topic + "-out").awaitTermination()
+"""
+WORDS = list("abcdefgh")
+
+
+@pytest.fixture
+def world(settings, unique, tmp_path):
+    world = ScriptWorld(settings, unique, tmp_path / "project")
+    world.settings = world.settings.model_copy(update={"store_servers": 2})
+    yield world
+    world.close()
+
+
+def crash_in_commit_and_replace(world, points):
+    """One task commits the first batch of version 1. The other's server is killed with its transaction open."""
+    world.deploy("--", "v1")
+    world.send(*WORDS)
+    failpoints.arm(points, "commit.delivered")
+    world.run_until_end(code=1, ROLLFORWARD_FAILPOINTS=str(points), ROLLFORWARD_BATCH_ATTEMPTS="1")
+    (stage,) = deployed_queries(world.registry.pipeline(world.name))
+    log = log_of(stage, world.settings)
+    assert [log.position(task) is None for task in range(2)].count(True) == 1
+    world.deploy("--replace", "--", "v2")
+    world.send(*WORDS)
+
+
+def require_exact_results(world):
+    results = sorted((r.key.decode(), r.value.decode()) for r in world.records(f"{world.name}-out"))
+    assert results == [(word, value) for word in WORDS for value in ("v1:1", "v2:2")]
+
+
+def finishers(world):
+    found = psutil.process_iter(["cmdline", "environ"])
+    mine = (each for each in found if (each.info["environ"] or {}).get("ROLLFORWARD_HOME") == str(world.settings.home))
+    return [each for each in mine if "pipelines.scripts.finisher" in each.info["cmdline"]]
+
+
+def test_the_previous_version_finishes_a_partly_committed_batch_and_nothing_more(world, points):
+    world.write("job.py", JOB.replace("WAIT", ""))
+    crash_in_commit_and_replace(world, points)
+    other = world.folder / "other"
+    other.write_text("")
+
+    failpoints.arm(points, "earlier.spawned")
+    world.run_until_end(code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
+    await_("the child's exit", lambda: not finishers(world), 60)
+    failpoints.arm(points, "earlier.finished")
+    world.run_until_end(ROLLFORWARD_FAILPOINTS=str(points))
+    assert not failpoints.is_armed(points, "earlier.finished")
+    require_exact_results(world)
+    assert {line.split()[0] for line in other.read_text().splitlines()} == {"v2"}
+
+
+def test_the_batch_of_a_query_that_starts_after_a_wait_is_finished_too(world, points):
+    world.write("job.py", JOB.replace("WAIT", ".awaitTermination()"))
+    crash_in_commit_and_replace(world, points)
+    world.run_until_end()
+    require_exact_results(world)
+
+
+COLUMNS = """
+import os, sys
+from pyspark.sql import SparkSession
+words = (SparkSession.builder.getOrCreate().readStream.format("kafka")
+    .load(**{"kafka.bootstrap.servers": os.environ["BROKERS"]}, subscribe=os.environ["TOPIC"], startingOffsets="earliest")
+    .selectExpr("string(value) AS word").dropDuplicates().selectExpr("word", "upper(word) AS loud"))
+
+def save(frame, batch_id):
+    with open("rows", "a") as file:
+        file.writelines(f"{row.word}{row.loud}\\n" for row in frame.collect())
+
+words.select(*sys.argv[1:]).writeStream.queryName("words").foreachBatch(save).start().awaitTermination()
+"""
+
+
+def test_rows_that_wait_for_the_sink_keep_their_columns_when_a_replacement_moves_them(world, points):
+    world.write("job.py", COLUMNS)
+    world.deploy("--", "word", "loud")
+    world.send("a", "b")
+    failpoints.arm(points, "delivery.before-write")
+    world.run_until_end(code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
+    world.deploy("--replace", "--", "loud", "word")
+    world.send("a", "c")
+    world.run_until_end()
+    assert sorted((world.folder / "rows").read_text().split()) == ["aA", "bB", "cC"]
