@@ -1,4 +1,7 @@
-"""Entry point of a driver's process, started detached: launches the JVM first, then imports what the driver is made of."""
+"""Entry point of the detached driver process.
+
+It launches the JVM first, and imports the driver while the JVM starts.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ EXIT_FAILED = 4
 
 
 def main() -> None:
-    """Run one pipeline in this process; ends it with 0, `EXIT_FENCED` or `EXIT_FAILED`."""
+    """Run one pipeline in this process, then exit with 0, `EXIT_FENCED` or `EXIT_FAILED`."""
     parser = argparse.ArgumentParser(prog="rollforward-driver")
     parser.add_argument("pipeline")
     parser.add_argument("--until-end", action="store_true")
@@ -38,22 +41,23 @@ def main() -> None:
         log.error("driver failed", pipeline=arguments.pipeline, error=str(error), kind=type(error).__name__)
         code = EXIT_FAILED
     except Exception as error:
-        # Spark's and py4j's own, a killed JVM among them.
+        # Errors from Spark and py4j, for example after the JVM was killed.
         log.exception("driver failed", pipeline=arguments.pipeline, error=text_of(error), kind=type(error).__name__)
         code = EXIT_FAILED
-    # On a full disk neither goes.
+    # Flushing fails on a full disk.
     with suppress(OSError):
         sys.stdout.flush()
     with suppress(OSError):
         sys.stderr.flush()
-    # Threads that wait for the JVM must not keep the process.
+    # Threads that are blocked on the JVM must not keep the process alive.
     os._exit(code)
 
 
 def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
-    """Launch the JVM, import the driver meanwhile, run it and print the figures. Raises what ended it early.
+    """Launch the JVM, run the pipeline and print its totals as JSON. Raises the error that stopped the pipeline, if
+    any.
 
-    The JVM is launched later, or never, where Spark starts when it is needed.
+    The JVM is not launched here for a script, or if Spark is configured to start on demand.
     """
     settings = load_settings()
     allocator.give_back_often()
@@ -61,7 +65,7 @@ def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
     if settings.spark_start == AT_ONCE and not is_script:
         jvm.launch(settings, work)
     try:
-        # Takes about as long as the JVM.
+        # This import takes about as long as the JVM's startup, so the two overlap.
         from pipelines.run import run_pipeline
 
         print(json.dumps(run_pipeline(name, settings, until_end=until_end)), flush=True)

@@ -1,13 +1,14 @@
 """Splits a long backfill into slices, so that live batches can run between them.
 
-A backfill that reads no more offsets than one live batch may is a single slice. A longer one takes several turns:
+A backfill that reads no more offsets than one live batch may is a single slice. A longer one runs in several turns,
+which alternate with live batches:
 
-    1 index    each turn reads one batch's worth of offsets and notes which hours or days they belong to
+    1 index    each turn reads one batch's worth of offsets and records which hours or days they belong to
     2 slice    each turn recomputes the next hours or days as one batch, reading only the offsets they need
-    3 record   the request's row notes how far the backfill has come (`Requests.done`)
+    3 record   the backfill's progress is saved in the request's database row (`Requests.done`)
 
 The index lives in memory; a restarted driver builds it again for the remaining time range. A driver that is killed
-between 2 and 3 repeats that slice, which changes nothing the second time.
+between 2 and 3 repeats that slice, which is idempotent.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Locate = Callable[[Recompute], list[Extent] | None]
 
 @dataclass(frozen=True)
 class _Indexing:
-    """The index of one request. `ends` is the stream's position when indexing began."""
+    """The time index of one backfill request. `ends` are the live query's offsets when indexing began."""
 
     request: str
     index: TimeIndex

@@ -21,7 +21,10 @@ from statestore.log.batch_log import Planned
 
 
 class BackfillTurns:
-    """`limit` is the number of offsets that one turn should read. `is_running` is true during a turn."""
+    """Runs one query's backfills, one step ("turn") at a time.
+
+    `limit` is the number of offsets that one turn should read. `is_running` is true during a turn.
+    """
 
     def __init__(self, driver: StageDriver, requests: Requests, *, limit: int) -> None:
         self.is_running = False
@@ -38,7 +41,7 @@ class BackfillTurns:
             self.is_running = False
 
     def turn(self, asked: RecomputeRow) -> StageRun | None:
-        """Take the request's next step; gives the batch if that step was one."""
+        """Run the request's next step. Returns the finished batch, or None if the step did not run one."""
         try:
             with self._running():
                 return self._answer(asked)
@@ -48,7 +51,7 @@ class BackfillTurns:
             raise
 
     def _answer(self, asked: RecomputeRow) -> StageRun | None:
-        """A failure before the plan record fails the request and leaves the stream as it is."""
+        """Run the step. A failure before the batch is planned fails the request and does not affect the live query."""
         driver = self._driver
         try:
             recompute = self._slices.next(asked, driver.intake.ends)
@@ -85,14 +88,15 @@ class BackfillTurns:
                 return self._run(again)
 
     def _run(self, planned: Planned) -> StageRun:
-        """A slice that cannot be computed is cancelled, unless a part of it may be committed."""
+        """Run a planned slice. If it cannot be computed, cancel it, unless a task may have committed it."""
         assert planned.recompute is not None
         try:
             run = self._driver.run(planned)
         except SparkNotStarted:
             raise
         except (Unavailable, InvalidInput, Unrecoverable, DataCorrupted) as error:
-            # The last two come from the archive, which the stream does not need. A store's own are met again below.
+            # The last two can come from the archive, which live batches do not need. If a store raised them, the check
+            # below raises them again.
             if self._driver.tasks.may_have_committed(planned, f"failed: {error}"):
                 raise
             return self._cancel(planned, str(error))
@@ -104,8 +108,8 @@ class BackfillTurns:
         assert planned.recompute is not None
         request = planned.recompute.request
         self._driver.log.error("backfill cancelled", batch=planned.batch, request=request, error=reason)
-        nothing = replace(planned, recompute=None, refused=(), restarts=0)
-        self._driver.plan(nothing)
-        run = self._driver.run(nothing)
+        empty = replace(planned, recompute=None, refused=(), restarts=0)
+        self._driver.plan(empty)
+        run = self._driver.run(empty)
         self.requests.failed(request, reason)
         return run

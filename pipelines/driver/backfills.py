@@ -1,18 +1,21 @@
-"""Takes requests to compute a period again into the stream of one query: each is a planned batch between two others,
-or several if it is long (see `driver/backfill_slices.py`).
+"""Backfill requests: recomputing a time range of a query's result, in a batch that runs between two live batches.
 
-    1 offsets   where the period's records begin, by Kafka's time index or else from the start; up to where the batch
-                before has ended. Records that may be gone refuse the request, unless the archive has them; those of a
-                time that the topic's retention keeps are not gone
-    2 batch     planned with the period and the offsets, then staged, committed and finished as every batch is. A dry run
-                is computed and compared, and plans nothing
-    3 settled   the request's row gets the comparison
+A long backfill takes several batches (see `driver/backfill_slices.py`).
 
-Killed before the plan nothing has happened, and the next driver takes the request again, but no third one: it may be what
-the drivers ended of, and the stream would never go on. A driver that stops in order puts it back and does not count. Killed
-after it the next driver finishes the batch over the same offsets, and so does one more, which are counted likewise. A period
-that cannot be computed, or that these have ended of, must not stop the stream: as long as no task has committed the batch, it
-is planned anew under its number without the period.
+    1 offsets   Start at the range's first record according to Kafka's time index, or else at the log start. End where
+                the previous batch ended. The request is rejected if records may have been deleted and the archive
+                does not have them. Records within the topic's retention period count as present.
+    2 batch     Planned with the time range and these offsets, then staged, committed and finished like any batch.
+                A dry run computes the result and compares it with the store, but plans nothing.
+    3 record    The counts of the comparison are saved in the request's database row.
+
+If the driver is killed before the plan is written, nothing has changed and the next driver retries the request. There
+is no third attempt: the request may be what crashes the driver, and would block the query forever. A clean shutdown
+does not count as an attempt.
+
+If the driver is killed after the plan is written, up to two more drivers try to finish the batch over the same offsets.
+A backfill that cannot be computed, or that crashed these drivers too, must not block the query. So if no task has
+committed the batch, it is replanned under the same number without the backfill.
 """
 
 from __future__ import annotations
@@ -41,10 +44,10 @@ TAKINGS_MAX = 2
 
 @dataclass(frozen=True)
 class Requests:
-    """One query's requests. The database informs and decides nothing: without it there are none for now.
+    """The backfill requests of one query, in the database. While the database is down, there appear to be none.
 
-    `is_waiting` says whether one has been seen, so that no batch asks a database for nothing. What was asked before
-    `since`, when the pipeline was deployed, in seconds since 1970, was asked of an earlier one of its name.
+    `is_waiting` reports whether the heartbeat has seen a request, which saves a database query per batch. `since` is
+    the pipeline's deployment time in epoch seconds; older requests were meant for an earlier pipeline of the same name.
     """
 
     rows: Recomputes
@@ -54,7 +57,7 @@ class Requests:
     since: float = 0.0
 
     def next(self) -> RecomputeRow | None:
-        """The next request, taken; None if there is none."""
+        """Claim and return the next request, or None if there is none."""
         return self._asked(self._take) if self.is_waiting() else None
 
     def _take(self) -> RecomputeRow | None:
@@ -70,7 +73,7 @@ class Requests:
         return row if row is not None and self.rows.take(row) else None
 
     def put_back(self, taken: RecomputeRow) -> None:
-        """The driver stops in order: the next one takes it again, and this one does not count."""
+        """Release a claimed request without counting the attempt, so that this or the next driver can claim it again."""
 
         def put_back() -> None:
             self.rows.put_back(taken)
@@ -85,7 +88,7 @@ class Requests:
         reach("driver.slice-recorded")
 
     def failed(self, request: str, error: str) -> None:
-        """Tell that it is not."""
+        """Mark the request as failed."""
         self._asked(lambda: self.rows.failed(request, error))
 
     def _asked(self, question: Callable[[], RecomputeRow | None]) -> RecomputeRow | None:
@@ -97,17 +100,20 @@ class Requests:
 
 
 def given_up_of(drivers: int) -> str:
-    """Why a period is given up that so many drivers have ended of."""
+    """The error message for a backfill that was aborted after it crashed this many drivers."""
     return f"{drivers} drivers crashed while computing it; try a shorter range or a lower max_records_per_batch"
 
 
 def period_of(planned: Recompute | RecomputeRow, *, dry_run: bool = False) -> Period:
-    """What is computed."""
+    """The time range of a planned or requested backfill."""
     return Period(planned.from_ms, planned.to_ms, dry_run)
 
 
 def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends: dict[int, int]) -> Recompute:
-    """1, for the part of the request that is not done yet. Raises `InvalidInput` if its records may be gone."""
+    """Choose the offset ranges (step 1) for the unfinished part of the request.
+
+    Raises `InvalidInput` if records that it needs may have been deleted.
+    """
     group = require_time_group(query)
     if source.is_compacted():
         raise InvalidInput(
@@ -116,7 +122,7 @@ def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends
             topic=query.source.topic,
         )
     from_ms = max(0, row.next_ms - group.slack_ms)
-    # Before the beginnings are asked: these tell of what retention takes in between.
+    # Look up the time before the log start offsets, so that those reveal anything that retention deletes in between.
     found = source.at_time(from_ms) if group.of_record else {}
     begins = source.begins()
     starts = begins | found
@@ -130,10 +136,10 @@ def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends
 
 
 def _require_archived(query: Query, source: SourceTopic, gone: dict[int, int], kept_from_ms: int | None) -> None:
-    """Raise `InvalidInput` unless the archive has all records before the first ones, `gone`, that partitions have now.
+    """Raise `InvalidInput` unless the archive has every record before the log start offsets in `gone`.
 
-    The head of a log says nothing of what was before it: a record that was late may stand there behind newer ones that are
-    deleted. `kept_from_ms` is from when on periods need no archive; None where that is not known.
+    The first record's timestamp says nothing about deleted records: it may be a late record that followed newer ones.
+    `kept_from_ms` is the earliest time that can be backfilled without the archive, or None if that is unknown.
     """
     archived = source.archived()
     for partition, begin in gone.items():

@@ -1,7 +1,7 @@
-"""What one stage's driver writes into the batches topic, and by whose right: steps 1, 2 and 6 of the protocol.
+"""Writes a stage's driver records to the batches topic: steps 1 (own), 2 (plan) and 6 (finish) of the commit protocol.
 
-Every entry is one transaction of the driver's id. Entries are the same when they are written twice, so one whose
-outcome is unknown is written again, after it has been made sure that no newer driver exists.
+Each entry is one transaction under the driver's transactional id. Entries are idempotent, so an entry whose outcome is
+unknown is written again, after checking that no newer driver exists.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ log = structlog.get_logger()
 
 
 class Journal:
-    """The driver's partition of the batches topic. `own` comes first; `attempts` bounds how often an entry is tried."""
+    """Writes to the driver's partition of the batches topic.
+
+    Call `own` first. `attempts` limits how often each write is tried.
+    """
 
     def __init__(self, deployed: DeployedQuery, kafka: KafkaConfig, *, attempts: int) -> None:
         self.epoch = -1
@@ -54,9 +57,9 @@ class Journal:
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
     def own(self) -> DriverLog:
-        """1 Own: become the query's newest driver; gives what the drivers before have left.
+        """Step 1: fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
-        Raises `InvalidConfig` for a clone that was not made to its end.
+        Raises `InvalidConfig` for an incomplete clone.
         """
         self.epoch = self._start()
         self._log = self._log.bind(epoch=self.epoch)
@@ -91,7 +94,10 @@ class Journal:
                 self._producer.close()
 
     def _past(self) -> DriverLog:
-        """What the log has, which must be our own start at least: to take a log for empty would be to start anew."""
+        """Read the driver's partition, which must contain at least this driver's start record.
+
+        Mistaking the log for empty would restart the query from the beginning.
+        """
         found = self._reader.driver_log()
         if found.epoch > self.epoch:
             self.require_newest()
@@ -102,7 +108,7 @@ class Journal:
         return found
 
     def _require_copied(self, found: DriverLog) -> None:
-        """The definition of a clone is there before its stores and its place in the input."""
+        """Reject an incomplete clone. A clone is defined before its stores and source offsets are copied."""
         origin = found.origin.get("pipeline", self._origin)
         if origin and found.origin.get("state") != COPIED:
             raise InvalidConfig(
@@ -113,13 +119,13 @@ class Journal:
             )
 
     def plan(self, planned: Planned) -> None:
-        """2 Plan."""
+        """Step 2: commit the batch's "planned" record."""
         reach("driver.before-plan")
         self._in_transaction(lambda _: self._put(PLANNED, encode(planned)))
         reach("driver.planned")
 
     def finish(self, planned: Planned, done: Done) -> None:
-        """6 Finish, together with the source offsets of the consumer group."""
+        """Step 6: commit the batch's "done" record together with the consumer group's source offsets."""
         # A topic may be several inputs. The group shows the one that is furthest behind.
         offsets = {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}
 
@@ -141,7 +147,7 @@ class Journal:
         self._producer.produce(self._topic, key=key, value=value, partition=partition, on_offset=on_offset)
 
     def _in_transaction(self, work: Callable[[TransactionalProducer], None]) -> None:
-        """Run `work` in a transaction, again where it was aborted or its outcome is unknown. Raises `Fenced`."""
+        """Run `work` in a transaction, and retry if that aborts or its outcome is unknown. Raises `Fenced`."""
         for attempt in range(1, self._attempts + 1):
             assert self._producer is not None
             try:
@@ -162,6 +168,6 @@ class Journal:
         raise Unavailable("driver could not commit to the batches topic", query=self._stage.name)
 
     def close(self) -> None:
-        """Forget the producer."""
+        """Close the producer."""
         if self._producer is not None:
             self._producer.close()

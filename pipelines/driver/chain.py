@@ -5,9 +5,9 @@
     chain.await_available()
     chain.stop(); chain.join(); chain.close()
 
-Each batch takes what has arrived, as much as the pace allows. The next one begins at once while there is more, and
-otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one. Scripts, and
-SQL sinks with an interval, group their batches into triggers (`driver/triggers.py`).
+Each batch takes the available records, up to the batch size limit. The next one begins at once while there is a
+backlog, and otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one.
+Scripts, and SQL sinks with an interval, group their batches into triggers (`driver/triggers.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _UPKEEP_S = 30.0
 
 @dataclass(frozen=True)
 class BatchDone:
-    """Figures of one batch that all stages of a query have finished.
+    """Metrics of one batch that all stages of a query have finished.
 
     `late_records` counts a record once for each window that it came too late for. `offsets` are keyed by `slot_label`.
     """
@@ -95,7 +95,7 @@ class Chain:
         self._backfills: BackfillTurns | None = None
         if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:
             self._backfills = BackfillTurns(first, requests, limit=self._settings.max_records_per_batch)
-        # By slot, after the newest batch.
+        # The lag of each source partition, by slot, after the latest batch.
         self.last_lags: dict[int, int] = {}
         # Whether `launch` has opened the tasks.
         self.is_open = False
@@ -103,7 +103,7 @@ class Chain:
         if member is not None:
             first.sources.orders = member.orders
         self._thread: threading.Thread | None = None
-        # When the newest round began that left nothing to do, by the monotonic clock.
+        # The monotonic start time of the latest loop iteration that ended with no work left.
         self._caught_up_at = -1.0
         self._has_ended = False
         self._changed = threading.Condition()
@@ -163,7 +163,7 @@ class Chain:
         return bool(runs)
 
     def start(self, *, until_end: bool) -> None:
-        """Run batches in the query's thread: for ever, or with `until_end` over the records that exist now."""
+        """Run batches in the query's thread: until stopped, or with `until_end` over the records that exist now."""
         self._spawn(partial(self._follow, self._goal(until_end)))
 
     def resume_and_start(self, *, until_end: bool) -> None:
@@ -200,7 +200,7 @@ class Chain:
                 self._changed.notify_all()
             self._first.ahead.drop()
 
-    # The stream.
+    # The batch loop.
 
     def _once(self, *, has_begun: bool) -> None:
         self._first.take_in()
@@ -270,7 +270,7 @@ class Chain:
         return self._first.stage.has_triggers and will_run and self._find_partitions()
 
     def _stable_ends(self) -> dict[int, int]:
-        """Up to where the sources can be read. Checks that they have lost nothing that was read."""
+        """The sources' last stable offsets. Also checks that no source was truncated below the offsets already read."""
         ends = self._first.sources.stable_ends()
         if self._first.intake.require_whole(ends):
             self._first.ahead.drop()
@@ -280,7 +280,7 @@ class Chain:
         """Begin to read any new partitions of the sources; False if there are none."""
         first = self._first
         first.sources.look()
-        # Compared with what is being read, because a truncated source is looked at again as well.
+        # Compare with the partitions being read: the truncation check also refreshes the topic's metadata.
         known = len(first.intake.ends)
         if first.sources.partitions != known:
             first.ahead.drop()
@@ -290,12 +290,12 @@ class Chain:
     def _upkeep(self) -> None:
         self._find_partitions()
         for driver in self.stages:
-            # A read may have met damage and stopped its task, which no batch notices while there is no input.
+            # A read that finds corruption stops its task, and without input no batch would notice.
             driver.tasks.running("a task was not running")
         self._lockstep.trim()
 
     def _replay(self) -> bool:
-        """Take the corrected dead letters that wait, before any newer source record; False if none do."""
+        """Process pending replayed dead letters before any newer source record. Returns whether there were any."""
         has_run = False
         while not self.stopping.is_set():
             started = time.monotonic()
@@ -306,7 +306,7 @@ class Chain:
         return has_run
 
     def _backfill(self, started: float) -> bool:
-        """Give a waiting backfill its turn; False if none waits."""
+        """Run one step of a pending backfill. Returns whether there was one."""
         asked = None if self._backfills is None else self._backfills.requests.next()
         if self._backfills is None or asked is None:
             return False
@@ -316,7 +316,10 @@ class Chain:
         return True
 
     def _report(self, runs: list[StageRun], started: float) -> None:
-        """`runs` are of the last stages: after a restart, the first ones may have finished the batch already."""
+        """Log a finished batch and call `on_done` with its metrics.
+
+        After a restart `runs` may cover only the last stages, because the first ones had already finished the batch.
+        """
         if not runs:
             return
         seconds, last, is_whole = time.monotonic() - started, runs[-1], len(runs) == len(self.stages)
@@ -345,11 +348,11 @@ class Chain:
         )
         self._on_done(done)
 
-    # What others see.
+    # Status.
 
     @property
     def epoch(self) -> int:
-        """The first stage's; -1 before it is owned."""
+        """The driver epoch of the first stage, or -1 before the driver owns it."""
         return self._first.journal.epoch
 
     @property
@@ -369,21 +372,21 @@ class Chain:
 
     @property
     def is_recomputing(self) -> bool:
-        """Whether a backfill has its turn."""
+        """Whether a backfill step is running."""
         return self._backfills is not None and self._backfills.is_running
 
     @property
     def waiting_for(self) -> str:
-        """Why a sink cannot take the open batch; empty otherwise."""
+        """Why a sink cannot accept the current batch; empty if no sink is blocked."""
         return next(filter(None, (driver.waiting_for for driver in self.stages)), "")
 
     @property
     def needs_spark(self) -> bool:
-        """Whether every batch needs it."""
+        """Whether every batch needs Spark."""
         return not all(driver.stager.may_be_small for driver in self.stages)
 
     def lags(self) -> dict[int, int]:
-        """Source records that no planned batch holds, by slot; empty before the query is owned."""
+        """The number of source records that are in no planned batch yet, by slot; empty before the query is owned."""
         return self._first.intake.lags()
 
     def await_available(self, timeout_s: float | None = None) -> bool:
@@ -407,13 +410,14 @@ class Chain:
     # Stopping.
 
     def stop(self) -> None:
-        """End after the open batch. Returns at once."""
+        """Ask the query to stop after the current batch. Returns at once."""
         self.stopping.set()
 
     def abort(self) -> None:
-        """Give the open batch up, unless it is being committed, which is short.
+        """Stop and abort the current batch, unless it is already committing, which does not take long.
 
-        Also call `cancel_job`, again and again while `following`: the job may not have begun yet.
+        The caller must also call `cancel_job` repeatedly while `following` is true, because the job may not have
+        started yet.
         """
         self.stopping.set()
         self._aborted.set()
@@ -431,7 +435,7 @@ class Chain:
             driver.stager.cancel_at(address)
 
     def close(self) -> None:
-        """Write nothing more. The tasks stay open on their servers."""
+        """Close the stages' producers, threads and sinks. The tasks stay open on their servers."""
         for driver in self.stages:
             driver.close()
         for driver in self.stages:

@@ -1,6 +1,6 @@
-"""What others see of a driver: its row in the registry, kept fresh, and the reports of what it has done.
+"""Keeps the driver's status row in the registry database up to date, and writes its progress reports.
 
-The registry informs and decides nothing, so that the stream goes on without it: nobody waits for it but this heart.
+The registry is for monitoring only. Queries never wait for it, so they keep running while it is down.
 """
 
 from __future__ import annotations
@@ -20,16 +20,17 @@ from pipelines.recomputes import Recomputes
 from pipelines.registry import Registry
 
 log = structlog.get_logger()
-_EVERY_S = 2.0
-# How long reports may take, at the end, that the registry has not got yet, and the last beat behind them.
+_INTERVAL_S = 2.0
+# At shutdown, the timeout for pending reports, and again for the final heartbeat.
 _REPORTS_S = 5.0
 
 
 class Heart:
-    """Beats every two seconds. `look` gives the driver's state and servers; `on_beat` is called with each beat.
+    """Writes the driver's heartbeat every two seconds.
 
-    `deployed_at` is when the pipeline that it drives was deployed, in seconds since 1970. `trouble` gives what holds a
-    running query up, such as a sink that is unavailable; it is shown as the driver's error.
+    `look` returns the driver's state and store servers. `on_beat` is called at each heartbeat. `deployed_at` is the
+    pipeline's deployment time in epoch seconds. `trouble` returns what is blocking a running query, such as an
+    unavailable sink, and is shown as the driver's error.
     """
 
     def __init__(
@@ -50,47 +51,47 @@ class Heart:
         self._on_beat = on_beat
         self._deployed_at, self._revision = deployed_at, revision
         self._metrics_port: int | None = None
-        # As its row names this process.
+        # Identifies this process in the driver's row.
         self._process: dict[str, Any] = {
             "pid": os.getpid(),
             "process_started": started_of(os.getpid()),
             "host": socket.gethostname(),
         }
         self._recomputes = Recomputes(registry.engine)
-        # Queries with a period to be computed again, as the last beat has seen them.
+        # The queries that had a pending backfill request at the last heartbeat.
         self._requested: frozenset[str] = frozenset()
         self._reports = Reports(pipeline)
-        self._telling = threading.Lock()
+        self._write_lock = threading.Lock()
         self._now = threading.Event()
         self._ended = threading.Event()
 
     def start(self, *, metrics_port: int | None) -> None:
-        """Begin the driver's row, and beat from now on. Raises what the registry raises."""
+        """Create the driver's row and start the heartbeat thread. Database errors from creating the row propagate."""
         self._metrics_port = metrics_port
         self._begin_row()
-        self._tell(self._look_for_requests)
+        self._tell(self._poll_requests)
         threading.Thread(target=self._beat, daemon=True, name="heartbeat").start()
 
     def beat_now(self) -> None:
-        """Do not wait for the next beat: the state has changed."""
+        """Write a heartbeat now, because the driver's state has changed."""
         self._now.set()
 
     def report(self, report: Callable[[Registry], object]) -> None:
-        """Write to the registry, soon and in order."""
+        """Queue a write to the registry. Writes run in order, in the background."""
         self._reports.put(lambda: report(self._registry))
 
     def show_spark(self, url: str | None) -> None:
-        """Report where Spark's own page is."""
+        """Report the URL of the Spark UI."""
         self.report(lambda registry: registry.spark_page(self._pipeline, **self._process, url=url))
 
     def is_requested(self, query: str) -> bool:
-        """Whether a period of the query waits to be computed again."""
+        """Whether the query had a pending backfill request at the last heartbeat."""
         return query in self._requested
 
     def end(self, state: str, error: str) -> None:
-        """The last beat, behind all reports. A registry that does not answer is told nothing, and does not keep the driver."""
+        """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond."""
         self._reports.close(_REPORTS_S)
-        last = threading.Thread(target=self._last, args=(state, error), daemon=True, name="last-heartbeat")
+        last = threading.Thread(target=self._write_final, args=(state, error), daemon=True, name="last-heartbeat")
         last.start()
         last.join(_REPORTS_S)
         if last.is_alive():
@@ -100,33 +101,33 @@ class Heart:
                 state=state,
             )
 
-    def _last(self, state: str, error: str) -> None:
-        # Nothing may be told behind this.
-        with self._telling:
+    def _write_final(self, state: str, error: str) -> None:
+        # No regular heartbeat may overwrite the final one.
+        with self._write_lock:
             self._ended.set()
             self._tell(lambda: self._write(state, [], error))
         self._now.set()
 
     def _beat(self) -> None:
         while True:
-            self._now.wait(_EVERY_S)
+            self._now.wait(_INTERVAL_S)
             self._now.clear()
             if self._ended.is_set():
                 return
-            for step in (self._show, self._look_for_requests, self._on_beat):
+            for step in (self._show, self._poll_requests, self._on_beat):
                 try:
                     self._tell(step)
                 except Exception as error:
-                    # Nobody else would beat from then on.
+                    # An uncaught exception would end the heartbeats.
                     log.warning("heartbeat failed", pipeline=self._pipeline, error=str(error)[:300])
 
     def _show(self) -> None:
         state, servers = self._look()
-        with self._telling:
+        with self._write_lock:
             if self._ended.is_set() or self._write(state, servers, self._trouble()):
                 return
             if self._registry.driver(self._pipeline) is None:
-                # A database that was lost has come back empty: whoever finds no driver there starts another.
+                # The database was lost and recreated. Without this row, a second driver would be started.
                 self._begin_row()
                 self._write(state, servers)
 
@@ -143,11 +144,11 @@ class Heart:
     def _write(self, state: str, servers: list[dict[str, Any]], error: str = "") -> bool:
         return self._registry.driver_seen(self._pipeline, **self._process, state=state, error=error, servers=servers)
 
-    def _look_for_requests(self) -> None:
+    def _poll_requests(self) -> None:
         try:
             self._requested = self._recomputes.waiting(self._pipeline)
         except SQLAlchemyError:
-            # The stream asks for those that it is told of, and would wait for a registry that is away, at every turn.
+            # A query looks up each request listed here before every batch, and would block on the unavailable database.
             self._requested = frozenset()
             raise
 

@@ -114,7 +114,7 @@ class InputGate:
         return split_slot(slot)[0] in self.derived - self.internal
 
     def _aligned(self, at: Offsets, seen: dict[int, int], written: dict[int, int]) -> dict[int, int]:
-        """The records that were `seen`, with the results of up to their time that the upstreams have `written` since."""
+        """The end offsets to release: those `seen`, plus upstream results `written` since, up to the same event time."""
         deferred, self._deferred = self._deferred, None
         if written.items() <= seen.items():
             return seen
@@ -161,7 +161,7 @@ class InputGate:
         taken = self._by_time.search(at, backlog, size)
         times = [self._by_time.time_ms]
         if unread := {slot: ends[slot] for slot in backlog if split_slot(slot)[0] in self.internal}:
-            # The round's results go behind these records, so their reader gets them in time only if it takes all.
+            # This round's results are appended after these records, so the reader must take all of these to reach them.
             times.insert(0, max(times[0], self._cuts_of(at, unread).newest() + 1))
         for time_ms in times:
             clean = self._cuts.cut(self._cuts.clean_after(time_ms))

@@ -1,4 +1,4 @@
-"""Keeps the SQL queries of one driver in step with the queries whose results they read, and reports who holds them."""
+"""Keeps a driver's SQL queries in step with the upstream queries whose results they read, and reports long waits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,11 @@ _KEEP_VERSIONS = {
 
 
 class Layers:
-    """The groups of one pipeline. Other pipelines are looked at only if it has a join, a window, or queries in layers."""
+    """Coordinates one pipeline's groups of dependent queries (see `driver/rounds.py`).
+
+    Other pipelines' definitions are read only if this one has a join, a window, or a query that reads another's
+    results.
+    """
 
     def __init__(
         self, pipeline: PipelineDefinition, settings: Settings, registry: Registry, *, until_end: bool
@@ -68,7 +72,7 @@ class Layers:
         return services.runner_of(with_every_change(deployed.stage)) if is_looked_up else None
 
     def wake(self) -> None:
-        """Let the queries see that they are to stop."""
+        """Wake waiting queries, so that they notice a stop request."""
         for rounds in self._rounds:
             rounds.wake()
 
@@ -125,7 +129,7 @@ class Layers:
     # Reports.
 
     def trouble(self) -> list[str]:
-        """What has been holding queries up for a while."""
+        """Messages that describe what has been blocking queries for more than a few seconds."""
         found = [self._text(rounds, blocker) for rounds, blocker in self._blockers(_REPORTED_AFTER_S)]
         for rounds in self._rounds:
             if partition := rounds.gate.lagging.stalled_by:

@@ -1,8 +1,8 @@
 """Takes one batch through all stages of a query.
 
 Batch b of a later stage is exactly what the stage before it committed in b, with the same processing time. Every stage
-finishes b before the first plans b+1, so a "done" record is never replaced before the next stage has used it. Behind a
-backlog the first stage computes b+1 meanwhile (`driver/prefetch.py`).
+finishes b before the first plans b+1, so a "done" record is never replaced before the next stage has used it. With a
+backlog, the first stage prefetches b+1 meanwhile (`driver/prefetch.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from statestore.log.batch_log import PARTIAL, Planned, Range, count_offsets
 
 
 class Lockstep:
-    """The stages of one query, in their order."""
+    """Runs each batch through the stages of one query, in order."""
 
     def __init__(self, stages: Sequence[StageDriver], admin: Admin) -> None:
         self._stages, self._first, self._admin = stages, stages[0], admin
@@ -74,10 +74,12 @@ class Lockstep:
         waits: bool = False,
         whole: bool = False,
     ) -> list[StageRun]:
-        """Run a batch of what lies before `ends`. Without input, run one only if a stage is due at `due_ms`.
+        """Run one batch of the records before the offsets `ends`. Without input, run one only if a stage is due at
+        `due_ms`.
 
-        unlimited: a new trigger ignores `maxOffsetsPerTrigger`. waits: it heeds `minOffsetsPerTrigger`.
-        whole: take all of it, whatever the pace allows.
+        unlimited: a new trigger ignores `maxOffsetsPerTrigger`.
+        waits: a new trigger respects `minOffsetsPerTrigger`.
+        whole: take all records before `ends`, ignoring the batch size limit.
         """
         first, started = self._first, time.monotonic()
         if self._triggers is not None:
@@ -159,12 +161,15 @@ class Lockstep:
             return driver.run(planned)
 
     def _prefetch(self, ends: Mapping[int, int], committing: set[int]) -> None:
-        """Begin to stage the first stage's next batch, if a whole one is left. `committing` tasks are read after their commit."""
+        """Start staging the first stage's next batch, if the backlog fills one.
+
+        The state of the `committing` tasks is read only after they have committed the current batch.
+        """
         first = self._first
         try:
             ranges = None if first.stager.most else first.intake.next_whole(ends)
         except Unavailable as error:
-            # The open batch needs none of what was asked.
+            # The current batch does not depend on this lookup.
             first.log.warning("could not prefetch the next batch", batch=first.batch, error=str(error))
             return
         if ranges is None or first.stopping.is_set():

@@ -1,9 +1,11 @@
-"""The streaming driver: what runs a pipeline, in a process of its own (`driver.py`) or in the foreground by `run`.
+"""The streaming driver: runs a pipeline, in a detached process (`__main__.py`) or in the foreground (`rollforward
+run`).
 
-It owns every query, ends with `EXIT_FENCED` when a newer driver exists, keeps a heartbeat in the registry, and stops
-between batches on SIGTERM or SIGINT or when the pipeline is no longer desired to run. A second signal gives the open
-batches up, a third waits for nothing: how long a stop may take is known to whoever asks for it (`ops/control.py`). Its
-store servers, its JVM and Spark's Python workers end with it, also when it is killed.
+It owns every query of the pipeline, writes a heartbeat to the registry, and exits with `EXIT_FENCED` when a newer
+driver exists. It stops between batches on SIGTERM or SIGINT, or when the pipeline's desired state is "stopped". A
+second signal aborts the running batches, and a third skips all remaining waits; so the sender decides how long a stop
+may take (`ops/control.py`). The store servers, the JVM and Spark's Python workers exit with the driver, even if it is
+killed.
 """
 
 from __future__ import annotations
@@ -53,24 +55,25 @@ from statestore.runtime.aliases import forward_names
 log = structlog.get_logger()
 # Release 0.1.0 had it in this module.
 __getattr__ = forward_names(__name__, "pipelines.run", ("run_pipeline",))
-# How long the other queries' batches may take when an error ends the driver: nobody waits for it who could say.
-_PATIENCE_S = 60.0
-# How often it is looked whether what is waited for has ended.
+# After an error, the timeout for the other queries' running batches. No caller is waiting that could send a second
+# signal.
+_DRAIN_TIMEOUT_S = 60.0
+# The poll interval while waiting for batches and snapshots at shutdown.
 _LOOK_S = 0.02
-# How often the metastore's log is read. Whoever writes to it brings its own database up to it, which mostly is this one.
+# How often the metastore's command log is read. A writer updates its own database, which is usually the same as ours.
 _LOG_S = 10.0
-# How often a batch that is given up is cancelled.
+# How often the cancellation of an aborted batch is repeated.
 _ABORT_S = 0.5
-# How often what is starting is looked at, what runs until the end of its input, and what runs for ever, which should cost
-# nothing while there is nothing to do: a query that meets a dead server replaces it itself.
+# The supervision interval during startup, in a run to the end of the input, and in a continuous run. The last is long
+# to keep an idle driver cheap: a query that finds a dead server replaces it itself.
 _STARTING_S, _UNTIL_END_S, _RUNNING_S = 0.02, 0.1, 0.5
-# How long store servers may take to end, by how much the stop is in a hurry.
+# The store servers' shutdown timeout, by the number of stop requests received.
 _SERVERS_S = {0: 10.0, 1: 10.0, 2: 1.0, 3: 0.1}
 
 
 @dataclass
 class Totals:
-    """What a run did."""
+    """Record and batch counts of one driver run."""
 
     records: int = 0
     dead_letters: int = 0
@@ -92,12 +95,12 @@ class PipelineDriver:
         self._until_end = until_end
         self._state = "starting"
         self._stop = threading.Event()
-        # Whoever asks for the stop says how long it may take, by asking again.
+        # The number of stop requests so far. Each one makes the stop more urgent.
         self._asked = 0
         self._aborted = threading.Event()
         self._hurried = threading.Event()
         self._quiet = threading.Event()
-        # What starts beside the rest: Spark, and each query's first steps.
+        # Spark and each query start in the background.
         self._spark = SparkStart(self._start_spark)
         self._begun: list[Future[None]] = []
         self.signals = StopSignals(self.request_stop)
@@ -138,23 +141,26 @@ class PipelineDriver:
         self._log_from = 0.0
 
     def request_stop(self) -> None:
-        """Stop when the open batches are done. Asked a second time: give them up; a third time: wait for nothing more."""
+        """Stop after the running batches. A second call aborts them, and a third skips all remaining waits."""
         self._asked += 1
         self._stop.set()
-        # Whoever starts the pipeline has to see at once that this driver is about to end.
+        # A concurrent start command must see at once that this driver is stopping.
         self._heart.beat_now()
         if self._asked == 2:
             self._aborted.set()
-            # In a thread of its own, since a third request has to be heard meanwhile.
+            # In its own thread, so that a third request is still handled.
             threading.Thread(target=self._abort, daemon=True).start()
         elif self._asked > 2:
             self._hurried.set()
 
     def _abort(self) -> None:
-        """Give up what is open, again and again until it has ended, in a thread for each query: the JVM may hang."""
+        """Abort the running batches, and keep cancelling their jobs until they end.
+
+        Each query is cancelled in its own thread, because the JVM may hang.
+        """
         for driver in self._drivers:
             driver.abort()
-        # Who wakes of this knows why.
+        # After the aborts, so that a query that was waiting for Spark wakes up with its abort flag set.
         self._spark.give_up()
         while not self._quiet.is_set():
             cancelling = [
@@ -168,7 +174,10 @@ class PipelineDriver:
             self._quiet.wait(_ABORT_S)
 
     def run(self) -> None:
-        """Run until stopped, or until the end of the input. Raises what ended it; `Unavailable` where a stop came before that end."""
+        """Run until stopped, or until the end of the input.
+
+        Raises the error that stopped the driver, or `Unavailable` if a run to the end of the input was stopped early.
+        """
         self._heart.start(metrics_port=self._metrics.start())
         reached, failed = False, None
         try:
@@ -180,7 +189,7 @@ class PipelineDriver:
         if failed is not None:
             raise failed
         if self._until_end and not reached:
-            # Whoever waits for the end must not take figures of a part for it.
+            # The caller must not mistake partial totals for a complete run.
             hint = "committed batches are kept; run the command again to continue"
             raise Unavailable("driver was stopped before the end of its input", pipeline=self.name, hint=hint)
 
@@ -189,7 +198,7 @@ class PipelineDriver:
         early("JIT compilation", jit_warmup.ready)
         admin = Admin(self._settings.kafka_config())
         admin.check()
-        # Before any query is taken from an earlier driver.
+        # Check this before fencing an earlier driver.
         for deployed in deployed_queries(self._row):
             require_unchanged(deployed, admin)
         self._servers.sweep()
@@ -221,7 +230,10 @@ class PipelineDriver:
         log.info("all tasks are open", pipeline=self.name)
 
     def _are_open(self) -> bool:
-        """Open every task; False where a stop came meanwhile: a store may take minutes, and the next start begins again."""
+        """Open every task.
+
+        Returns False if a stop is requested first: recovery can take minutes, and the next start repeats it.
+        """
         opening = beside("opening tasks", partial(self._servers.ensure, "start"))
         while not wait([opening], timeout=_STARTING_S).done:
             if self._stop.is_set():
@@ -229,8 +241,8 @@ class PipelineDriver:
         opening.result()
         return True
 
-    def _look_at_start(self) -> None:
-        """Take up what has started by now; the driver runs when all has. Raises what it failed of."""
+    def _check_startup(self) -> None:
+        """Set the state to "running" once Spark and all queries have started. Raises a query's startup error."""
         over = [each for each in self._begun if each.done()]
         for each in over:
             each.result()
@@ -240,9 +252,9 @@ class PipelineDriver:
 
     def _spark_is_up(self, session: SparkSession) -> None:
         self._heart.show_spark(session.sparkContext.uiWebUrl)
-        # Spark's context may have put a handler of its own in the place of ours, which only the main thread can undo.
+        # SparkContext may have replaced our signal handler, and only the main thread can restore it.
         self.signals.listen()
-        # Again: the JVM of a driver that was killed may have written until now.
+        # Clean up again: a killed driver's JVM may have written files since the first time.
         remove_left(self._work.parent, f"{self.name}-")
         log.info("spark is up", pipeline=self.name)
         for driver in self._drivers:
@@ -250,14 +262,17 @@ class PipelineDriver:
 
     def _start_spark(self) -> SparkSession:
         jvm.launch(self._settings, self._work).result()
-        # The JVM is looked after from its first answer: it may hang in what makes a session of it.
-        app, look_after = f"rollforward-{self.name}", self._watcher.also_jvm
-        session = start_session(self._settings, app, self._work, on_jvm=look_after)
+        # Watch the JVM as soon as it responds, because it can hang while it creates the session.
+        app, watch_jvm = f"rollforward-{self.name}", self._watcher.also_jvm
+        session = start_session(self._settings, app, self._work, on_jvm=watch_jvm)
         start_workers(session)
         return session
 
     def _begin(self, driver: Chain) -> None:
-        """Small batches need no Spark, and others wait for it. What is planned stays so if the stop comes first."""
+        """Resume and start one query, without waiting for Spark.
+
+        If a stop came first, an unfinished batch stays planned.
+        """
         if self._stop.is_set():
             return
         if driver.stages[0].stage.kind != SQL_SINK:
@@ -269,18 +284,21 @@ class PipelineDriver:
             driver.resume_and_start(until_end=False)
 
     def _watch(self) -> bool:
-        """Return when the work is over, with whether the end of the input is reached; raise what a query failed of."""
-        while not self._stop.wait(self._look_s()):
+        """Supervise the queries until a stop or the end of the input. Returns whether the end of the input was reached.
+
+        Raises the error of a failed query.
+        """
+        while not self._stop.wait(self._poll_s()):
             self._watcher.require_jvm()
             self._servers.replace_dead()
             session = self._spark.news()
             if session is not None:
                 self._spark_is_up(session)
             if self._state != "running":
-                self._look_at_start()
+                self._check_startup()
             else:
                 self._servers.keep_spare()
-            # Asked in this order: a thread that ends of an error has set it before.
+            # Check the threads before the errors: a failing thread sets its error before it exits.
             following = [driver.following for driver in self._drivers]
             failed = self._error()
             if failed is not None:
@@ -296,24 +314,27 @@ class PipelineDriver:
                     self._last.pop().resume_and_start(until_end=True)
         return False
 
-    def _look_s(self) -> float:
+    def _poll_s(self) -> float:
         if self._state != "running":
             return _STARTING_S
         return _UNTIL_END_S if self._until_end else _RUNNING_S
 
     def _end(self, failed: BaseException | None) -> BaseException | None:
-        """Let running batches finish, then stop everything; gives what it has failed of, which may have been the last batch."""
+        """Let running batches finish, then stop everything.
+
+        Returns the driver's error, which may come from a last batch.
+        """
         self._state = "stopping"
         self._heart.beat_now()
         for driver in self._drivers:
             driver.stopping.set()
         if self._layers is not None:
             self._layers.wake()
-        self._await_batches(math.inf if failed is None else _PATIENCE_S)
+        self._await_batches(math.inf if failed is None else _DRAIN_TIMEOUT_S)
         if failed is None and not self._aborted.is_set():
             failed = self._error()
         if failed is not None:
-            # Whatever else failed, a driver that has a successor must not be restarted.
+            # `Fenced` takes precedence: a driver that has a successor must not be restarted.
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
         self._watcher.close()
         if not self._hurried.is_set():
@@ -336,35 +357,38 @@ class PipelineDriver:
         return bool(self._begun) and self._stop.is_set()
 
     def _final_state(self) -> str:
-        """The state after an end without an error."""
+        """The state to record after a clean shutdown."""
         return "stopped"
 
     def _error(self) -> BaseException | None:
-        """What the first query that has failed has failed of, at its start or in a batch."""
+        """The first error of any query, from its startup or from a batch."""
         at_start = [each.exception() for each in self._begun if each.done()]
         return next((e for e in (*at_start, *(driver.error for driver in self._drivers)) if e is not None), None)
 
     def _await_batches(self, patience_s: float) -> None:
-        """Return when no batch is running and none will begin, or when nobody waits for one any more."""
+        """Wait until all queries have stopped, the timeout expires, or a third stop request arrives."""
         deadline = time.monotonic() + patience_s
-        while open_ones := self._open_ones():
+        while active := self._open_ones():
             if self._hurried.wait(_LOOK_S) or time.monotonic() > deadline:
                 log.warning(
                     "exiting with unfinished batches; the next driver will resume them",
                     pipeline=self.name,
-                    queries=open_ones,
+                    queries=active,
                 )
                 break
         self._quiet.set()
 
     def _open_ones(self) -> list[str]:
-        """Queries that are at work, and what is starting, which cannot be taken back."""
+        """The names of the queries that are running or starting. A start cannot be cancelled."""
         begun = zip(self._drivers, self._begun, strict=False)
         starting = [f"start of {driver.name}" for driver, each in begun if not each.done()]
         return starting + [driver.name for driver in self._drivers if driver.following]
 
     def _last_snapshot(self) -> None:
-        """Before a planned stop, so that the next start may be on an empty machine. Given up when the stop is."""
+        """Snapshot the stores at a planned stop, so that the next start is fast on an empty machine.
+
+        A second stop request cancels the wait.
+        """
         if not self._settings.snapshot_on_stop or self._settings.snapshot_config() is None:
             return
         taking = threading.Thread(target=self._attempt, args=(self._take_last,), daemon=True)
@@ -379,20 +403,22 @@ class PipelineDriver:
         log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
 
     def _attempt(self, step: Callable[[], None]) -> None:
-        """One step of several: whatever it fails of, the others still have to be done, as with the JVM gone at the end."""
+        """Run one shutdown step and log its failure, so that the other steps still run, for example after the JVM has
+        died.
+        """
         try:
             step()
         except Exception as error:
             log.warning("step failed", pipeline=self.name, step=step.__qualname__, error=text_of(error)[:300])
 
     def _cancel_jobs_at(self, address: str) -> None:
-        """Workers may wait for a server that was given up: their batches run again."""
+        """Cancel the Spark jobs that may be blocked on an unresponsive store server. Their batches are retried."""
         for driver in self._drivers:
-            # The JVM may hang as well, and whoever calls this must go on to notice it.
+            # In its own thread: the JVM may hang too, and the watchdog that calls this must stay free to detect that.
             cancel = partial(driver.cancel_job_at, address)
             threading.Thread(target=self._attempt, args=(cancel,), daemon=True).start()
 
-    # What others see.
+    # Heartbeat callbacks and reports.
 
     def _stop_if_wanted(self) -> None:
         if self._until_end:
@@ -400,7 +426,7 @@ class PipelineDriver:
         is_newest = self._follow_log()
         row = self._registry.find(self.name)
         if is_newest and (row is None or row.deployed_at != self._row.deployed_at):
-            # Nobody could stop it later: it is looked for among the pipelines that there are.
+            # Nothing could stop this driver later, because only the drivers of existing pipelines are looked up.
             log.warning("pipeline was dropped", pipeline=self.name)
             self._stop.set()
         if row is not None and row.revision > self._row.revision:
@@ -410,7 +436,10 @@ class PipelineDriver:
             self._stop.set()
 
     def _follow_log(self) -> bool:
-        """Read the metastore's log where it is time to; whether the database is then known to be up to it."""
+        """Read the metastore's command log if that is due.
+
+        Returns whether the database is now known to be up to date.
+        """
         if time.monotonic() < self._log_from:
             return False
         self._log_from = time.monotonic() + _LOG_S
@@ -420,7 +449,7 @@ class PipelineDriver:
                 self._layers.refresh()
             return is_current
         except RollforwardError as error:
-            # The stream decides for itself whether it can go on without Kafka; this is only a wish that comes late.
+            # This only delays a stop request. The queries handle a Kafka outage themselves.
             log.warning("could not read the command log", pipeline=self.name, error=str(error))
             return False
 

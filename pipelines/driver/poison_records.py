@@ -1,17 +1,22 @@
-"""Finding the records that a batch fails of, so that one poisoned record does not stop a pipeline.
+"""Finds the poison records that make a batch fail, so that one record does not stop a pipeline.
 
-An expression that raises fails the whole Spark job and says nothing of the record. So the batch is tried without
-WRITE, which stages nothing, on ever smaller halves of its input until the halves that fail are single records. That
-costs about two jobs for each halving and record. So a search ends with the `most`-th record, and the batch behind it:
-what follows is the next batch's to search, and what was found is committed meanwhile. So it does between two halves that
-fail together and not alone, such as amounts whose sum is too large: with the first half committed, the record of the
-second that is one too many fails alone. And so it does in front of a record that fails alone and not where it stands,
-such as an amount for which those before it make room: with them committed it is tried again. Where no record matters to
-another, and in a period, whose records are many, a record that fails alone twice is refused.
+An expression that raises fails the whole Spark job without identifying the record. So the batch is bisected: trial
+runs, which stage nothing, take ever smaller halves of the input until the failing halves are single records. That costs
+about two jobs per bisection step and poison record.
 
-Only what an expression or the decoder raises counts against a record, and a result that its topic does not take. A
-server, worker or broker that is gone raises too, and a good record must never be given up for that: every other error
-ends the search.
+The search stops early in three cases. The batch is then shortened and committed, and the next batch searches the rest:
+
+- After `most` poison records.
+- Between two halves that fail only together, such as amounts whose sum overflows. Once the first half is committed, the
+  offending record of the second fails alone.
+- Before a record that fails alone but not after the records that precede it, such as an amount that overflows unless
+  earlier ones are added first. It is tried again once those are committed.
+
+In a stateless query, and in a backfill, which has too many records for that check, a record that fails alone twice is a
+poison record.
+
+Only errors from an expression or the decoder count against a record, and results that are too large for their topic. A
+lost server, worker or broker also fails a job, and must never cost a good record, so any other error ends the search.
 """
 
 from __future__ import annotations
@@ -33,7 +38,7 @@ from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slo
 log = structlog.get_logger()
 _FAILED = "expression failed: "
 _SPARK_PREFIX = "org.apache.spark.Spark"
-# What Spark itself fails of; its subclasses are what expressions raise.
+# Failures of Spark itself. Expressions raise subclasses of these.
 _NOT_DATA = {"org.apache.spark.SparkException", "org.apache.spark.SparkOutOfMemoryError"}
 # Except these, which `from_avro`, `from_json` and their like raise in FAILFAST mode.
 _MALFORMED = ("[MALFORMED_RECORD_IN_PARSING", "[MALFORMED_PROTOBUF_MESSAGE", "Malformed records are detected")
@@ -56,15 +61,16 @@ _JVM_FUNCTION = "[FAILED_EXECUTE_UDF]"
 _TOO_LARGE = tuple(f"{kind.__module__}.{kind.__qualname__}: " for kind in (ResultTooLarge, KeysFailed))
 _USER_CODE = f"{UserCodeFailed.__module__}.{UserCodeFailed.__qualname__}: "
 _PYTHON = ("pyarrow.lib.Arrow", "ValueError", "TypeError", "KeyError", "OverflowError", "ArithmeticError", "decimal.")
-# What a worker fails of that has no memory left, or is to end.
+# Raised by a worker that is out of memory or being cancelled.
 _PYTHON_NOT_DATA = ("pyarrow.lib.ArrowMemoryError", "pyarrow.lib.ArrowCancelled")
 _PYTHON_MORE = ("RecursionError", "UnicodeDecodeError", "UnicodeEncodeError", "IndexError", "ZeroDivisionError")
 
 
 def data_error(error: BaseException, masked: Callable[[str], str] = str) -> str | None:
-    """What an expression, user code, the decoder or a result that is too large has raised; None for any other failure.
+    """The failure reason if a record can have caused the error, and otherwise None.
 
-    The text is `masked` before it is shortened, since a secret that is cut in two would not be recognized.
+    That covers errors from expressions, user code and the decoder, and oversized results. The text is `masked` before
+    it is truncated, because a truncated secret would not be recognized.
     """
     raised = error.__cause__ if isinstance(error, NotIsolated) else error
     if raised is not error or isinstance(raised, UserCodeFailed):
@@ -87,7 +93,10 @@ def data_error(error: BaseException, masked: Callable[[str], str] = str) -> str 
 
 
 def _python_error(text: str) -> str | None:
-    """The line that names the exception of a worker. The traceback's own lines are indented."""
+    """The failure reason in a Python worker's traceback, or None if it is not a data error.
+
+    The exception is the last line that is not indented.
+    """
     lines = [line for line in text.splitlines() if line and not line.startswith(" ")]
     last = lines[-1] if lines else ""
     if last.startswith(_USER_CODE):
@@ -113,16 +122,17 @@ def cause_of(error: BaseException) -> str:
 
 
 Failure = Callable[[Planned, tuple[Range, ...]], str | None]
-# Is given some offsets, and what is to be left out of them.
+# Runs the batch over some offset ranges, without the given records. Returns the failure reason, or None.
 Trial = Callable[[tuple[Range, ...], tuple[Refused, ...]], str | None]
-# The first so many of some offsets.
+# Shortens offset ranges to the given number of offsets.
 Cut = Callable[[tuple[Range, ...], int], tuple[Range, ...]]
 
 
 def excluding(planned: Planned, found: Sequence[Refused], *, is_cut: bool) -> Planned:
-    """The batch without these records too. If the search `is_cut`, the batch ends with the last of them.
+    """The batch with the `found` records excluded too. If the search stopped early (`is_cut`), it ends at the last of
+    them.
 
-    The search must have read the ranges by input, and those of one input in their order.
+    The search must have read the inputs in order, and each input's ranges in their order.
     """
     ranges = planned.ranges
     if is_cut:
@@ -152,17 +162,18 @@ def replay_without_refused(planned: Planned, failure: Failure, *, most: int, sta
 def without_refused(
     planned: Planned, failure: Failure, *, most: int, stateless: bool = False, cut: Cut | None = None
 ) -> Planned:
-    """The batch without the records that it fails of, perhaps over fewer offsets. It does not fail when it is tried.
+    """Replan the batch so that it passes a trial run: exclude its poison records, and shorten it if necessary.
 
-    `failure` says why a batch fails of some of its offsets. Of a `stateless` query no record matters to another. `cut` says
-    where a shorter batch ends that has so many offsets. Unchanged if the batch does not fail any more. Raises
-    `InvalidInput` for a period that is computed again and would have to be cut, or fails of more than `most` records;
-    and for a record that fails though it is left out, whose reason is not the record.
+    `failure` runs the batch over some ranges and returns why it fails. `stateless` means that records cannot affect
+    each other. `cut` shortens the ranges to a number of offsets. Returns the plan unchanged if it no longer fails.
+
+    Raises `InvalidInput` if a backfill would have to be shortened or has more than `most` poison records, or if the
+    batch still fails on a record that is already excluded, which means that the record is not the cause.
     """
     period = planned.recompute
     while True:
         read = planned.ranges if period is None else period.ranges
-        # A period is long: to read all in front of each record would take hours.
+        # A backfill is long: rereading everything before each suspect record would take hours.
         alone = stateless or period is not None
         most_found = most if period is None else most + 1
         found, known = find_refused(read, _trial(failure, planned), most=most_found, alone=alone)
@@ -190,10 +201,10 @@ def without_refused(
             return planned
         if cut is not None and known != read:
             shorter = cut(read, count_offsets(known))
-            # It is rounded up.
+            # `cut` may round up.
             known = shorter if count_offsets(shorter) < count_offsets(read) else known
-        # What is left is tried once more, for it may fail together. What lies behind it now is another batch's, and what
-        # was refused behind a record that is found only now may have failed because of that one.
+        # The next iteration tries the remaining records again, because they may fail together. Drop exclusions after
+        # the new end, which belong to a later batch, and those after a newly found record, which may have caused them.
         ends = {r.slot: r.end for r in known}
         found = tuple(r for r in found if r.offset < ends[r.slot])
         ends |= {r.slot: r.offset for r in reversed(found)}
@@ -202,23 +213,25 @@ def without_refused(
 
 
 def _trial(failure: Failure, planned: Planned) -> Trial:
-    """A trial of the batch's offsets."""
+    """A function that runs the planned batch over some ranges, with additional records excluded."""
     return lambda part, without: failure(replace(planned, refused=planned.refused + without), part)
 
 
 def find_refused(
     ranges: tuple[Range, ...], failure: Trial, *, most: int, alone: bool = False
 ) -> tuple[tuple[Refused, ...], tuple[Range, ...]]:
-    """The records that fail when they are alone, each with its reason; and the offsets up to which they were searched for.
+    """Bisect the ranges. Returns the poison records with their reasons, and the ranges that were searched.
 
-    `failure` tries some offsets and says why they fail. A record is tried twice before it is refused: alone, and behind
-    what is in front of it, without what was found there, or `alone` once more. All of `ranges` are searched, unless `most` are found, halves
-    that fail together only, or a record that fails alone only: it ends with that record, the first half, or in front of
-    that record, at about the same part of every partition. Without the records that were found the rest may fail again,
-    as a sum does. Raises whatever `failure` raises.
+    `failure` runs some ranges and returns why they fail; its exceptions propagate. A poison record must fail twice:
+    first alone, then after the records that precede it, minus those already found. With `alone`, the second run is
+    alone too.
+
+    The search stops early after `most` records, after the first of two halves that fail only together, or before a
+    record that fails only alone. It has then covered about the same share of each partition. The searched ranges may
+    still fail without the poison records, for example when a sum overflows.
     """
     found: list[Refused] = []
-    # Before which every offset of a partition has been searched.
+    # By slot, the offset up to which the search is complete.
     ends = {r.slot: r.start for r in ranges}
     pending: list[tuple[Range, ...] | _Together] = [ranges]
     while pending:
@@ -230,14 +243,14 @@ def find_refused(
         reason = failure(part, ())
         if reason is not None and count_offsets(part) > 1:
             first, second = _halves(part)
-            # The first half lies on top, so the records of a partition are found in the order of their offsets.
+            # The first half is popped first, so a partition's records are found in offset order.
             pending += [_Together(second, len(found)), second, first]
             continue
         before, ends = ends, ends | {r.slot: r.end for r in part}
         if reason is not None and failure(part if alone else _up_to(ranges, ends), tuple(found)) is None:
             if not alone:
                 front = _up_to(ranges, before)
-                # The first one has failed once only.
+                # If no record precedes it, keep it in the batch: it has failed only once.
                 return tuple(found), front if count_offsets(front) else _up_to(ranges, ends)
         elif reason is not None:
             (only,) = [r for r in part if r.offsets]
@@ -252,7 +265,10 @@ def find_refused(
 
 @dataclass(frozen=True)
 class _Together:
-    """Behind two halves: the second, and how many records had been found before them."""
+    """A marker on the search stack, popped after both halves of a failing range have been searched.
+
+    If no record was found since `found_before`, the halves fail only together. `second` is the second half.
+    """
 
     second: tuple[Range, ...]
     found_before: int
@@ -263,7 +279,7 @@ def _up_to(ranges: tuple[Range, ...], ends: Mapping[int, int]) -> tuple[Range, .
 
 
 def _halves(ranges: tuple[Range, ...]) -> list[tuple[Range, ...]]:
-    """The first and the second half of every partition; of single records, half of the partitions."""
+    """Split every range in half. If each range is a single offset, split the list of ranges instead."""
     ranges = tuple(r for r in ranges if r.offsets)
     if all(r.offsets == 1 for r in ranges):
         return [ranges[: len(ranges) // 2], ranges[len(ranges) // 2 :]]

@@ -37,7 +37,7 @@ _BY_OFFSET = frozenset((LATEST, EARLIEST, "latest_n", "earliest_n", "collect_lis
 
 @dataclass(frozen=True)
 class QueryNode:
-    """A deployed query. The id of its first batches topic tells it from an earlier query of its name."""
+    """A deployed query. The id of its first batches topic distinguishes it from an earlier query of the same name."""
 
     pipeline: str
     name: str

@@ -1,4 +1,4 @@
-"""What is told to the registry, in a thread of its own: a stream does not wait for a database that only informs."""
+"""Writes progress reports to the registry in a background thread, so that queries never wait for the database."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from collections.abc import Callable
 import structlog
 
 log = structlog.get_logger()
-_MOST = 1_000
+_QUEUE_MAX = 1_000
 
 
 class Reports:
-    """Reports in their order. Of a database that is slow or away so many are kept; what comes behind them is dropped."""
+    """A queue of database writes that run in order. While `most` writes are pending, new ones are dropped."""
 
-    def __init__(self, pipeline: str, most: int = _MOST) -> None:
+    def __init__(self, pipeline: str, most: int = _QUEUE_MAX) -> None:
         self._pipeline = pipeline
         self._waiting: queue.Queue[Callable[[], object] | None] = queue.Queue(most)
         self._dropped = 0
@@ -23,7 +23,7 @@ class Reports:
         self._thread.start()
 
     def put(self, report: Callable[[], object]) -> None:
-        """Make it later."""
+        """Queue a write, or drop it with a warning if the queue is full."""
         try:
             self._waiting.put_nowait(report)
         except queue.Full:
@@ -35,7 +35,7 @@ class Reports:
             )
 
     def close(self, patience_s: float) -> None:
-        """Return when all have been made, or after that time."""
+        """Wait until all queued writes have run, or until the timeout `patience_s` expires."""
         try:
             self._waiting.put(None, timeout=patience_s)
         except queue.Full:
@@ -47,7 +47,7 @@ class Reports:
             try:
                 report()
             except Exception as error:
-                # The next one may be made all the same.
+                # Later reports may still succeed.
                 log.warning(
                     "could not write a progress report to the database", pipeline=self._pipeline, error=str(error)[:300]
                 )

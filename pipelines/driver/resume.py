@@ -23,7 +23,7 @@ from statestore.runtime.clock import now_ms
 
 
 def unfinished(driver: StageDriver) -> Planned | None:
-    """The batch that has to run again, over what is left of its input; None if there is none."""
+    """The planned batch that has to run again, without any offsets that Kafka has lost since; None if there is none."""
     planned, sources = driver.newest, driver.sources
     if planned is None or planned.batch <= driver.done.batch:
         return None
@@ -66,9 +66,9 @@ def run_again(driver: StageDriver, planned: Planned) -> StageRun:
 
 @contextmanager
 def counted(driver: StageDriver, planned: Planned) -> Iterator[Planned]:
-    """The batch with one more restart, recorded before it runs, since it may kill this process too.
+    """Increment the batch's restart count in the batch log before it runs, since it may crash this process too.
 
-    The restart does not count if the driver stops in order, has no Spark, or stops for a known error of a record.
+    The increment is undone after a clean shutdown, if Spark did not start, or if the batch fails with a data error.
     """
     again = replace(planned, restarts=planned.restarts + 1)
     driver.plan(again)

@@ -29,7 +29,10 @@ _MARKERS_S = 0.005
 
 @dataclass(frozen=True)
 class Turn:
-    """What a query may take now, by slot. With `whole`, it takes all of it in one batch, whatever the pace allows."""
+    """The end offsets, by slot, up to which a query may read now.
+
+    With `whole`, it must read them in one batch, ignoring the batch size limit.
+    """
 
     ends: Mapping[int, int]
     whole: bool = False
@@ -46,9 +49,9 @@ class _Share:
 
 
 class Rounds:
-    """The rounds of one group. The member that finds a round due plans it, in its own thread.
+    """Plans the rounds of one group of queries. The member that finds a round due plans it, in its own thread.
 
-    graph: gives the queries that are deployed now.
+    graph: returns the queries that are deployed now.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Rounds:
         self.gate = InputGate(group, graph(), settings, until_end=until_end)
         self.members = [Member(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
         self._lock = threading.Lock()
-        # Of the members that have not finished the open round.
+        # The shares of the members that have not finished the current round.
         self._shares: dict[Member, _Share] = {}
         self._is_last = False
         # When the next round may begin, by the monotonic clock, and whether the last one left released records.
@@ -81,7 +84,10 @@ class Rounds:
         return len(self.members) == 1 and not self.gate.derived and not self._shares
 
     def share_of(self, member: Member, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
-        """Note where the member stands, plan a round if one is due, and give the member's share if it is its turn."""
+        """Record the member's position and plan a round if one is due.
+
+        Returns its share if it is its turn, or else None.
+        """
         with self._lock:
             if (graph := self._current_graph()) is not self._graph:
                 self._follow(graph)
@@ -121,7 +127,7 @@ class Rounds:
         self.wake()
 
     def _size(self) -> int:
-        """So many offsets that the member with the largest part of them gets about a full batch."""
+        """The number of offsets for the next round, chosen so that the busiest member gets about one full batch."""
         sizes = [each.size * self._planned / taken for each in self.members if (taken := self._taken.get(each))]
         size = min(sizes or [each.size for each in self.members])
         return max(1, int(min(size, self.settings.max_records_per_batch // 2)))

@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT as the wish to stop, heard whatever they interrupt."""
+"""Turns SIGTERM and SIGINT into stop requests."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from collections.abc import Callable
 
 
 class StopSignals:
-    """Calls `on_asked` for each, in a thread of its own.
+    """Calls `on_asked` in a background thread for each SIGTERM or SIGINT.
 
-    The handler only writes to a pipe: it comes in the middle of anything, also of what holds a lock that it would need.
+    The handler only writes to a pipe, because it may interrupt code that holds a lock that the callback needs.
     """
 
     def __init__(self, on_asked: Callable[[], None]) -> None:
         self._on_asked = on_asked
-        self._heard, self._pipe = os.pipe()
-        threading.Thread(target=self._hear, daemon=True, name="signals").start()
+        self._read_end, self._pipe = os.pipe()
+        threading.Thread(target=self._dispatch, daemon=True, name="signals").start()
 
     def listen(self) -> None:
-        """Take the signals; again where somebody else has taken them since. Only the main thread may."""
+        """Install the signal handlers, or reinstall them after other code has replaced them. Main thread only."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: os.write(self._pipe, b"."))
 
-    def _hear(self) -> None:
-        while os.read(self._heard, 1):
+    def _dispatch(self) -> None:
+        while os.read(self._read_end, 1):
             self._on_asked()

@@ -57,7 +57,7 @@ _DETAILS_MAX = 4_000
 
 
 class BatchAborted(Exception):
-    """The open batch was given up, since the driver stops. It stays planned, and the next driver runs it."""
+    """The current batch was aborted because the driver is stopping. It stays planned, and the next driver runs it."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,10 @@ class StageRun:
 
 
 class StageDriver:
-    """The driver of one stage. Its query sets `stopping` to end after the open batch, and `aborted` to give that up."""
+    """Runs the batches of one stage.
+
+    The query sets `stopping` to stop after the current batch, and `aborted` to abort that batch.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class StageDriver:
         self.past = DriverLog(-1, None, -1, {})
         self.newest: Planned | None = None
         self.done = Done()
-        # Why a sink cannot take the open batch; empty otherwise.
+        # Why a sink cannot accept the current batch; empty if it is not blocked.
         self.waiting_for = ""
         self._searched_s = 0.0
         self.services, self._settings, self._traces = services, services.settings, services.traces
@@ -120,9 +123,9 @@ class StageDriver:
         return not self.stage.upstream and not self.stager.is_sink
 
     def own(self) -> None:
-        """1 Own: become the stage's newest driver, and assign its tasks to the store servers."""
+        """Step 1: become the stage's newest driver, and assign its tasks to the store servers."""
         self.sources.look()
-        self._look_at_results()
+        self._refresh_size_limits()
         self.past = self.journal.own()
         epoch = self.stager.epoch = self.tasks.epoch = self.journal.epoch
         self.log = self.log.bind(epoch=epoch)
@@ -134,11 +137,11 @@ class StageDriver:
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
     def take_in(self) -> None:
-        """Get a position in every partition of the inputs, new ones included."""
+        """Initialize the read position of every input partition, including new ones."""
         self.intake.take_in(self.sources.begins(), first=self.newest is None, starts=self.sources.starts)
 
     def traced(self, planned: Planned) -> AbstractContextManager[object]:
-        """The span of a batch."""
+        """The tracing span of a batch."""
         at = {"pipeline": self.deployed.pipeline, "query": self.stage.name}
         return self._traces.span("batch", **at, batch=planned.batch, epoch=self.journal.epoch)
 
@@ -156,7 +159,8 @@ class StageDriver:
         newest = self.newest or Planned(-1, "", ())
         batch, floor, cut = newest.batch + 1, newest.floor_behind, newest.cut
         if self.intake.is_cut:
-            # A rewind to an earlier batch would read on past the log's end, and skip what is written there.
+            # A source was truncated. After a rewind to an earlier batch, the query would skip new records that reuse
+            # the lost offsets.
             floor = cut = batch
         return Planned(
             batch,
@@ -172,7 +176,7 @@ class StageDriver:
         )
 
     def plan(self, planned: Planned) -> None:
-        """2 Plan."""
+        """Step 2: write the plan to the batch log, and advance the read positions to its end."""
         with self._traces.span("plan", batch=planned.batch):
             self.journal.plan(planned)
         self._stand(planned)
@@ -183,12 +187,12 @@ class StageDriver:
         self.replays.taken = planned.replay_behind
 
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
-        """3 to 6, again until the batch is done or the attempts are used up."""
+        """Steps 3 to 6: stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""
         attempts = self._settings.batch_attempts
         poisoned, is_replanned, self._searched_s = False, True, 0.0
         small = self.pace.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
         small = small and self.stager.is_small(planned)
-        # A small batch gets an extra attempt, so that Spark has as many as ever.
+        # A small batch gets an extra attempt in the driver, so that Spark still gets the full number.
         first_attempt = 0 if small else 1
         for attempt in range(first_attempt, attempts + 1):
             if self.aborted.is_set():
@@ -222,7 +226,7 @@ class StageDriver:
                 commit_seconds = time.monotonic() - commit_started
                 break
             except SparkNotStarted as error:
-                # Another attempt would meet the same.
+                # A retry would fail the same way.
                 if self.aborted.is_set():
                     raise BatchAborted from error
                 raise
@@ -238,7 +242,7 @@ class StageDriver:
         return StageRun(planned, staged, figures, letters, commit_seconds, self._searched_s)
 
     def _stage_or_exclude(self, planned: Planned, attempt: int, *, small: bool) -> StagedBatch | Planned:
-        """Stage the batch. If a script's code fails on source records, give a new plan that excludes them instead."""
+        """Stage the batch. If a script's code fails on source records, return a new plan that excludes them instead."""
         started = time.monotonic()
         try:
             begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
@@ -247,11 +251,11 @@ class StageDriver:
             if not (self.stager.isolates and self._writes_dead_letters(planned) and data_error(error)):
                 raise
         try:
-            # A replay's plan names offsets of the replay topic, so it is left to `_refuse`.
+            # A replay's plan names offsets of the replay topic, so it is left to `_exclude_poison_records`.
             most, is_searched = self._settings.poisoned_records_max, self.may_shorten and not planned.is_replay
             found = self.stager.failing_records(planned, most) if is_searched else []
             if not found:
-                self._look_at_results()
+                self._refresh_size_limits()
                 return self.stager.isolated(planned)
             self.tasks.require_uncommitted(planned)
             left = excluding(planned, found, is_cut=len(found) == most)
@@ -270,7 +274,7 @@ class StageDriver:
         if load <= _NEAR_LIMIT:
             return None
         fit = offsets_that_fit(planned, load)
-        # The pace may double its bound after this batch.
+        # The batch sizer may double its limit after this batch.
         self.pace.begin_with(max(1, fit // 2))
         if load <= 1:
             return None
@@ -283,7 +287,10 @@ class StageDriver:
         return shorter
 
     def _writes_dead_letters(self, planned: Planned) -> bool:
-        """A wrong correction of a dead letter never stops the query."""
+        """Whether failing records become dead letters.
+
+        They always do in a replay, so that a bad correction cannot stop the query.
+        """
         return (self.stage.on_error or self._settings.on_error) == "dead-letter" or planned.is_replay
 
     def _stage(self, planned: Planned) -> StagedBatch:
@@ -304,7 +311,7 @@ class StageDriver:
             self.waiting_for = ""
 
     def _failed(self, planned: Planned, error: Exception, attempt: int) -> str | None:
-        """Prepare the next attempt, or raise if there is none. Gives the reason if a record caused the failure."""
+        """Prepare the next attempt, or raise if there is none. Returns the reason if a record caused the failure."""
         self.ahead.drop()
         if self.aborted.is_set():
             raise BatchAborted from error
@@ -328,7 +335,7 @@ class StageDriver:
             ) from error
         if reason is not None:
             # It may be a result that was too large for its topic, whose limit may have been raised since.
-            self._look_at_results()
+            self._refresh_size_limits()
         self.tasks.open(f"batch {planned.batch} failed: {cause}")
         return reason
 
@@ -344,7 +351,7 @@ class StageDriver:
             left = without_refused(planned, self.stager.failure, most=most, stateless=stateless, cut=self.cut)
         if left == planned:
             self.log.warning("batch did not fail again during the search for poison records", batch=planned.batch)
-            # An earlier search's plan may be in the log though its answer was lost.
+            # An earlier search may have committed a different plan whose acknowledgement was lost.
             self.plan(planned)
             return planned
         self._log_poison_records(left)
@@ -362,7 +369,7 @@ class StageDriver:
         )
 
     def finish(self, planned: Planned) -> Figures:
-        """6 Finish a batch that every task with rows has committed. Gives the tasks' figures."""
+        """Step 6: finish a batch that every task with rows has committed. Returns the tasks' metrics."""
         with self._traces.span("finish", batch=planned.batch):
             # The servers also know the notes of tasks that committed in an earlier attempt.
             figures = self.tasks.running(f"batch {planned.batch} was not applied")
@@ -380,14 +387,14 @@ class StageDriver:
         ends = self._admin.ends(self.stage.output.topic, partitions=self.stage.tasks)
         return tuple(ends[task] for task in range(self.stage.tasks))
 
-    def _look_at_results(self) -> None:
-        """Learn how large a record the changelog and the output topic take now."""
+    def _refresh_size_limits(self) -> None:
+        """Refresh the record size limits of the changelog and the output topic."""
         self.stager.states = ResultLimit.of(self.deployed.changelog_topic, self._admin, self._kafka)
         if self.stage.output.topic:
             self.stager.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)
 
     def close(self) -> None:
-        """Write nothing more."""
+        """Close the stage's producer and threads."""
         self.ahead.close()
         self.tasks.close()
         self.journal.close()

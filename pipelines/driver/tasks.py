@@ -1,4 +1,4 @@
-"""The tasks of one stage as its driver sees them: it commits them, and asks their servers where they stand."""
+"""The driver's view of one stage's tasks: commits them, and gets their status from the store servers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ class StageTasks:
         return max(loads, default=0.0)
 
     def commit(self, planned: Planned, staged: StagedBatch) -> None:
-        """Commit every task that staged something, in parallel. A task that committed the batch before says so."""
+        """Commit every task that staged something, in parallel.
+
+        A task that has already committed the batch skips it.
+        """
         # The thread's context holds the batch's trace.
         waiting = [self._commits.submit(copy_context().run, self._commit, planned, each) for each in staged.results]
         failures: list[BaseException] = []
@@ -68,7 +71,10 @@ class StageTasks:
         self._servers.ensure(cause, only=self._name)
 
     def running(self, cause: str) -> Figures:
-        """The figures of all tasks, by number. Tasks that have stopped are opened first. Raises `Unavailable`."""
+        """The metrics of all tasks, by task number.
+
+        Reopens stopped tasks first, and raises `Unavailable` if they keep stopping.
+        """
         figures = self._known()
         for _ in range(_FIGURES_ATTEMPTS):
             if not self._all_run(figures):
@@ -79,7 +85,9 @@ class StageTasks:
         return sorted(figures, key=lambda task: int(task["task"].rpartition("-")[2]))
 
     def _known(self) -> Figures:
-        """The figures that can be had. A remote server may still report a task of an earlier driver."""
+        """The task metrics that are available now, without tasks that a remote server still holds for an earlier
+        driver.
+        """
         try:
             return [task for task in self._servers.figures(self._name) if task["epoch"] == self.epoch]
         except Unavailable as error:
@@ -94,7 +102,7 @@ class StageTasks:
         return len({task["task"] for task in self._known() if task["batch"] >= planned.batch}) == self._count
 
     def may_have_committed(self, planned: Planned, why: str) -> bool:
-        """Whether any task may have committed the batch. For a task whose server is gone, only reopening it tells."""
+        """Whether any task may have committed the batch. Reopens stopped tasks first, to read their commit records."""
         self.open(f"batch {planned.batch} {why}")
         tasks = self._known()
         is_complete = len({task["task"] for task in tasks}) >= self._count
@@ -112,7 +120,7 @@ class StageTasks:
             raise InvariantBroken("a partly committed batch failed on its data", batch=planned.batch)
 
     def hint(self, planned: Planned) -> str:
-        """What is known of a batch that failed for good, and what to do."""
+        """The hint for a batch that has failed all attempts: how much of it was committed, and what to do."""
         figures = self._known()
         if any(task["batch"] >= planned.batch for task in figures):
             known = "some tasks have committed the batch, and the rest will commit it after a restart"
@@ -123,5 +131,5 @@ class StageTasks:
         return f"{known}; fix the cause and start the pipeline again"
 
     def close(self) -> None:
-        """Commit nothing more."""
+        """Shut down the commit threads without waiting."""
         self._commits.shutdown(wait=False)

@@ -41,7 +41,7 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
 
 @contextmanager
 def following(before: StageDriver | None, driver: StageDriver) -> Iterator[None]:
-    """Meanwhile, the stage is the version that can take the rows of the batch that the stage before it has finished."""
+    """Within the block, run `driver`'s stage with a query version that can read the rows that `before` has committed."""
     plan = None if before is None or driver.done.batch == before.done.batch else _needed_plan(before, driver)
     if plan is None:
         yield
@@ -77,7 +77,7 @@ def _version(stage: Stage) -> object:
 
 
 def _taken(stage: Stage) -> object:
-    """What a later stage takes the rows of its internal topic for."""
+    """A comparable description of the rows that a later stage expects in its internal topic."""
     assert isinstance(stage.definition, dict)
     if (flow := flow_of(stage)) is None:
         return stage_slots(stage)

@@ -1,11 +1,10 @@
-"""Notices processes that live and do nothing: a stopped or hung store server, JVM or Spark worker of one driver.
+"""Detects and kills a driver's hung or suspended processes: store servers, the JVM and Spark's Python workers.
 
-A process that dies is noticed by whoever waits for it. One that is stopped keeps its sockets open, and everybody waits
-for ever. So servers and the JVM are asked, and killed when they stay silent; then those who wait get an error and the
-usual recovery begins. Spark's Python workers answer to nobody: they are killed when the system shows them stopped in
-several looks.
+Calls to a dead process fail, but a suspended one keeps its sockets open and blocks its callers forever. So the watchdog
+pings the servers and the JVM, and kills those that do not respond. Their callers then get an error, and normal recovery
+begins. Python workers cannot be pinged; they are killed if the OS reports them as stopped in several checks in a row.
 
-A driver that is stopped itself is noticed by its heartbeat, from outside.
+A suspended driver is detected from outside, by its missing heartbeat.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from pipelines.driver.servers.supervisor import StoreServers
 from statestore.errors import Unavailable
 
 log = structlog.get_logger()
-# So many looks are made in the time that a process may be silent.
-_LOOKS = 4
+# The number of checks per response timeout.
+_CHECKS_PER_TIMEOUT = 4
 
 
 class Watch:
-    """A thread that looks after the processes of one driver until `close`."""
+    """A thread that monitors one driver's processes until `close` is called."""
 
     def __init__(self, servers: StoreServers, *, answer_timeout_s: float) -> None:
         self._servers = servers
@@ -40,15 +39,15 @@ class Watch:
         self._thread = threading.Thread(target=self._run, daemon=True, name="watch")
 
     def start(self) -> None:
-        """Begin with the servers."""
+        """Start monitoring the store servers."""
         self._thread.start()
 
     def also_jvm(self, gateway: Any) -> None:
-        """Look after the JVM behind this gateway and its workers too."""
+        """Also monitor the JVM behind this py4j gateway, and its Python workers."""
         self._gateway, self._jvm = gateway, gateway.proc
 
     def require_jvm(self) -> None:
-        """Raise `Unavailable` if the JVM has died: its connections would only say that they were refused."""
+        """Raise `Unavailable` if the JVM has died. Calls to it would only report "connection refused"."""
         code = None if self._jvm is None else self._jvm.poll()
         if code is not None:
             raise Unavailable(
@@ -56,29 +55,31 @@ class Watch:
             )
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop monitoring."""
         self._closed.set()
 
     def _run(self) -> None:
-        while not self._closed.wait(self._answer_timeout_s / _LOOKS):
+        while not self._closed.wait(self._answer_timeout_s / _CHECKS_PER_TIMEOUT):
             try:
                 self._look()
             except Exception as error:
-                # Nobody else would look from then on.
+                # An uncaught exception would end the monitoring.
                 log.error("watchdog check failed", error=str(error), kind=type(error).__name__)
 
     def _look(self) -> None:
         self._servers.end_silent()
-        # The JVM's processes are looked after as long as it is not given up.
+        # Skipped before the JVM has started and after it was killed.
         if self._gateway is not None and self._jvm is not None:
             self._end_stopped_workers(self._jvm)
             self._end_silent_jvm(self._gateway, self._jvm)
 
     def _end_silent_jvm(self, gateway: Any, jvm: subprocess.Popen[bytes]) -> None:
-        # Even to look a class up is a question to the JVM, so all of it is done in the other thread.
+        # Even the class lookup calls the JVM, so the whole expression runs in the other thread.
         asked = self._jvm_calls.submit(lambda: gateway.jvm.System.nanoTime())
         # In several waits, so that the time in which this process is itself suspended uses up only one.
-        if any(wait([asked], timeout=self._answer_timeout_s / _LOOKS).done for _ in range(_LOOKS)):
+        if any(
+            wait([asked], timeout=self._answer_timeout_s / _CHECKS_PER_TIMEOUT).done for _ in range(_CHECKS_PER_TIMEOUT)
+        ):
             if (error := asked.exception()) is not None:
                 # A JVM that is gone is noticed by the queries.
                 log.debug("could not ping the JVM", error=str(error))
@@ -98,7 +99,7 @@ class Watch:
                 if process.status() != psutil.STATUS_STOPPED:
                     continue
                 seen[process] = self._stopped.get(process, 0) + 1
-                if seen[process] > _LOOKS:
+                if seen[process] > _CHECKS_PER_TIMEOUT:
                     log.error("killing a suspended Spark worker", pid=process.pid)
                     process.kill()
             except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""One store server as its driver sees it: a process of its own, or a server on another machine."""
+"""The driver's handle on one store server: a child process, or a server on another machine."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from statestore.errors import Unavailable
 from statestore.server.client import StoreClient
 
 LOST = -1
-# How often whoever waits for an answer of another machine looks whether its server has been given up.
+# While waiting for a remote server's response, how often to check whether the server was marked as lost.
 _LOOK_S = 0.2
 Answer = TypeVar("Answer")
 
 
 @dataclass
 class LocalServer:
-    """A process that the driver has started; it ends when its standard input is closed."""
+    """A store server that is a child process of the driver. It exits when its standard input is closed."""
 
     name: str
     address: str
@@ -32,7 +32,6 @@ class LocalServer:
 
     @property
     def pid(self) -> int | None:
-        """Its process id on this machine."""
         return self.process.pid
 
     def ended(self, *, wait_s: float = 0.0) -> int | None:
@@ -45,22 +44,22 @@ class LocalServer:
             return None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """The answer to a question that the server answers. `give_up` ends the waiting, since it ends the process."""
+        """Make a blocking call to the server. `give_up` interrupts it by killing the process."""
         return question()
 
     def give_up(self) -> None:
-        """Kill it, stopped or not. Whoever waits for an answer gets an error."""
+        """Kill the process, even if it is suspended. Pending calls fail."""
         self.process.kill()
 
     def forget(self) -> None:
-        """Close the connection and let it end."""
+        """Close the connection and the server's standard input, which makes it exit."""
         self.client.close()
         Path(self.address).unlink(missing_ok=True)
         if self.process.stdin is not None:
             self.process.stdin.close()
 
     def await_end(self, timeout_s: float) -> None:
-        """Wait until it has ended; kill it if it takes longer."""
+        """Wait for the process to exit, and kill it after the timeout."""
         if self.ended(wait_s=timeout_s) is None:
             self.process.kill()
             self.process.wait()
@@ -69,7 +68,10 @@ class LocalServer:
 
 @dataclass
 class RemoteServer:
-    """A server on another machine, which nobody here can kill. What it still does after `give_up` is fenced in Kafka."""
+    """A store server on another machine, which the driver cannot kill.
+
+    If it keeps working after `give_up`, Kafka fences its transactions.
+    """
 
     address: str
     client: StoreClient
@@ -77,23 +79,22 @@ class RemoteServer:
 
     @property
     def name(self) -> str:
-        """Its address."""
         return self.address
 
     @property
     def pid(self) -> int | None:
-        """None: it is not a process of this machine."""
+        """Always None, because the process is on another machine."""
         return None
 
     def ended(self, *, wait_s: float = 0.0) -> int | None:
-        """`LOST` when it has been given up."""
+        """`LOST` after `give_up`, and None before."""
         return LOST if self.lost else None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """The answer to a question that the server answers. Raises `Unavailable` when it has been given up meanwhile.
+        """Make a blocking call to the server. Raises `Unavailable` if `give_up` is called meanwhile.
 
-        A machine that is frozen or cut off keeps its connection, and the call on it may never end: it is left behind
-        in its thread. What it asked for does no harm if it comes about: who asks again has fenced it, or is told so.
+        A call to a frozen or partitioned machine may never return, so it runs in a thread that can be abandoned. It is
+        harmless if the server executes it later: a newer request has either fenced it, or learns that it succeeded.
         """
         answer = beside(f"ask-{self.address}", partial(copy_context().run, question))
         while not wait([answer], timeout=_LOOK_S).done:
@@ -102,13 +103,13 @@ class RemoteServer:
         return answer.result()
 
     def give_up(self) -> None:
-        """Call it no more."""
+        """Mark the server as lost. Pending calls fail."""
         self.lost = True
 
     def forget(self) -> None:
-        """Close the connection; who waits for an answer gets none."""
+        """Mark the server as lost and close the connection."""
         self.give_up()
         self.client.close()
 
     def await_end(self, timeout_s: float) -> None:
-        """It goes on."""
+        """Do nothing: a remote server keeps running."""

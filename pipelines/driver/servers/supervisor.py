@@ -1,15 +1,15 @@
-"""The store servers of one driver: started, watched, replaced when they die, ended with the driver.
+"""Starts a driver's store servers, monitors them, replaces those that die, and stops them with the driver.
 
-A server learns its configuration from its standard input and ends when that closes, so none outlives the driver, even
-one that was killed. Tasks are spread over the servers in turn.
+A server reads its configuration from standard input and exits when that closes, so it never outlives the driver, even
+one that was killed. Tasks are assigned to servers round-robin.
 
-A server that has died is replaced at once, also while nothing is to be done, by a process that has been waiting for it. One that does not answer is killed: then
-every call that waits for it fails, and it is replaced like one that has died. Its tasks are fenced in Kafka when they
-are opened elsewhere, so a server that only slept could do no harm if it could not be killed.
+A dead server is replaced at once by a pre-started process, even while the pipeline is idle. An unresponsive server is
+killed, which fails all pending calls to it, and is then replaced too. Reopening its tasks fences them in Kafka, so a
+server that was only paused can do no harm even if it cannot be killed.
 
-Servers on machines of their own are only connected to. When one is away its tasks are opened on those that are there,
-which recover them from snapshot and changelog; they stay there until the driver starts again. Such a server lets a task
-go that has moved, and all of a driver's when that ends in order: it may serve for months.
+The driver only connects to remote servers. If one is unreachable, its tasks move to the others, which recover them from
+snapshots and the changelog, and keep them until the driver restarts. Remote servers are long-lived, so they are told to
+close tasks that have moved, and all of a driver's tasks when it shuts down cleanly.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ _START_S = 30.0
 _OPEN_ATTEMPTS = 8
 _OBSERVE_S = 5.0
 _CLOSE_S = 10.0
-_LEAST_CLOSE_S = 0.1
-# How long the end waits for who is opening tasks.
-_YIELD_S = 1.0
-# When a process is launched that takes a dead server's place: not while tasks are being opened, and first batches run.
+_MIN_CLOSE_S = 0.1
+# At shutdown, how long to wait for a thread that is opening tasks.
+_LOCK_TIMEOUT_S = 1.0
+# The spare process is started this long after tasks were opened, so that it does not compete with the first batches.
 _SPARE_S = 5.0
 
 
 @dataclass(frozen=True)
 class ServerSeen:
-    """One server at one moment: its tasks' figures, and how far the restores under way are, 0 to 1."""
+    """The status of one server: whether it responds, its tasks' metrics, and the progress of its restores from 0 to 1."""
 
     number: int
     answers: bool
@@ -70,7 +70,7 @@ class _Assigned:
 
 
 class StoreServers:
-    """All servers of a pipeline's driver. Used from several query threads; starting and replacing take turns."""
+    """All store servers of one driver. Thread-safe: a lock serializes starting and replacing servers."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class StoreServers:
         addresses: tuple[str, ...] = (),
         uncommitted: UncommittedConfig | None = None,
     ) -> None:
-        """`addresses` are those of servers on machines of their own; without them `count` are started here."""
+        """Use the remote servers at `addresses`, or without any, `count` local processes."""
         self._addresses = addresses
         count = len(addresses) or count
         self._answer_timeout_s = answer_timeout_s
@@ -100,7 +100,8 @@ class StoreServers:
         self._numbers = itertools.count()
         self._servers: list[LocalServer | RemoteServer | None] = [None] * count
         self._assigned: dict[str, _Assigned] = {}
-        # Where this driver has opened each task. A server that was given up and came back may have slept.
+        # The handle through which each task was opened. A server that was lost and came back gets a new handle, so its
+        # tasks are reopened.
         self._opened: dict[str, LocalServer | RemoteServer] = {}
         self._turn = itertools.count()
         self._standby = Standby(log_file, () if snapshots is None else modules_of(snapshots.objects))
@@ -110,13 +111,13 @@ class StoreServers:
         self._lock = RLock()
         self._workers = ThreadPoolExecutor(max_workers=16, thread_name_prefix="store-servers")
         self._pings = ThreadPoolExecutor(max_workers=count, thread_name_prefix="pings")
-        # Addresses of servers on other machines that were given up and have not answered since.
+        # Addresses of remote servers that were marked as lost and have not responded since.
         self._silent: set[str] = set()
         self.on_lost: Callable[[str], None] = lambda _address: None
         self.on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None
 
     def launch(self) -> None:
-        """Launch the processes of the servers, which `ensure` then finds waiting: they import meanwhile."""
+        """Pre-start the server processes, so that they have finished their imports when `ensure` needs them."""
         if not self._addresses:
             self._standby.keep(len(self._servers))
 
@@ -133,9 +134,9 @@ class StoreServers:
             self._assigned = assigned
 
     def ensure(self, cause: str, *, only: str | None = None) -> None:
-        """Make every server run and every task (of query `only`) stand open. Raises `Fenced` if a server met a newer driver.
+        """Start any missing servers and open every task that is not running, or only those of the stage `only`.
 
-        Other errors are the tasks' own: `Unrecoverable` and the like.
+        Raises `Fenced` if a server has seen a newer driver. Tasks' own errors, such as `Unrecoverable`, propagate.
         """
         with self._lock:
             opening = [a for a in self._assigned.values() if only is None or a.spec.query == only]
@@ -152,7 +153,7 @@ class StoreServers:
                     self._spare_from = time.monotonic() + _SPARE_S
                     return
                 except Unavailable as error:
-                    # A server may die while it recovers, or Kafka may be away for a while.
+                    # A server may die during recovery, or Kafka may be unavailable for a while.
                     log.warning("could not open all tasks", pipeline=self.pipeline, attempt=attempt, error=str(error))
                     if attempt == _OPEN_ATTEMPTS or self._closing:
                         raise
@@ -183,7 +184,7 @@ class StoreServers:
         return RemoteServer(address, StoreClient(address, pipeline=self.pipeline))
 
     def _move_tasks(self) -> None:
-        """Give the tasks of servers that are away to those that are there."""
+        """Reassign the tasks of unreachable servers to the reachable ones."""
         there = [number for number, server in enumerate(self._servers) if server is not None]
         if not there:
             raise Unavailable("no store server is responding", addresses=", ".join(self._addresses))
@@ -228,10 +229,10 @@ class StoreServers:
         require_answer(address, self._answer_timeout_s)
 
     def end_silent(self) -> None:
-        """Give up the servers that do not answer. What they have committed is committed, and the rest runs again.
+        """Ping all servers. Kill a local one that does not respond, and mark a remote one as lost.
 
-        Nothing tells Spark's workers that wait for an answer of another machine that none will come: `on_lost` is called
-        for each such server, at every call, since a job that waits for it may have begun only now.
+        Their uncommitted work runs again. Spark workers that wait for a lost remote server get no error, so `on_lost`
+        is called for each such server. It is called on every check, because a job may have started since the last one.
         """
         living = [server for server in self._servers if server is not None and server.ended() is None]
         asked = [
@@ -255,18 +256,18 @@ class StoreServers:
             self.on_lost(address)
 
     def replace_dead(self) -> None:
-        """Have servers that have died replaced, and all of their tasks opened again: beside, since that may take minutes.
+        """Replace dead servers and reopen their tasks, in the background because that may take minutes.
 
-        Raises what the last time failed of.
+        Raises the error of a replacement that has failed since the last call.
         """
-        if self._replacing is None and self._is_lacking():
+        if self._replacing is None and self._needs_replacement():
             self._replacing = beside("store server replacement", partial(self.ensure, "a store server died"))
         if self._replacing is not None and self._replacing.done():
             done, self._replacing = self._replacing, None
             done.result()
 
-    def _is_lacking(self) -> bool:
-        """Whether a server has died, or a query has replaced one and opened its own tasks alone."""
+    def _needs_replacement(self) -> bool:
+        """Whether a server has died, or a query has replaced one and reopened only its own tasks."""
         if any(server is not None and server.ended() is not None for server in self._servers):
             return True
         return any(
@@ -274,9 +275,9 @@ class StoreServers:
         )
 
     def keep_spare(self) -> None:
-        """Have a process wait that takes a dead server's place, once tasks have been open for a while."""
+        """Keep one pre-started process ready to replace a dead server, once tasks have been open for a while."""
         is_time = not self._addresses and time.monotonic() > self._spare_from
-        # Who holds it is opening tasks, and sets a later time.
+        # A thread that holds the lock is opening tasks, and will postpone the spare.
         if is_time and self._lock.acquire(blocking=False):
             try:
                 self._standby.keep(1)
@@ -285,7 +286,7 @@ class StoreServers:
                 self._lock.release()
 
     def _closed(self, tasks: list[_Assigned]) -> list[_Assigned]:
-        """Those that are not running on their server under this driver. One answer of a server lists all its tasks."""
+        """The tasks that are not running on their assigned server under this driver's epoch. Asks each server once."""
         answers: dict[str, dict[str, dict[str, Any]]] = {}
 
         def is_open(assigned: _Assigned) -> bool:
@@ -307,7 +308,10 @@ class StoreServers:
         self.on_opened(cause, opened)
 
     def _release_moved(self) -> None:
-        """Make servers of other machines let go of what has moved away: one that was given up and came back has it still."""
+        """Close tasks on remote servers that no longer own them.
+
+        A server that was lost and came back still has them open.
+        """
         for number, server in enumerate(self._servers):
             if isinstance(server, RemoteServer):
                 for name in self._tasks_at(server):
@@ -332,7 +336,7 @@ class StoreServers:
             )
 
     def _release_all(self, timeout_s: float) -> None:
-        """Make servers of other machines let go of what this driver has opened there."""
+        """Close the tasks that this driver has opened on remote servers."""
         asked = [
             self._workers.submit(self._release, server, self._assigned[name])
             for name, server in list(self._opened.items())
@@ -347,7 +351,7 @@ class StoreServers:
         return server
 
     def sockets(self, query: str) -> tuple[str, ...]:
-        """Address of each task's server, by task number. Raises `Unavailable` where one has ended or is given up."""
+        """The address of each task's server, by task number. Raises `Unavailable` if a server has exited or is lost."""
         specs = sorted((a.spec for a in self._assigned.values() if a.spec.query == query), key=lambda s: s.number)
         return tuple(self._living(spec.name).address for spec in specs)
 
@@ -358,14 +362,14 @@ class StoreServers:
         return server
 
     def at(self, address: str, work: Callable[[], Answer]) -> Answer:
-        """What comes of work that waits for the server at this address; `Unavailable` as soon as that is given up."""
+        """Run `work`, which calls the server at this address. Raises `Unavailable` as soon as that server is lost."""
         for server in self._servers:
             if server is not None and server.address == address:
                 return server.ask(work)
         raise Unavailable("store server is not running", server=address)
 
     def commit(self, task: str, *, batch: int, attempt: int, plan: str, ends: Mapping[str, int]) -> dict[str, Any]:
-        """Commit a staged attempt. A server that is gone for good raises `Unavailable`, one that was fenced `Fenced`."""
+        """Commit a staged attempt. Raises `Unavailable` if the server is gone, and `Fenced` if it was fenced."""
         server = self._server(task)
         try:
             epoch = self._assigned[task].epoch
@@ -391,7 +395,7 @@ class StoreServers:
             raise Fenced("a store server was fenced by a newer driver", server=server.name)
 
     def snapshot(self) -> list[dict[str, Any]]:
-        """Take a snapshot of every task that has committed something; those that fail are told in the log."""
+        """Snapshot every task that has committed a batch. Failures are logged and left out of the result."""
         waiting = {name: self._workers.submit(self._snapshot, name) for name in self._assigned}
         taken = []
         for name, future in waiting.items():
@@ -403,7 +407,7 @@ class StoreServers:
         return taken
 
     def _has_committed_nothing(self, task: str) -> bool:
-        """As is usual for the task of a sink."""
+        """Whether the task is running and has never committed a batch, which is normal for a sink's task."""
         figures = self.figures(self._assigned[task].spec.query)
         return any((each["task"], each["state"], each["batch"]) == (task, "running", -1) for each in figures)
 
@@ -412,7 +416,7 @@ class StoreServers:
         return server.ask(lambda: server.client.snapshot(task))
 
     def figures(self, query: str) -> list[dict[str, Any]]:
-        """Each task's numbers, from the servers that answer."""
+        """The metrics of each task of the stage `query`, from the servers that are running."""
         found = []
         for number, server in enumerate(self._servers):
             if server is not None and server.ended() is None:
@@ -421,12 +425,15 @@ class StoreServers:
         return found
 
     def _only_assigned(self, number: int, tasks: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Without tasks that have moved away, which a server that came back may still have, and another pipeline's."""
+        """Keep only this pipeline's tasks that are assigned to server `number`.
+
+        A remote server may also report other pipelines' tasks, and tasks that moved away while it was lost.
+        """
         ours = [task for task in tasks if task["pipeline"] == self.pipeline]
         return [task for task in ours if (a := self._assigned.get(task["task"])) is not None and a.server == number]
 
     def observe(self) -> list[ServerSeen]:
-        """Every server as it is now, for people; one that does not answer in time is told as such."""
+        """The current status of every server, for monitoring. One that times out is reported as not responding."""
         return [self._seen(number, server) for number, server in enumerate(list(self._servers))]
 
     def _seen(self, number: int, server: LocalServer | RemoteServer | None) -> ServerSeen:
@@ -440,7 +447,10 @@ class StoreServers:
         return ServerSeen(number, True, tasks, restored)
 
     def describe(self, *, restoring: bool = False) -> list[dict[str, Any]]:
-        """Where each server listens and what it owns: enough for a reader to find a task. Asks how restores go, too."""
+        """Each server's address and tasks, so that a reader can find a task.
+
+        With `restoring`, also its restore progress.
+        """
         return [
             {
                 "name": server.name,
@@ -457,27 +467,27 @@ class StoreServers:
         try:
             return server.client.restoring()
         except RollforwardError as error:
-            # It is only told, and whoever opens the tasks learns of a dead server by itself.
+            # Progress is informational, and the thread that opens the tasks detects a dead server itself.
             log.info("could not get restore progress from the store server", server=server.name, error=str(error))
             return []
 
     def close(self, timeout_s: float = _CLOSE_S) -> None:
-        """End every server that was started here: first asked, after `timeout_s` killed.
+        """Stop the local servers, and kill those that take longer than `timeout_s`.
 
-        Those of other machines go on, without this driver's tasks.
+        Remote servers close this driver's tasks and keep running.
         """
         deadline = time.monotonic() + timeout_s
         self._closing = True
-        # Whoever opens tasks holds the lock, and may do so for long; what it starts now ends with this process.
-        held = self._lock.acquire(timeout=min(timeout_s, _YIELD_S))
+        # A thread that is opening tasks may hold the lock for long. Any server that it starts exits with this process.
+        held = self._lock.acquire(timeout=min(timeout_s, _LOCK_TIMEOUT_S))
         try:
             living = [server for server in self._servers if server is not None]
             self._servers = [None] * len(self._servers)
-            self._release_all(max(_LEAST_CLOSE_S, deadline - time.monotonic()))
+            self._release_all(max(_MIN_CLOSE_S, deadline - time.monotonic()))
             for server in living:
                 server.forget()
             for server in living:
-                server.await_end(max(_LEAST_CLOSE_S, deadline - time.monotonic()))
+                server.await_end(max(_MIN_CLOSE_S, deadline - time.monotonic()))
             self._standby.close()
         finally:
             if held:

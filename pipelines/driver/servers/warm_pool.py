@@ -1,4 +1,7 @@
-"""Store server processes that wait for their configuration: to import what one needs takes longer than to open tasks."""
+"""Pre-started store server processes that wait for their configuration.
+
+A server's imports take longer than opening its tasks, so this speeds up starts and failovers.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,9 @@ from pipelines.child_environment import child_environment
 
 
 class Standby:
-    """Processes that have been launched and serve nothing yet. Each ends when its standard input is closed.
+    """A pool of idle store server processes. Each exits when its standard input is closed.
 
-    `modules` are those that the configuration will call for beside the server's own.
+    `modules` are extra modules to import in advance, because the configuration will need them.
     """
 
     def __init__(self, log_file: Path, modules: tuple[str, ...] = ()) -> None:
@@ -22,25 +25,25 @@ class Standby:
         self._waiting: deque[subprocess.Popen[bytes]] = deque()
 
     def keep(self, count: int) -> None:
-        """Launch as many as are missing to `count`."""
+        """Start processes until the pool has at least `count`."""
         living = [process for process in self._waiting if process.poll() is None]
         self._waiting = deque([*living, *(self._launch() for _ in range(count - len(living)))])
 
     def take(self, config: bytes) -> subprocess.Popen[bytes]:
-        """The one that has waited longest, or a new one where none waits; it serves what `config` says."""
+        """Send `config` to the oldest idle process, or to a new one if the pool is empty, and return that process."""
         while self._waiting:
             process = self._waiting.popleft()
-            if process.poll() is None and _told(process, config):
+            if process.poll() is None and _send_config(process, config):
                 return process
             process.wait()
         process = self._launch()
-        _told(process, config)
+        _send_config(process, config)
         return process
 
     def close(self) -> None:
-        """End those that wait."""
+        """Kill the idle processes."""
         for process in self._waiting:
-            # It has nothing that could be lost.
+            # An idle process has no state to lose.
             process.kill()
             process.wait()
             if process.stdin is not None:
@@ -55,13 +58,13 @@ class Standby:
                 stdout=output,
                 stderr=output,
                 env=child_environment(),
-                # Ctrl-C goes to the driver alone, which then ends the servers in order.
+                # Ctrl-C must reach only the driver, which then shuts the servers down cleanly.
                 process_group=0,
             )
 
 
-def _told(process: subprocess.Popen[bytes], config: bytes) -> bool:
-    """Write the configuration; False where the process has just died."""
+def _send_config(process: subprocess.Popen[bytes], config: bytes) -> bool:
+    """Write the configuration to the process. Returns False if the process has died."""
     assert process.stdin is not None
     try:
         process.stdin.write(config + b"\n")
