@@ -1,10 +1,10 @@
-"""An archive of source topics: their records as Parquet files in object storage, for when Kafka has deleted them.
+"""Archives source topics as Parquet files in object storage, so that records stay readable after Kafka deletes them.
 
     <archive_url>/<topic>/<topic id>/<partition>/<start:020>.parquet
 
-A file holds the committed records of its offsets from `start`, included, to the end that its metadata tells, not
-included. Files of a partition lie side by side: the next begins where one ends. A file is put only if none begins there, so
-of two archivers that run at once one wins, and a killed one leaves whole files or none. Nothing is ever replaced.
+A file holds the committed records from offset `start` up to the exclusive end offset in its metadata. A partition's
+files are contiguous. Files are written with put-if-absent and never replaced, so one of two concurrent archivers wins,
+and a killed one leaves no partial file.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ SCHEMA = pa.schema(
     ]
 )
 _DIGITS = 20
-# Of values in one file: all of it is in memory as it is made, and as it is read.
+# The limit on value bytes per file. A whole file is held in memory when it is written or read.
 _FILE_BYTES = 128 * 1024 * 1024
-# A leader that is just being replaced may tell of an old end, as to the queries that read the topic.
+# The pause before rechecking an end offset: during a leader change, a broker may report a stale one.
 _LOOK_AGAIN_S = 1.0
 _END = b"rollforward.end"
 _WRITER = b"rollforward.writer"
 Progress = Callable[[str, str], None]
-# First and end of the offsets that an archive holds, by partition.
+# By partition, the first archived offset and the exclusive end offset.
 Spans = dict[int, tuple[int, int]]
 Part = TypeVar("Part")
 
 
 @dataclass(frozen=True)
 class Piece:
-    """One file: offsets of one partition from `start`, included, to `end`, not included."""
+    """One archive file: the offsets of one partition from `start` up to `end`, exclusive."""
 
     key: str
     partition: int
@@ -63,7 +63,10 @@ class Piece:
 
 @dataclass(frozen=True)
 class Archived:
-    """What one run has added to a partition; the archive holds the offsets from `first` to `end` now."""
+    """The records and files that one run added for a partition.
+
+    The archive now holds the offsets from `first` up to `end`.
+    """
 
     topic: str
     partition: int
@@ -73,19 +76,18 @@ class Archived:
     files: int
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
 class Archive:
-    """The archive of one topic, as it is now: one made again under its name has another."""
+    """The archive of one topic. It is keyed by topic id, so a recreated topic gets a new archive."""
 
     def __init__(self, objects: ObjectStore, topic: Topic) -> None:
         self.topic = topic
         self._objects = objects
 
     def pieces(self, partition: int) -> list[Piece]:
-        """The files of a partition, oldest first. Raises `DataCorrupted` if one is no file of ours."""
+        """The files of a partition, oldest first. Raises `DataCorrupted` if its folder has a foreign Parquet file."""
         prefix = f"{self._folder(partition)}/"
         keys = [info.key for info in self._objects.list(prefix) if info.key.endswith(".parquet")]
         if not keys:
@@ -95,7 +97,7 @@ class Archive:
         return [Piece(*found) for found in zip(keys, [partition] * len(keys), starts, ends, strict=True)]
 
     def spans(self) -> Spans:
-        """The offsets that the archive holds of each partition, first and end; partitions without any are left out."""
+        """The first and end offset of each partition's archive. Partitions without files are left out."""
         found = {partition: self.pieces(partition) for partition in range(self.topic.partitions)}
         return {partition: (pieces[0].start, pieces[-1].end) for partition, pieces in found.items() if pieces}
 
@@ -112,8 +114,8 @@ class Archive:
         return None
 
     def put(self, partition: int, start: int, end: int, records: list[Record]) -> bool:
-        """Add a file; False if somebody else has put one that begins there."""
-        # Parquet's part of Arrow is for those who use an archive.
+        """Write a file. Returns False if another archiver has already written one with this start offset."""
+        # Imported here, so that only users of an archive pay for loading Parquet.
         import pyarrow.parquet as pq
 
         table = pa.Table.from_pydict(
@@ -137,25 +139,25 @@ class Archive:
         return _end_of(pq.read_schema(io.BytesIO(self._objects.get(key))), key)
 
     def _folder(self, partition: int) -> str:
-        # Kafka's ids are base64, whose signs would be folders and more.
+        # Topic ids are base64, and `/`, `+` and `=` are not safe in object keys.
         topic_id = self.topic.topic_id.replace("/", "_").replace("+", "-").rstrip("=")
         return f"{self.topic.name}/{topic_id}/{partition}"
 
 
 def open_archive(config: ObjectsConfig | None, topic: Topic) -> Archive:
-    """The archive of a topic. Raises `InvalidConfig` where archiving is turned off."""
+    """The archive of a topic. Raises `InvalidConfig` if archiving is turned off."""
     if config is None:
         raise InvalidConfig("archiving is turned off", hint="set archive_url in rollforward.toml: s3://… or file:///…")
     return Archive(open_objects(config), topic)
 
 
 def archived_spans(config: ObjectsConfig | None, topic: Topic) -> Spans:
-    """What the archive has of a topic; empty where archiving is turned off."""
+    """The archived offset range of each partition; empty if archiving is turned off."""
     return {} if config is None else open_archive(config, topic).spans()
 
 
 def holds(spans: Spans, partition: int, start: int, end: int) -> bool:
-    """Whether an archive has every record of a partition from `start`, included, to `end`, not included."""
+    """Whether the archive has every offset of the partition from `start` up to `end`, exclusive."""
     first, until = spans.get(partition, (start, start))
     return first <= start and end <= until
 
@@ -168,10 +170,10 @@ def archive_topic(
     records_max: int,
     tell: Progress = lambda _step, _detail: None,
 ) -> list[Archived]:
-    """Add what the topic has got since the last time, up to what is committed now, of every partition that can be.
+    """Archive each partition's new records, up to its last stable offset. A failing partition does not stop the others.
 
-    Raises `Unrecoverable` where records were deleted before they were archived, or where the log has lost some that were,
-    also if others have their offsets now.
+    Raises `Unrecoverable` if records were deleted before they were archived, or if the log was truncated below archived
+    offsets, even if new records have reused those offsets since.
     """
     admin = Admin(kafka)
     topic = admin.describe([name]).get(name)
@@ -189,7 +191,7 @@ def archive_topic(
 
 
 def archive_each(parts: Iterable[Part], work: Callable[[Part], list[Archived]]) -> list[Archived]:
-    """Archive topics, or partitions. What one fails of is raised when the others have had their turn."""
+    """Call `work` for each topic or partition. If any call fails, raise the first error after all have run."""
     done: list[Archived] = []
     failed: list[RollforwardError] = []
     for part in parts:
@@ -235,7 +237,7 @@ def _archive(
     for until, records in _cut(reader.read(name, partition, start=at, end=end), end, records_max):
         tell(f"{name} {partition}", f"{until:,} of {end:,}")
         if not archive.put(partition, at, until, records):
-            # Another archiver is at it, and goes on from here.
+            # Another archiver is running, and continues from here.
             break
         reach("archive.put")
         at, total, files = until, total + len(records), files + 1
@@ -243,9 +245,9 @@ def _archive(
 
 
 def _require_whole(topic: Topic, admin: Admin, partition: int, at: int) -> None:
-    """Raises `Unrecoverable` if the log ends before what is archived: what is written next has the lost records' offsets."""
+    """Raise `Unrecoverable` if the log ends before the archived offset `at`, because new records would reuse offsets."""
     time.sleep(_LOOK_AGAIN_S)
-    # Of all records: an open transaction hides some, which are not lost.
+    # Not the last stable offset: records hidden by an open transaction are not lost.
     end = admin.ends(topic.name, partitions=topic.partitions)[partition]
     if end < at:
         raise Unrecoverable(
@@ -260,9 +262,11 @@ def _require_whole(topic: Topic, admin: Admin, partition: int, at: int) -> None:
 
 
 def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[Piece], begin: int) -> None:
-    """Raises `Unrecoverable` if Kafka has another record, or none, where the last archived one of those from `begin` on was.
+    """Raise `Unrecoverable` if the last archived record differs from the record at that offset in Kafka, or is missing
+    there.
 
-    A log that has lost its end and got new records since is as long as before. Compaction takes records that were not lost.
+    This detects a log that was truncated and has grown back. The check is skipped if the record is before the log start
+    offset `begin`, or if the topic is compacted.
     """
     last = archive.last(pieces, begin)
     if last is None or admin.is_compacted(archive.topic.name):
@@ -271,7 +275,7 @@ def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[P
     try:
         found = [record for chunk in reader.read(name, partition, start=at, end=at + 1) for record in chunk]
     except OffsetsGone:
-        # Retention has taken it since the beginning was asked for.
+        # Retention has deleted it since the log start offset was fetched.
         return
     if [_identity(record) for record in found] != [_identity(last)]:
         raise Unrecoverable(
@@ -290,10 +294,10 @@ def _identity(record: Record) -> tuple[int, int, bytes | None, bytes | None]:
 
 
 def _cut(chunks: Iterable[list[Record]], end: int, records_max: int) -> Iterator[tuple[int, list[Record]]]:
-    """Files' records, each with the offset where its file ends; offsets without records belong to the file before them.
+    """Split records into files. Yields each file's end offset and records; offset gaps belong to the preceding file.
 
-    Where nothing but such has come, as of aborted transactions, they make a file without records: retention may delete
-    them before the next one, and nobody could tell any more that nothing is missing.
+    A range without records, such as an aborted transaction, yields an empty file. Otherwise retention could delete the
+    range before the next record arrives, and it would look like data loss.
     """
     held: list[Record] = []
     held_bytes = 0
@@ -311,7 +315,7 @@ def _cut(chunks: Iterable[list[Record]], end: int, records_max: int) -> Iterator
 
 
 def read_piece(objects: ObjectStore, piece: Piece) -> pa.Table:
-    """The records of one file. Raises `DataCorrupted` if it is not what its neighbours say."""
+    """Read one file. Raises `DataCorrupted` if its schema is wrong or it does not end where the next file starts."""
     import pyarrow.parquet as pq
 
     table = pq.read_table(io.BytesIO(objects.get(piece.key)))

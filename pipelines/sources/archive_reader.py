@@ -1,4 +1,4 @@
-"""Archived records of a partition as a part of a batch's input, read file by file in the worker."""
+"""Reads an offset range of a partition from the archive, one file at a time, as input to a batch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where archived records come to a time, as brokers tell it of those that they still have."""
+"""Looks up offsets by timestamp in the archive, as brokers do for the records that they still have."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _Ints = npt.NDArray[np.int64]
 
 
 class ArchivedTimes:
-    """Of one topic. Who asks goes forward, as batches do: the times of files that lie behind are forgotten."""
+    """Timestamp lookups in one topic's archive. Caches each file's timestamps until the lookups have moved past it."""
 
     def __init__(self, config: ObjectsConfig, topic: Topic) -> None:
         self.topic = topic
@@ -28,7 +28,9 @@ class ArchivedTimes:
         self._read: dict[Piece, tuple[_Ints, _Ints]] = {}
 
     def first(self, partition: int, start: int, end: int, time_ms: int) -> int | None:
-        """The first offset from `start` on and before `end` whose record is of that time or later; None where none is."""
+        """The first offset from `start` up to `end`, exclusive, whose timestamp is at least `time_ms`; None if there is
+        none.
+        """
         for piece in self._between(partition, start, end):
             offsets, times = self._times(piece)
             looked = slice(*np.searchsorted(offsets, [start, end]))
@@ -40,7 +42,8 @@ class ArchivedTimes:
     def _between(self, partition: int, start: int, end: int) -> list[Piece]:
         pieces = self._pieces.get(partition, [])
         if not pieces or pieces[0].start > start or pieces[-1].end < end:
-            # Files are added, and none is ever changed. A batch that is cut short goes back to some that lay behind.
+            # List again: files may have been added, or a shortened batch may need earlier ones. Existing files never
+            # change.
             pieces = self._archive.pieces(partition)
         self._pieces[partition] = pieces = [piece for piece in pieces if piece.end > start]
         for behind in [piece for piece in self._read if piece.partition == partition and piece.end <= start]:

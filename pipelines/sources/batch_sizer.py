@@ -1,25 +1,24 @@
-"""How much one batch takes: bounded in records and bytes, and so that it lasts about as long as it shall.
+"""Sizes batches: within the record and byte limits, and so that a batch takes about the target time.
 
-A batch costs a fixed time and a time for every record. Both are fitted to the latest batches that were cut by the bound
-(a shorter one says more about the input than about the machine), and the next batch takes what fits into the target. On
-a machine where the fixed part takes more than half of the target, small batches would be mostly fixed cost and the backlog
-would grow: there a batch's records take half of the target, and it lasts that much longer than its fixed time.
+A batch's duration is modelled as a fixed time plus a time per record. Both are fitted to the latest full batches, since
+a smaller one says more about the input than about the machine. The next batch takes as many records as fit into the
+target. If the fixed time exceeds half of the target, small batches would be mostly overhead and the backlog would grow.
+The records then get half of the target on top of the fixed time.
 
-A batch lasts its target behind a backlog, too. Who would rather catch up sooner lets it last longer there: a record waits
-for what is before it, hardly for its own batch, and a larger one combines more records of a key. Then a batch may last a
-tenth of what the backlog will take, up to the time that is allowed. There its records also take at least as long as its fixed
-part, however long that is: otherwise a slow sink or a busy machine would keep batches small and the query behind for good.
+By default the target also applies to a backlog. With `catch_up_s`, a batch may instead take a tenth of the estimated
+catch-up time, up to that limit. This adds little latency, because a record mostly waits for the backlog before it, and
+a larger batch combines more records per key. While catching up, the records also get at least as long as the fixed
+time. Otherwise a slow sink or a busy machine would keep batches small, and the query would never catch up.
 
-Bytes are bounded by the mean size of values in the batch before, for every offset: of a compacted topic, or among nulls,
-few offsets have a value, and the next ones may all have one. The first batch has none before it, and one behind nulls alone
-none that tells: where it could be too large if its records were as large as brokers take them, a sample of its records says
-how large they are.
+The byte limit assumes that every offset has a value of the previous batch's mean size: a compacted topic or a run of
+nulls has few values, but the next offsets may all have one. The size is unknown for the first batch, and after one with
+only nulls. If such a batch could exceed the limit at the broker's maximum record size, its records are sampled.
 
-What a record costs in state is known only when it has been read: one of twenty bytes may change a list of a megabyte. Where
-states have no fixed size the first batch is as small as any, and its time says how many more fit.
+The state that a record touches is unknown until it is read: 20 bytes may update a 1 MB list. So if state entries have
+no fixed size, the first batch has the minimum size, and its duration shows how many more records fit.
 
-The bound moves by at most a factor of two a batch. Spark's first batch is not learnt from: it is mostly the compiler's
-work.
+The limit changes by at most a factor of two per batch. Spark's first batch is ignored, because it is mostly
+compilation.
 """
 
 from __future__ import annotations
@@ -36,30 +35,31 @@ from pipelines.plan.stage import Stage
 from pipelines.settings import Settings
 
 _FIRST_RECORDS = 50_000
-_LEAST_RECORDS = 1_000
+_MIN_RECORDS = 1_000
 _FACTOR = 2.0
-# A batch is cut by its bound if it takes nearly all of it: offsets that are no records take a part.
+# A batch counts as full at this share of its limit. Some offsets, such as transaction markers, are not records.
 FULL = 0.8
-_REMEMBERED = 6
-# A batch's records take this part of the target at the least.
-_LEAST_PART = 0.5
-# Of the time that the backlog will take a batch may last one part of so many, where it may last longer at all.
-_BACKLOG_PARTS = 10
-# What a broker takes as one batch of records unless it is told otherwise: no record is larger.
-_LARGEST_BYTES = 1024 * 1024
-# The largest must be so many times the smallest to tell the fixed time from that of the records: times of batches of about
-# one size differ by chance, and a fit would call most of them fixed.
+_HISTORY = 6
+# Records get at least this share of the target time.
+_MIN_RECORD_SHARE = 0.5
+# While catching up, a batch may take a tenth of the estimated catch-up time.
+_CATCH_UP_DIVISOR = 10
+# The broker's default size limit for a record batch, and so for one record.
+_MAX_RECORD_BYTES = 1024 * 1024
+# A fit needs this ratio between the largest and the smallest batch. Durations of similar batches differ only by noise,
+# and a fit would attribute most of their time to the fixed cost.
 _SPREAD = 1.5
-# A join of streams stores all that it reads, so workers and store servers hold several copies of a batch at once. Its
-# batches take one part in so many of `max_bytes_per_batch`.
-_BUFFERED_PARTS = 4
+# A stream-stream join stores all that it reads, so workers and store servers hold several copies of a batch at once.
+# Its byte limit is `max_bytes_per_batch` divided by this.
+_JOIN_BYTES_DIVISOR = 4
 
 
 @dataclass(frozen=True)
 class Bounds:
-    """Of one batch: `records` and `bytes` at the most, `seconds` as the target, `catch_up_s` as that behind a backlog.
+    """The limits of one batch: at most `records` and `bytes`, a target of `seconds`, and up to `catch_up_s` with a
+    backlog.
 
-    See the settings of these names. A `catch_up_s` of no more than `seconds` changes nothing.
+    `catch_up_s` has no effect unless it is greater than `seconds`.
     """
 
     records: int
@@ -69,100 +69,106 @@ class Bounds:
 
 
 class Pace:
-    """The bound of the next batch in offsets. A record becomes up to so many `rows`: one for each window that takes it.
+    """Computes the next batch's limit in offsets from the sizes and durations of earlier batches.
 
-    fixed_states: whether all states are of one size, as those of numbers are.
+    rows: the most rows that one record becomes, one for each window that contains it.
+    fixed_states: whether all state entries have a fixed size, as numeric accumulators do.
     """
 
     def __init__(self, bounds: Bounds, rows: int = 1, *, fixed_states: bool = True) -> None:
         self.rows = rows
         self._bounds = bounds
-        self._least = max(1, _LEAST_RECORDS // rows)
-        first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._least
+        self._min_records = max(1, _MIN_RECORDS // rows)
+        first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._min_records
         self._records = float(min(first, bounds.records))
         self._record_bytes: float | None = None
-        # By batches, of which one lowers it by no more than the factor: few values may be small by chance.
-        self._shown_bytes = 0.0
+        # The mean value size seen in batches. One batch can at most halve it, because a few values may be small by
+        # chance.
+        self._observed_bytes = 0.0
         self._fixed_s: float | None = None
         self._warm = False
-        self._seen: deque[tuple[float, float]] = deque(maxlen=_REMEMBERED)
+        self._seen: deque[tuple[float, float]] = deque(maxlen=_HISTORY)
 
     @property
     def offsets(self) -> int:
-        """How many offsets the next batch may take in all."""
+        """The most offsets that the next batch may take, over all partitions."""
         most = min(self._records, self._bounds.records)
         if self._record_bytes:
             most = min(most, self._bounds.bytes / self._record_bytes)
         return max(1, int(most))
 
     def is_guess(self, offsets: int) -> bool:
-        """Whether so many offsets may be more bytes than the bound, and nothing is known of the records' size yet."""
-        return self._record_bytes is None and offsets * _LARGEST_BYTES > self._bounds.bytes
+        """Whether the record size is unknown and this many offsets could exceed the byte limit."""
+        return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self._bounds.bytes
 
     def bytes_of(self, offsets: int) -> float:
-        """How many bytes of values so many offsets have, by what is known of the records' size; 0 where nothing is."""
+        """The estimated value bytes of this many offsets; 0 if the record size is unknown."""
         return offsets * (self._record_bytes or 0)
 
     def expect(self, record_bytes: float | None) -> None:
-        """Take this for the size of a record's value until a batch has shown it, or what batches have shown, if that is more.
+        """Use a sampled value size until a batch measures one, unless earlier batches showed a larger size.
 
-        None is the largest there is.
+        None stands for the broker's maximum record size.
         """
-        self._record_bytes = _LARGEST_BYTES if record_bytes is None else max(record_bytes, self._shown_bytes)
+        self._record_bytes = _MAX_RECORD_BYTES if record_bytes is None else max(record_bytes, self._observed_bytes)
 
     def begin_with(self, offsets: int) -> None:
-        """A batch had to be shortened to so many offsets: the next takes no more, and any may be that small."""
+        """Lower the limit, and if necessary the minimum size, to `offsets` after a batch had to be shortened."""
         self._records = min(self._records, offsets)
-        self._least = min(self._least, offsets)
+        self._min_records = min(self._min_records, offsets)
 
     def took(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
     ) -> None:
-        """Learn from a finished batch, whose `values` were so many bytes, and that has left so many offsets of the backlog."""
+        """Update the model with a finished batch.
+
+        Its `values` non-null values had `read_bytes`, and `left` offsets remain.
+        """
         if offsets <= 0:
             return
         full = offsets >= FULL * self.offsets
-        self._shown_bytes = max(read_bytes / values if values else 0.0, self._shown_bytes / _FACTOR)
-        # Nulls, and offsets that are no records, tell nothing of the next ones, which may be large.
-        self._record_bytes = self._shown_bytes if values else None
+        self._observed_bytes = max(read_bytes / values if values else 0.0, self._observed_bytes / _FACTOR)
+        # A batch without values says nothing about the size of the next records.
+        self._record_bytes = self._observed_bytes if values else None
         if by_spark and not self._warm:
             self._warm = True
         elif full:
             self._seen.append((float(offsets), seconds))
             slowest, fastest = self._records / _FACTOR, self._records * _FACTOR
-            goal_s = max(self._bounds.seconds, self._patience_s(left * seconds / offsets))
+            goal_s = max(self._bounds.seconds, self._catch_up_target_s(left * seconds / offsets))
             wanted = min(max(self._wanted(offsets, seconds, goal_s, left), slowest), fastest)
-            self._records = min(max(wanted, self._least), float(self._bounds.records))
+            self._records = min(max(wanted, self._min_records), float(self._bounds.records))
 
-    def _patience_s(self, backlog_s: float) -> float:
-        return min(backlog_s / _BACKLOG_PARTS, self._bounds.catch_up_s)
+    def _catch_up_target_s(self, backlog_s: float) -> float:
+        return min(backlog_s / _CATCH_UP_DIVISOR, self._bounds.catch_up_s)
 
     def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
-        """The size that the fit says; without one, another size to learn from."""
+        """The batch size that the fitted model gives for `goal_s`. Without a fit, a different size to get one."""
         sizes, times = zip(*self._seen, strict=True)
         if max(sizes) >= _SPREAD * min(sizes):
             self._fixed_s = max(linear_regression(sizes, times).intercept, 0.0)
-        elif self._records <= self._least:
-            # There is no smaller one to learn from, and all of its time may be fixed.
+        elif self._records <= self._min_records:
+            # The batch cannot get smaller, and all of its time may be fixed cost, so try a larger one.
             return offsets * _FACTOR
         if self._fixed_s is None:
             return offsets * _FACTOR if seconds < goal_s else offsets / _FACTOR
-        # Noise can turn the slope round, and a machine can become faster: no batch shows more than it took.
+        # Noise can make the slope negative, and a machine can get faster. The fixed time cannot exceed any batch's
+        # duration.
         self._fixed_s = min(self._fixed_s, *times)
         record_s: float = (mean(times) - self._fixed_s) / mean(sizes)
-        records_s = max(goal_s - self._fixed_s, _LEAST_PART * self._bounds.seconds)
+        records_s = max(goal_s - self._fixed_s, _MIN_RECORD_SHARE * self._bounds.seconds)
         if left and self._bounds.catch_up_s > self._bounds.seconds:
             records_s = max(records_s, self._fixed_s)
         return records_s / max(record_s, 1e-9)
 
 
 def pace_of(stage: Stage, settings: Settings) -> Pace:
-    """The pace of a stage's batches."""
+    """The batch sizer for a stage, with the limits from its plan and the settings."""
     own_limit = 0 if stage.has_triggers else stage.max_records
     records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
     flow = flow_of(stage)
     buffers = flow is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in flow.stateful)
-    most_bytes = max(1, settings.max_bytes_per_batch // (_BUFFERED_PARTS if buffers else 1))
+    most_bytes = max(1, settings.max_bytes_per_batch // (_JOIN_BYTES_DIVISOR if buffers else 1))
     bounds = Bounds(records, most_bytes, settings.target_batch_s, settings.catch_up_batch_s)
     query = stage.definition
     if not isinstance(query, Query):
@@ -172,12 +178,16 @@ def pace_of(stage: Stage, settings: Settings) -> Pace:
 
 
 def shares(backlog: dict[int, int], most: int) -> dict[int, int]:
-    """How many offsets to take of each partition: all, or in proportion to the backlog, at least one of each."""
+    """Divide `most` offsets among the partitions in proportion to their backlogs, with at least one for each.
+
+    Returns the whole backlog if it fits.
+    """
     total = sum(backlog.values())
     if total <= most:
         return backlog
     taken = {partition: min(left, max(1, left * most // total)) for partition, left in backlog.items()}
-    # What rounding has left: with few offsets a partition a batch would never be full, and its bound never grow.
+    # Hand out the rounding remainder. Otherwise a batch with few offsets per partition would never be full, and its
+    # limit would never grow.
     for partition in nlargest(most - sum(taken.values()), backlog, key=lambda each: backlog[each] - taken[each]):
         taken[partition] += 1
     return taken

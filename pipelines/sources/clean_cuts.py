@@ -22,10 +22,11 @@ Offsets = Mapping[int, int]
 
 
 class CleanCuts:
-    """The unread records from `at` up to `ends`, by slot.
+    """Finds clean event times, and the offsets at which they cut, in the unread records from `at` up to `ends`, by
+    slot.
 
-    derived: the numbers of the inputs that queries write.
-    limit: the most offsets of those that are read ahead, and that one cut may take.
+    derived: the numbers of the inputs that other queries write.
+    limit: the most offsets of those inputs that are read ahead, and that one cut may take.
     """
 
     def __init__(self, sources: StageSources, derived: frozenset[int], at: Offsets, ends: Offsets, limit: int) -> None:

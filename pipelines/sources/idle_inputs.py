@@ -94,7 +94,7 @@ class LaggingPartitions:
         return limits[slowest], list(held)
 
     def _is_far_from_closing(self, watched: list[int], unread: list[int], ends: Mapping[int, int]) -> bool:
-        """Whether the brokers can tell that no record reaches the limit of the last look, which saves reading any."""
+        """Whether the brokers confirm that no unread record would close a window, which saves reading any."""
         if any(slot not in self._seen or self._seen[slot].time_ms < 0 for slot in watched):
             return False
         return self._sources.are_before(min(map(self._closes_at, watched)), {slot: ends[slot] for slot in unread})

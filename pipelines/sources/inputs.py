@@ -53,7 +53,7 @@ class StageSources:
 
     @property
     def partitions(self) -> int:
-        """How many partitions all inputs had at the last look."""
+        """The total number of input partitions at the last metadata refresh."""
         return sum(each.topic.partitions for each in self.topics)
 
     def look(self) -> None:
@@ -74,7 +74,7 @@ class StageSources:
         return self._joined(lambda number, topic: topic.lags(of_input(positions, number)))
 
     def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]) -> dict[int, int]:
-        """By each input's own event time, which is a column or the records' timestamp."""
+        """`SourceTopic.first_at` for every input, by its own event time: a column or the record timestamp."""
 
         def first(number: int, _topic: SourceTopic) -> Mapping[int, int]:
             mine = of_input(starts, number)
@@ -85,7 +85,9 @@ class StageSources:
     def first_record_at(
         self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]
     ) -> dict[int, int]:
-        """`first_at` for the slots of `starts`, which does not stay at a transaction marker or a lone later record."""
+        """Like `first_at` for the slots of `starts`, but skips transaction markers and isolated records with a later
+        time.
+        """
         found = self.first_at(time_ms, starts, most, ends)
         for number, ahead in enumerate(self._ahead):
             stuck = of_input({slot: start for slot, start in starts.items() if found[slot] == start}, number)

@@ -1,4 +1,4 @@
-"""Where a stage stands in its inputs, by slot, and what its next batch takes from there."""
+"""Tracks a stage's read position in each input partition, and chooses the offset ranges of its next batch."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from statestore.log.batch_log import Planned, Range, count_offsets
 
 
 class Intake:
-    """The end of the newest planned batch in every partition.
+    """Holds the end offsets of the newest planned batch, by slot (input number and partition).
 
-    `lost` is what was lost since, and the next plan names it; `is_cut` is whether some of that was read before. With
-    `by_time` a batch ends at one time in all partitions, else it takes a part of each backlog.
+    `lost` lists the ranges that Kafka has lost since, which the next plan records. `is_cut` is true if a log was
+    truncated below offsets already read. With `by_time`, a batch ends at the same event time in all partitions;
+    otherwise it takes a proportional share of each backlog.
     """
 
     def __init__(self, source: StageSources, pace: Pace, by_time: TimeCut | None = None) -> None:
@@ -26,15 +27,15 @@ class Intake:
         self._ends: dict[int, int] = {}
 
     def stands(self, planned: Planned) -> None:
-        """Stand behind this batch, which an earlier driver has planned, or this one now."""
+        """Move the positions to the end of a planned batch, and clear the recorded losses."""
         self._ends = {r.slot: r.end for r in planned.ranges}
         self.lost, self.is_cut = (), False
 
     def take_in(self, begins: Mapping[int, int], *, first: bool, starts: Mapping[int, int] | None = None) -> None:
-        """Stand somewhere in every partition: a new one is read from its beginning. Tells of records that are gone.
+        """Add a position for each new partition, and check for records that were deleted before they were read.
 
-        Before the `first` batch a partition's beginning may be past 0, and nothing of ours is lost by that. That batch
-        begins at `starts` in the partitions that it names.
+        `begins` are the log start offsets. The `first` batch starts there, or at `starts` if that names the partition,
+        and earlier records do not count as lost. A partition that is added later is read from offset 0.
         """
         for partition, begin in begins.items():
             self._ends.setdefault(partition, (starts or {}).get(partition, begin) if first else 0)
@@ -43,7 +44,10 @@ class Intake:
         self.lost += gone
 
     def require_whole(self, ends: Mapping[int, int]) -> bool:
-        """Stand where the log ends now in every partition that has lost records of planned batches; tells whether one has."""
+        """Check for logs that were truncated below the current positions. Returns whether any was.
+
+        Raises `Unrecoverable` unless the loss is accepted, in which case the position moves back to the log end.
+        """
         cut = self._source.cut_off(self._ends, ends)
         self._ends |= {each.slot: each.start for each in cut}
         self.lost += cut
@@ -52,25 +56,25 @@ class Intake:
 
     @property
     def ends(self) -> dict[int, int]:
-        """Where the stream stands, by partition."""
+        """The next offset to read, by slot."""
         return dict(self._ends)
 
     def lags(self) -> dict[int, int]:
-        """Records of each partition that no planned batch holds; empty before the query is owned."""
+        """The number of offsets after each position, by slot; empty before the query is owned."""
         return self._source.lags(self._ends)
 
     def left(self, ends: Mapping[int, int]) -> int:
-        """How many offsets lie before `ends`."""
+        """The number of unread offsets before `ends`."""
         return sum(self._backlog(ends).values())
 
     def next(self, ends: Mapping[int, int], most: int | None = None) -> tuple[Range, ...] | None:
-        """What the next batch takes of what lies before `ends`, at most what the pace allows; None if that is nothing.
+        """The ranges of the next batch, up to `ends` and within the batch size limit; None if there is nothing to plan.
 
-        most: the offsets that it may take whatever the pace allows.
+        most: an additional limit on the number of offsets.
         """
         backlog = self._backlog(ends)
         if not backlog:
-            # A loss has to be in a plan before the log is as long as it was: the next driver would not see it.
+            # Record a loss in a plan now. Once the log has grown back, the next driver could not detect it.
             return self.nothing() if self.lost else None
         ranges = self._first_of(backlog, most)
         if self._pace.is_guess(count_offsets(ranges)):
@@ -81,19 +85,19 @@ class Intake:
     def _first_of(self, backlog: dict[int, int], most: int | None) -> tuple[Range, ...]:
         most = self._pace.offsets if most is None else min(most, self._pace.offsets)
         taken = shares(backlog, most) if self._by_time is None else self._by_time.taken(self._ends, backlog, most)
-        # Partitions without news stay in the plan, so that the newest plan says where every partition stands.
+        # Partitions without new records stay in the plan, so that the newest plan has every partition's position.
         return tuple(self._source.range(p, at, at + taken.get(p, 0)) for p, at in sorted(self._ends.items()))
 
     def next_whole(self, ends: Mapping[int, int]) -> tuple[Range, ...] | None:
-        """The same, if it is as much as the pace allows."""
+        """Like `next`, but None unless the backlog fills a whole batch."""
         return self.next(ends) if self.left(ends) >= self._pace.offsets else None
 
     def up_to(self, ends: Mapping[int, int]) -> tuple[Range, ...]:
-        """Everything before `ends`, whatever the pace allows."""
+        """The ranges of all unread offsets before `ends`, ignoring the batch size limit."""
         return tuple(self._source.range(slot, self._ends.get(slot, 0), end) for slot, end in sorted(ends.items()))
 
     def nothing(self) -> tuple[Range, ...]:
-        """Where the stream stands, as ranges of a batch that takes nothing."""
+        """Empty ranges at the current positions, for a batch without input."""
         return tuple(self._source.range(partition, at, at) for partition, at in sorted(self._ends.items()))
 
     def _backlog(self, ends: Mapping[int, int]) -> dict[int, int]:

@@ -1,4 +1,4 @@
-"""Where a batch's records come from: a range in Kafka, files of an archive, or memory. A worker reads them itself."""
+"""The sources of a batch's records: a range in Kafka, archive files, or memory. Workers read them directly."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from statestore.log.batch_log import Range
 
 
 class Part(Protocol):
-    """Records of one source partition. It travels to the worker pickled."""
+    """Records of one source partition. A part is pickled and sent to the worker that reads it."""
 
     @property
     def size(self) -> int:
-        """How many records there are, or offsets, which are about as many."""
+        """The number of records, or of offsets as an estimate of it."""
         ...
 
     def records(self) -> Iterator[Records]:
-        """The records in their order. Raises where not all of them are there."""
+        """Yield the records in order, in blocks. Raises if any are missing."""
         ...
 
 
@@ -44,7 +44,7 @@ class KafkaPart:
 
 @dataclass(frozen=True)
 class GivenPart:
-    """Records that are there already."""
+    """Records that are already in memory."""
 
     given: tuple[GivenRecords, ...]
 
@@ -58,7 +58,7 @@ class GivenPart:
 
 @dataclass(frozen=True)
 class PartsInTurn:
-    """One part after the other: what an archive holds of a partition, then what Kafka still has."""
+    """A concatenation of parts, such as a partition's archived records followed by those still in Kafka."""
 
     parts: tuple[Part, ...]
 

@@ -79,7 +79,10 @@ def read_corrections(reader: Reader, topic: str, *, start: int, end: int | None)
 
 
 class Replays:
-    """The corrections for one stage. `taken` is the empty range behind those that its planned batches hold."""
+    """Reads one stage's corrected dead letters from the replay topic.
+
+    `taken` is an empty range at the offset up to which its batches have been planned.
+    """
 
     def __init__(self, pipeline: str, stage: Stage, batches_topic_id: str, admin: Admin, kafka: KafkaConfig) -> None:
         self.taken: Range | None = None
@@ -139,7 +142,7 @@ class Replays:
                 yield each
 
     def corrections(self, wanted: Range) -> list[Correction]:
-        """Those of a planned range. Raises `Unrecoverable` if the topic is gone."""
+        """The corrections in a planned range of the replay topic. Raises `Unrecoverable` if the topic was deleted."""
         if self._held is None or not _covers(self._held[0], wanted):
             if not self._exists(wanted):
                 raise Unrecoverable(

@@ -1,21 +1,21 @@
-"""Cuts a backlog by time: what a batch takes of each partition where the order of records decides which are late.
+"""Cuts a backlog at one event time in all partitions, for queries in which record order decides what is late.
 
-    p0  ────────────────────────────┤··········     before T, of each partition    taken
-    p1   ─   ─    ─   ─   ─   ─   ─ ┤  ·   ·        from T on                      left to the batches behind
+    p0  ────────────────────────────┤··········     before T     in this batch
+    p1   ─   ─    ─   ─   ─   ─   ─ ┤  ·   ·        from T on    left to later batches
 
-A batch takes its records in the order of `aggregate/order.py`, but only its own. Had it a part of each backlog, and did one
-partition's part reach further in time, its newest records would close windows that the next batches still have records
-for. So it ends at one time in all partitions. Where brokers find the first record of a time or later, the largest time so
-far in the partition has come to it: batch after batch is the order that one batch of the whole backlog would have. A task
-sees its own records only, so one that jumps back behind the cut may come later to it than within one batch.
+A batch merges its own records in the order of `aggregate/order.py`. If it took a fixed share of each backlog, one
+partition could run ahead in time and close windows that later batches still have records for. So each partition is cut
+at its first record with a timestamp of at least T, which is where its running maximum reaches T. Successive batches
+then have the same order as one batch of the whole backlog. One difference remains: a task sees only its own records, so
+an out-of-order record after the cut may reach it later than it would within one batch.
 
-T is found by halving: one question about all partitions a step, beginning where it will be if records go on as in the batch
-before. It is good enough where the batch is full, as the pace takes it. Of records of one millisecond that a batch cannot
-hold as well it takes some, in their order; if they are more than a whole batch, each partition's share. So a batch is never
-empty, whatever brokers answer.
+T is found by bisection, with one lookup for all partitions per step, starting from an extrapolation of the previous
+batch. The search ends once the batch counts as full. If the records of the last millisecond do not all fit, the batch
+takes some in merge order, or each partition's share if they exceed a whole batch. So a batch is never empty, whatever
+the brokers answer.
 
-Records without a time come first. The markers of transactions have the time at which they were written, and brokers do not
-tell them from records.
+Records without a timestamp come first. Transaction markers carry their commit time, and a broker's lookup does not
+distinguish them from records.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ from dataclasses import replace
 from pipelines.sources.batch_sizer import FULL, shares
 from statestore.log.batch_log import Range
 
-# A batch aims at the middle of what is full.
+# Aim halfway between the size that counts as full and the limit.
 _AIM = (FULL + 1) / 2
-_LEAST_STEP_MS = 1_000
-# Before the first record of any time, and behind the last.
-_BEFORE, _BEHIND = -1, 2**63 - 1
-# By partition: the first offset of a time or later, of the records from an offset on; any behind so many if it is not among them.
-# The last argument is where each backlog ends: nothing after that needs to be looked at.
+_MIN_STEP_MS = 1_000
+# Times before and after every record.
+_BEFORE, _AFTER = -1, 2**63 - 1
+# (time, start offsets, most, end offsets) -> by partition, the first offset from its start with that time or a later
+# one. If that is more than `most` offsets away, any offset that far away will do. Nothing after the end offsets is
+# searched.
 FirstAt = Callable[[int, Mapping[int, int], int, Mapping[int, int]], Mapping[int, int]]
 
 
 class TimeCut:
-    """Remembers how far one query's batches have come in time. `now_ms` is where to look first.
+    """Chooses the event time at which each of a query's batches ends. The first search starts at `now_ms`.
 
     whole_ms: keep the records of one millisecond in one batch whenever they fit, so that the operator orders them.
     """
@@ -46,7 +47,7 @@ class TimeCut:
         self._whole_ms = whole_ms
         self._first_at = first_at
         self._time = now_ms
-        # Of the batch before, how long an offset was, and whether it ended within a millisecond.
+        # From the previous batch: the event time per offset, and whether it ended in the middle of a millisecond.
         self._offset_ms = 0.0
         self._is_within = False
 
@@ -56,13 +57,18 @@ class TimeCut:
         return self._time + self._is_within
 
     def shortened(self, ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
-        """The first so many offsets of these; perhaps some more, of each partition one at the least."""
+        """Cut the ranges to about `most` offsets.
+
+        The result may be slightly larger, to keep one offset per partition.
+        """
         at, backlog = {r.slot: r.start for r in ranges}, {r.slot: r.offsets for r in ranges if r.offsets}
         taken = self.taken(at, backlog, most)
         return tuple(replace(r, end=r.start + taken.get(r.slot, 0)) for r in ranges)
 
     def taken(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
-        """How many offsets of each partition's backlog, which begins `at`, a batch takes that may take so many."""
+        """How many offsets a batch of at most `most` takes from each partition's backlog, which starts at the offset
+        `at`.
+        """
         if len(backlog) == 1 or sum(backlog.values()) <= most:
             return shares(dict(backlog), most)
         return self.search(at, backlog, most)
@@ -76,13 +82,13 @@ class TimeCut:
         return taken
 
     def _search(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> tuple[int, dict[int, int]]:
-        """The time at which the batch ends, and what it takes."""
+        """The event time at which the batch ends, and the number of offsets that it takes from each partition."""
         low, sure = _BEFORE, dict.fromkeys(backlog, 0)
-        high, beyond = _BEHIND, dict(backlog)
-        ahead = max(_LEAST_STEP_MS, int(_AIM * most * self._offset_ms))
-        guess, step = self._time + ahead, max(_LEAST_STEP_MS, ahead // 4)
+        high, beyond = _AFTER, dict(backlog)
+        ahead = max(_MIN_STEP_MS, int(_AIM * most * self._offset_ms))
+        guess, step = self._time + ahead, max(_MIN_STEP_MS, ahead // 4)
         if self._is_within:
-            # It may well be the same one.
+            # This batch may end in the same millisecond as the previous one.
             guess, step = self._time + 1, 1
         self._is_within = False
         while high - low > 1:
@@ -94,26 +100,29 @@ class TimeCut:
                 low, sure = guess, found
                 if sum(sure.values()) >= FULL * most:
                     return low, sure
-            if low == _BEFORE or high == _BEHIND:
+            if low == _BEFORE or high == _AFTER:
                 guess = high - step if low == _BEFORE else low + step
-                step = max(2 * step, _LEAST_STEP_MS)
+                step = max(2 * step, _MIN_STEP_MS)
             else:
                 guess = (low + high) // 2
         if self._whole_ms and any(sure.values()):
             return low, sure
         self._is_within = True
-        return low, _with_some(sure, beyond, most)
+        return low, _fill_up(sure, beyond, most)
 
     def _before(self, time_ms: int, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
-        """How many offsets of each backlog lie before a time, or that they are more than a batch takes."""
+        """The number of offsets before `time_ms` in each backlog. Counts above `most` are only lower bounds."""
         first = self._first_at(
             time_ms, {p: at[p] for p in backlog}, most, {p: at[p] + left for p, left in backlog.items()}
         )
         return {p: min(max(first[p] - at[p], 0), left) for p, left in backlog.items()}
 
 
-def _with_some(sure: dict[int, int], beyond: dict[int, int], most: int) -> dict[int, int]:
-    """Of what lies between two times that follow each other as much as fits, in the order of records of one time."""
+def _fill_up(sure: dict[int, int], beyond: dict[int, int], most: int) -> dict[int, int]:
+    """Fill the batch up to `most` with records of its last millisecond, in partition order.
+
+    `sure` and `beyond` count each partition's offsets before and after that millisecond is included.
+    """
     if not any(sure.values()):
         return shares(beyond, most)
     taken, room = dict(sure), most - sum(sure.values())

@@ -67,6 +67,6 @@ class SortedPart:
         if self.source is None or self.source.timestamp is None:
             return np.concatenate([block.times.to_numpy() for block in blocks])
         decode = decoder(self.source, (), lambda *_counts: None, used=())
-        # A record without a time, such as a tombstone, stays behind the record before it.
+        # A record without a time, such as a tombstone, stays directly after the record before it.
         times = pc.fill_null_forward(pa.chunked_array(rows.column(ROWTIME) for rows in decode(blocks)))
         return np.asarray(times.fill_null(-1))

@@ -1,9 +1,9 @@
-"""One source topic of a stage, read by explicit offsets: what there is, what is gone, and the input of given ranges.
+"""One source topic of a stage, read by explicit offsets: offset lookups, data loss checks, and readers for ranges.
 
-A batch ends at the last stable offset of each partition, as `read_committed` sees it: no batch waits for a transaction
-of a producer, and none takes a part of one that a single producer writes to a partition.
+A batch ends at or before each partition's last stable offset, as a `read_committed` consumer sees it. So a batch never
+waits for an open transaction, and that offset does not split a transaction of a partition's only producer.
 
-Offsets that Kafka has deleted are read from the topic's archive, where there is one that holds them.
+Offsets that Kafka has deleted are read from the topic's archive, if it has them.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ if TYPE_CHECKING:
     from pipelines.sources.archive_timestamps import ArchivedTimes
 
 log = structlog.get_logger()
-# How much is looked at to learn how large records are.
+# The sample size for estimating the size of records.
 _SAMPLED_PARTITIONS = 4
 _SAMPLED_RECORDS = 16
-# A leader that is just being replaced may tell of an old end. Nobody has to wait for a log that is whole.
+# The pause before rechecking an apparent truncation: during a leader change, a broker may report a stale end offset.
 _LOOK_AGAIN_S = 1.0
-_FOR_EVER = -1
-# By how much a broker's clock may be ahead of ours.
-_CLOCKS_APART_MS = 5 * 60_000
+_UNLIMITED = -1
+# How far a broker's clock may be ahead of ours.
+_CLOCK_SKEW_MS = 5 * 60_000
 
 
 class SourceTopic:
-    """The topic `name`, which is a stage's input `number`. `look` has to be called before the rest."""
+    """The topic `name`, which is a stage's input `number`. Call `look` before any other method."""
 
     def __init__(
         self,
@@ -68,12 +68,15 @@ class SourceTopic:
 
     @property
     def topic(self) -> Topic:
-        """The topic as it was last seen."""
+        """The topic's metadata from the last `look`."""
         assert self._topic is not None
         return self._topic
 
     def look(self) -> None:
-        """See the topic and its partitions anew. Raises `InvalidConfig` or `Unrecoverable` if it cannot be read."""
+        """Refresh the topic's metadata.
+
+        Raises `InvalidConfig` if it does not exist, and `Unrecoverable` if it was recreated.
+        """
         name = self.name
         found = self._admin.describe([name]).get(name)
         if found is None:
@@ -85,7 +88,7 @@ class SourceTopic:
         self._topic = found
 
     def require_same(self, planned: Planned) -> None:
-        """Raise `Unrecoverable` if the batch was planned over another topic of this name."""
+        """Raise `Unrecoverable` if the topic was recreated since the batch was planned."""
         for planned_range in planned.ranges:
             if planned_range.input == self._number:
                 self._require_same(self.topic, planned_range.topic_id)
@@ -101,25 +104,25 @@ class SourceTopic:
             )
 
     def begins(self) -> dict[int, int]:
-        """The first offset present in every partition."""
+        """The log start offset of every partition."""
         return self._admin.begins(self.topic.name, partitions=self.topic.partitions)
 
     def stable_ends(self) -> dict[int, int]:
-        """Up to where every partition can be read, not included: an open transaction hides what is behind it."""
+        """The last stable offset of every partition: the exclusive end of what a `read_committed` consumer can read."""
         return self._admin.stable_ends(self.topic.name, partitions=self.topic.partitions)
 
     def at_time(self, time_ms: int) -> dict[int, int]:
-        """The first offset of every partition whose record is of that time or later; the log's end where there is none."""
+        """The first offset of every partition with a timestamp of at least `time_ms`, or the log end if there is none."""
         return self._admin.at_time(self.topic.name, time_ms, partitions=self.topic.partitions)
 
     def first_at(
         self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int] | None = None
     ) -> dict[int, int]:
-        """`at_time` of the records from `starts` on, also of those that only the archive has.
+        """Like `at_time`, but only for records from `starts` on, including those that only the archive has.
 
-        Brokers search a whole partition, so they may name an earlier record that was ahead of its time, or the marker of a
-        transaction, which has the time of its commit. Such a partition is read ahead instead. There, and in the archive,
-        the search ends after `most` offsets.
+        Brokers search a whole partition, so they may return an earlier record with an outlying timestamp, or a
+        transaction marker, which carries its commit time. Such a partition is scanned instead. A scan, like a search of
+        the archive, ends after `most` offsets.
         """
         found = self.at_time(time_ms)
         begins = {} if self._archive is None else self.begins()
@@ -155,24 +158,24 @@ class SourceTopic:
         return self._times
 
     def is_compacted(self) -> bool:
-        """Whether Kafka drops records that a newer one of their key has followed."""
         return self._admin.is_compacted(self.topic.name)
 
     def kept_from(self, now_ms: int) -> int | None:
-        """From which time on, in ms, records cannot have been deleted by the topic's retention; None if that is not known.
+        """The timestamp in ms from which the topic's retention cannot have deleted any record; None if that is unknown.
 
-        Kafka deletes a segment by its newest record, so that retention by time takes none that is younger than
-        `retention.ms`, however late others came. Retention by size takes records of any time. Where there is neither, what
-        is gone was deleted by hand. Whether that was, or whether retention was shorter before, no client can tell.
+        Kafka deletes a segment by its newest timestamp, so time-based retention keeps every record younger than
+        `retention.ms`, even if records are out of order. Size-based retention deletes records of any age. With neither,
+        missing records were deleted manually. A client cannot detect manual deletion, or that retention used to be
+        shorter.
         """
         configs = self._admin.configs(self.topic.name)
-        retention_ms = int(configs.get("retention.ms", _FOR_EVER))
-        if retention_ms < 0 or int(configs.get("retention.bytes", _FOR_EVER)) >= 0:
+        retention_ms = int(configs.get("retention.ms", _UNLIMITED))
+        if retention_ms < 0 or int(configs.get("retention.bytes", _UNLIMITED)) >= 0:
             return None
-        return now_ms - retention_ms + _CLOCKS_APART_MS
+        return now_ms - retention_ms + _CLOCK_SKEW_MS
 
     def lags(self, positions: dict[int, int]) -> dict[int, int]:
-        """How many offsets lie behind `positions`, open transactions included; empty before the first look."""
+        """The number of offsets after `positions`, including open transactions; empty before the first `look`."""
         if self._topic is None:
             return {}
         ends = self._admin.ends(self._topic.name, partitions=self._topic.partitions)
@@ -196,7 +199,10 @@ class SourceTopic:
         return max(sizes, default=0.0 if wanted else None)
 
     def deleted(self, starts: dict[int, int], begins: dict[int, int]) -> tuple[Range, ...]:
-        """Records from `starts` on that are gone. Raises `Unrecoverable` unless the operator accepts the loss."""
+        """The ranges from `starts` on that Kafka has deleted and the archive does not have.
+
+        Raises `Unrecoverable` if there are any, unless `accept_loss` is set.
+        """
         lost = tuple(
             self.range(partition, start, begins[partition])
             for partition, start in starts.items()
@@ -216,18 +222,18 @@ class SourceTopic:
         return lost
 
     def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
-        """Records before `positions` that the log has lost at its end, by the stable `ends`.
+        """The ranges before `positions` that were lost by log truncation, given the last stable offsets `ends`.
 
-        A partition gets shorter where its leader loses what no other replica has: by an unclean election, or a disk. What
-        is written next has the lost records' offsets, and would pass for what was read. Raises `Unrecoverable` unless the
-        operator accepts the loss, and whatever he accepts if it is another topic. Sees the topic anew where one is shorter.
+        A log is truncated after an unclean leader election or a disk failure. New records then reuse the lost offsets,
+        and would be skipped as already read. Raises `Unrecoverable` unless `accept_loss` is set, and always if the
+        topic was recreated. Refreshes the topic's metadata if a log looks too short.
         """
         if all(ends.get(partition, at) >= at for partition, at in positions.items()):
             return ()
         time.sleep(_LOOK_AGAIN_S)
-        # One that was made again is short as well, and none of its records is ours.
+        # A recreated topic also looks truncated, but none of the stored offsets apply to it.
         self.look()
-        # Of all records: an open transaction hides some, which are not lost.
+        # Not the last stable offsets: records hidden by an open transaction are not lost.
         again = self._admin.ends(self.topic.name, partitions=self.topic.partitions)
         cut = tuple(
             self.range(partition, again[partition], at)
@@ -253,12 +259,12 @@ class SourceTopic:
         return archived_spans(self._archive, self.topic)
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
-        """The same, as one part for each range that is not empty."""
+        """A reader for each range that is not empty."""
         begins = {} if self._archive is None else self.begins()
         return tuple(self._part(r, begins.get(r.partition, 0)) for r in ranges if r.offsets)
 
     def _part(self, wanted: Range, begin: int) -> Part:
-        """One range: one task reads a partition, so that its records stay in their order."""
+        """A single reader for the range, archive first and then Kafka, so that the partition's records stay in order."""
         if wanted.start >= begin:
             return KafkaPart(self._kafka, wanted, self._headers)
         assert self._archive is not None
@@ -287,9 +293,10 @@ def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
 
 
 def without_lost(planned: Planned, deleted: tuple[Range, ...], cut: tuple[Range, ...]) -> Planned:
-    """The batch over what is left of its input, `deleted` before it and `cut` off behind, to be planned anew under its number.
+    """The batch without the offsets that were `deleted` at the log start or `cut` off by truncation, for replanning.
 
-    A task that had committed it before has recorded the end that is lost, so that only the next batch's positions are sure.
+    A task that already committed the batch has recorded an end offset that is now lost. So after a truncation, only the
+    commit records of later batches are reliable.
     """
     begins = {gone.slot: gone.end for gone in deleted}
     ends = {gone.slot: gone.start for gone in cut}
