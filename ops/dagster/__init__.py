@@ -1,5 +1,5 @@
-"""What people see in Dagster and what Dagster does by itself: assets, observations, recovery runs.
+"""The Dagster definitions: assets, observations, and the sensors and jobs that start and recover pipelines.
 
-Dagster owns nothing here. What is desired and what was seen stands in the registry, the truth in Kafka, and drivers
-live outside of runs; so Dagster's own storage may be deleted, and only history is lost.
+Dagster stores nothing essential. Desired and observed states are in the registry, data is in Kafka, and drivers run
+outside of Dagster runs. Deleting Dagster's storage loses only history.
 """

@@ -1,11 +1,11 @@
-"""The sensor that turns alerts into runs: Alertmanager is asked at every tick, and each incident gets one run.
+"""The sensor that turns alerts into runs. It polls Alertmanager at every tick, and starts one run per incident.
 
-    1 hear      what fires, from Alertmanager's API; what its webhook told is in the rows already
-    2 open      incidents, as `ops.alerts.incidents` decides
-    3 request   one run for each incident that wants one, with the incident as its run key, unless the pipeline is at work
-    4 link      the run's page to the incident, then how the run ended; or that it was over before one could begin
+    1 poll      get the firing alerts from Alertmanager's API; those from the webhook are already in the database
+    2 open      open and close incidents, as `ops.alerts.incidents` describes
+    3 request   request a run for each incident that needs one, unless its pipeline has a run in progress
+    4 link      record each incident's run and then its outcome, or that the incident closed before a run started
 
-A tick that is killed anywhere is repeated: a row without a run asks again under the same key, which Dagster knows.
+An interrupted tick is safe to repeat: the incident is the run key, so Dagster deduplicates the request.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pipelines.settings import Settings
 from statestore.errors import Unavailable
 
 ALERT_TAG = "rollforward/alert"
-_TROUBLE = (Status.FAILURE, Status.CANCELED)
+_FAILED = (Status.FAILURE, Status.CANCELED)
 
 
 @dg.sensor(
@@ -47,12 +47,13 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     settings = settings_now()
     with opened(settings) as registry:
         incidents = Incidents(registry.engine, routes_of(settings))
-        said = _hear(settings, incidents)
-        # By pipeline: what is asked for now is not at work yet, and one trouble may be several incidents.
+        said = _poll_alerts(settings, incidents)
+        # One request per pipeline: one problem can open several incidents, and this tick's runs are not in progress
+        # yet.
         requests: dict[str, dg.RunRequest] = {}
         known = registry.pipeline_names()
         for incident in incidents.waiting():
-            request = _about(context.instance, settings, incidents, incident, known, requests)
+            request = _request_for(context.instance, settings, incidents, incident, known, requests)
             if request is not None:
                 context.log.info(f"incident {incident['id']}: {incident['name']} starts {request.job_name}")
                 requests[incident["pipeline"]] = request
@@ -64,24 +65,24 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     return dg.SensorResult(run_requests=[*requests.values()], skip_reason=None if requests else dg.SkipReason(said))
 
 
-def _hear(settings: Settings, incidents: Incidents) -> str:
-    """Steps 1 and 2; gives what is to be told of them."""
+def _poll_alerts(settings: Settings, incidents: Incidents) -> str:
+    """Steps 1 and 2. Returns a summary for the tick's skip reason."""
     if not settings.alertmanager_url:
         return "There is no Alertmanager: set alertmanager_url or run `rollforward up --fetch-monitoring`."
     try:
         heard = firing(settings.alertmanager_url)
     except Unavailable as error:
-        # Silence is no news: nothing is closed, and what the webhook told stands.
+        # A failed poll says nothing about the alerts, so no incident is closed.
         return str(error)
     own = [alert for alert in heard if is_own(alert.labels, settings)]
-    # In a flood, alerts that start a run come first. A list that is cut says nothing about what has ended.
+    # If there are too many, keep those that start a run. A truncated list must not close incidents.
     own.sort(key=lambda alert: route_of(routes_of(settings), alert.labels) is None)
     incidents.take_in(own[:ALERTS_MAX], complete=len(own) <= ALERTS_MAX)
     cut = f", of which {ALERTS_MAX} are tracked" if len(own) > ALERTS_MAX else ""
     return f"{len(own)} alerts fire for service {settings.service}{cut}; {len(heard) - len(own)} others are ignored."
 
 
-def _about(
+def _request_for(
     instance: dg.DagsterInstance,
     settings: Settings,
     incidents: Incidents,
@@ -89,7 +90,10 @@ def _about(
     known: list[str],
     asked: Container[str],
 ) -> dg.RunRequest | None:
-    """Steps 3 and 4 for one incident without a known run; `asked` are the pipelines for which a run is asked already."""
+    """Steps 3 and 4 for an incident without a recorded run.
+
+    `asked` are the pipelines that already have a request in this tick.
+    """
     key, pipeline = run_key(incident), incident["pipeline"]
     if _linked(instance, settings, incidents, incident):
         return None
@@ -118,7 +122,7 @@ def _about(
 def _linked(
     instance: dg.DagsterInstance, settings: Settings, incidents: Incidents, incident: Mapping[str, Any]
 ) -> bool:
-    """Whether a run was started about the incident; then it is known now."""
+    """If a run was started for the incident, record it and return True."""
     started = instance.get_runs(dg.RunsFilter(tags={ALERT_TAG: run_key(incident)}), limit=1)
     for run in started:
         incidents.link(incident["id"], run_id=run.run_id, url=_url(settings, run.run_id))
@@ -126,7 +130,7 @@ def _linked(
 
 
 def run_key(incident: Mapping[str, Any]) -> str:
-    """One for each incident; numbers begin anew with a new database, times do not."""
+    """The incident's run key. It includes the time, because ids restart in a new database."""
     return f"incident-{incident['id']}-{incident['opened_at']:.3f}"
 
 
@@ -158,9 +162,9 @@ def _ended(instance: dg.DagsterInstance, incidents: Incidents, incident: Mapping
     if record is None:
         incidents.finish(incident["id"], "its run was deleted")
     elif record.dagster_run.is_finished:
-        # One that failed before its process had begun has no start.
+        # A run that failed before its process started has no start time.
         began, ended = record.start_time or record.create_timestamp.timestamp(), record.end_time or time.time()
-        word = "failed" if record.dagster_run.status in _TROUBLE else "succeeded"
+        word = "failed" if record.dagster_run.status in _FAILED else "succeeded"
         incidents.finish(incident["id"], f"run {word} after {ended - began:.1f} s")
 
 

@@ -1,6 +1,6 @@
-"""The archive of source topics as assets, every hour: `<topic>_archive`. Only where `archive_url` is set."""
+"""The assets `<topic>_archive`, which archive source topics every hour. They exist only if `archive_url` is set."""
 
-# Annotations stay real here: Dagster reads an asset's context from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context.
 from collections.abc import Sequence
 from datetime import timedelta
 
@@ -15,7 +15,7 @@ from ops.environment import settings_now
 from pipelines.settings import Settings
 
 JOB = "archive_topics"
-# Every hour it is due: twice missed is told, half a day without is a danger, since retention goes on.
+# Warn after two missed hourly runs. Fail after half a day, because retention may delete unarchived records.
 _WARN, _FAIL = timedelta(hours=2.5), timedelta(hours=12)
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "7200"}
 
@@ -57,14 +57,14 @@ def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings
         metadata={"topic": topic, "archive": settings.archive_url},
     )
     def archived(context: dg.AssetExecutionContext) -> dg.MaterializeResult[None]:
-        # Kafka's library is needed by this run alone, not by those who load the definitions.
+        # Loading the definitions must not import the Kafka library.
         from ops.archive import archive_all
 
         with told_to_dagster():
             done = archive_all([topic], settings_now())
         context.log.info("\n".join(f"Partition {one.partition}: archived {one.records} records" for one in done))
-        figures = {"records": sum(one.records for one in done), "files": sum(one.files for one in done)}
+        counts = {"records": sum(one.records for one in done), "files": sum(one.files for one in done)}
         ends = dg.MetadataValue.json({str(one.partition): [one.first, one.end] for one in done})
-        return dg.MaterializeResult(metadata={**figures, "offsets": ends})
+        return dg.MaterializeResult(metadata={**counts, "offsets": ends})
 
     return archived

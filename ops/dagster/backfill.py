@@ -4,7 +4,7 @@ A run takes a whole range of partitions and sends one request to the pipeline's 
 still finishes the request. The check `equals_stream` warns if the stream's result had to be corrected.
 """
 
-# Annotations stay real here: Dagster reads an asset's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +34,10 @@ class BackfillConfig(dg.Config):
 
 
 def backfill_assets(pipelines: Sequence[Deployed], starts: DataStarts | None = None) -> list[dg.AssetsDefinition]:
-    """Assets for each table that is grouped by time. All of one size share a definition, which loads much faster."""
+    """The assets of all tables grouped by time.
+
+    Those with the same partition size share a multi-asset, which loads much faster.
+    """
     results = [result for pipeline in pipelines for result in results_of(pipeline, starts)]
     by_size = {size: {result.key: result for result in results if result.size == size} for size in (BY_DAY, BY_HOUR)}
     return [_assets(size, found) for size, found in by_size.items() if found]
@@ -131,7 +134,7 @@ def run_backfill(
 
 
 def metadata_of(done: "Backfilled") -> dict[str, Any]:
-    """What a materialization shows. The counts are those of the whole backfill, not of one partition."""
+    """The materialization's metadata. The counts are those of the whole backfill, not of one partition."""
     period = {"from": done.period_from, "to (not included)": done.period_to, "dry run": done.dry_run}
     return {**period, "batch": done.batch, **done.figures, "corrected": done.corrected}
 

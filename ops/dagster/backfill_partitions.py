@@ -91,7 +91,10 @@ def _check_starts(
 
 
 def is_due(start: DataStartRow | None, *, changed_at: float, now: float, urgent: bool = False) -> bool:
-    """Whether to sample a pipeline whose newest batch finished at `changed_at`. The interval doubles each time."""
+    """Whether to check again where a pipeline's data begins. The interval doubles each time.
+
+    `changed_at` is when the pipeline's newest batch finished.
+    """
     if start is None:
         return True
     waited_s = now - start.checked_at

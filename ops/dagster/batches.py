@@ -1,16 +1,15 @@
-"""Finished batches as observations of their table and store, so that people see figures over time.
+"""Reports finished batches as asset observations of their table and store, so that Dagster can plot their metrics.
 
-Dagster keeps every event for ever, so batches are sampled: of each query one in `observe_every_s`.
+Dagster keeps events forever, so only one batch per query is observed every `observe_every_s`.
 
-A batch is a row of the registry; the sensor's cursor is the id of the last row taken. Dagster stores a tick's events
-one after another and the cursor after them, so a daemon that is killed in between repeats the tick: then the newest
-stored observation of each asset tells which of the rows are there already, and only the rest is given again. So each
-batch is observed exactly once per asset. Three things end that: a cursor that is reset by hand while newer batches
-are observed, observations deleted by hand, and a daemon that is down for more batches than the registry keeps (then
-the oldest are never observed).
+Each batch is a registry row, and the sensor's cursor is the id of the last row processed. Dagster stores a tick's
+events one by one and the cursor last, so a daemon crash in between repeats the tick. The sensor then skips rows up to
+each asset's newest stored observation, so each sampled batch is observed exactly once per asset. That does not hold if
+the cursor is reset by hand while newer batches are observed, if observations are deleted by hand, or if the daemon is
+down for more batches than the registry keeps (the oldest are then never observed).
 
-Rows are taken once they are `SETTLE_S` old: with several writers on one database an id can become visible after a
-higher one, and would be jumped over.
+Rows are read only once they are `SETTLE_S` old. With concurrent writers an id can become visible after a higher one,
+and would otherwise be skipped.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ ROWS_PER_TICK_MAX = 5_000
 SETTLE_S = 2.0
 ROW = "registry row"
 FINISHED = "finished at"
-# Recoveries are observed on stores too; this many observations back, the newest batch is found among them.
+# How many observations to search for the newest batch, since a store's observations include recoveries.
 _LOOK_BACK = 50
 
 
@@ -59,10 +58,10 @@ def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 
 
 def _sampled(rows: Iterable[BatchRow], registry: Registry, every_s: float) -> tuple[list[BatchRow], int | None]:
-    """The rows to observe, at most `BATCHES_PER_TICK_MAX`, and the id of the last one looked at.
+    """The rows to observe, at most `BATCHES_PER_TICK_MAX`, and the id of the last row examined.
 
-    A query's batch is observed if it is the first that ended in its period of `every_s`. That is a matter of the rows
-    alone, so a tick that is repeated finds the same ones.
+    A batch is observed if it is its query's first to finish in an interval of `every_s`. That depends only on the rows,
+    so a repeated tick selects the same ones.
     """
     kept: list[BatchRow] = []
     last: int | None = None
@@ -83,7 +82,7 @@ def _sampled(rows: Iterable[BatchRow], registry: Registry, every_s: float) -> tu
 def observations(
     rows: Sequence[BatchRow], keys: Mapping[str, PipelineKeys], instance: dg.DagsterInstance
 ) -> list[dg.AssetObservation]:
-    """Events of the rows, in their order, without those that Dagster has stored already."""
+    """The observations for the rows, in order, except those that Dagster has already stored."""
     events = [event for row in rows for event in _events(row, keys)]
     stored = {key: _newest_stored(key, rows, instance) for key in {event.asset_key for event in events}}
     return [event for event in events if _row_id(event) > stored[event.asset_key]]
@@ -100,7 +99,7 @@ def _events(row: BatchRow, keys: Mapping[str, PipelineKeys]) -> Iterable[dg.Asse
     }
     tags = version_tags(row.batch)
     yield dg.AssetObservation(known.tables[row.query], metadata={**identity, **result_metrics(row)}, tags=tags)
-    # A batch has only totals over its query's stores, which say something about a query's one store alone.
+    # A batch has only totals over all its query's stores, so they are reported only for a query with one store.
     if row.query in known.stores:
         yield dg.AssetObservation(known.stores[row.query], metadata={**identity, **store_metrics(row)}, tags=tags)
 
@@ -126,7 +125,7 @@ def store_metrics(row: BatchRow) -> dict[str, Any]:
 
 
 def _newest_stored(key: dg.AssetKey, rows: Sequence[BatchRow], instance: dg.DagsterInstance) -> int:
-    """Id of the newest of these rows that the asset was observed with; 0 if there is none."""
+    """The id of the asset's newest observed batch if it is among these rows, otherwise 0."""
     ids = {_identity(str(row.id), row.finished_at): row.id for row in rows}
     for record in instance.fetch_observations(key, limit=_LOOK_BACK).records:
         observed = record.asset_observation
@@ -137,7 +136,7 @@ def _newest_stored(key: dg.AssetKey, rows: Sequence[BatchRow], instance: dg.Dags
 
 
 def _identity(row: str, finished_at: float) -> str:
-    """Tells a row from one of the same id in a registry that was made anew."""
+    """A key for a row that stays unique even if the registry is recreated and reuses ids."""
     return f"{row}@{finished_at:.3f}"
 
 
@@ -146,6 +145,6 @@ def _row_id(event: dg.AssetObservation) -> int:
 
 
 def _after(cursor: str | None, settings: Settings) -> int:
-    """The id to go on after; from the beginning where the registry was made anew and counts from 1 again."""
+    """The row id to continue after. It is 0 if the registry was recreated and its ids have restarted."""
     after = int(cursor) if cursor else 0
     return after if after <= newest_batch_id(settings) else 0

@@ -65,7 +65,7 @@ def _events(reader: Reader, pipeline: Deployed, last: Reported) -> list[AssetEve
     if end == last.values.get(NEXT_OFFSET):
         return []
     if end < last.values.get(NEXT_OFFSET, 0):
-        # The topic was created anew.
+        # The topic was recreated.
         last = Reported()
     reasons = {row["reason"]: row for row in last.rows(REASONS)}
     start = max(last.values.get(NEXT_OFFSET, 0), reader.begin_and_end(topic, 0)[0])

@@ -1,8 +1,8 @@
-"""What Dagster loads: `dagster-webserver -m ops.dagster.definitions`, and the daemon likewise.
+"""The module that Dagster's webserver and daemon load: `dagster-webserver -m ops.dagster.definitions`.
 
-Assets are read from the metastore when a code location loads: after a deploy they appear with the next reload
-(`ops.dagster.reload`, or the button in Dagster). Sensors read it at every tick and need no reload. Loading starts
-nothing, and needs neither Java nor Kafka.
+Assets are read from the metastore when the code location loads, so a new pipeline appears at the next reload
+(`ops.dagster.reload`, or the button in Dagster). Sensors read the metastore at every tick and need no reload. Loading
+starts no process, and needs neither Java nor Kafka.
 """
 
 from __future__ import annotations
@@ -60,15 +60,15 @@ SENSORS = [
 
 
 def build_definitions(settings: Settings) -> dg.Definitions:
-    """Definitions of what is deployed now. Raises for wrong settings only."""
+    """The definitions for the currently deployed pipelines. Raises only for invalid settings."""
     try:
-        return _of_sound_pipelines(settings)
+        return _with_faults_isolated(settings)
     except (SQLAlchemyError, OSError) as error:
         unreachable = [unreachable_metastore(str(error))]
         return dg.Definitions(assets=unreachable, jobs=ALL_JOBS, sensors=SENSORS, schedules=SCHEDULES)
 
 
-def _of_sound_pipelines(settings: Settings) -> dg.Definitions:
+def _with_faults_isolated(settings: Settings) -> dg.Definitions:
     """A pipeline whose definitions cannot be built is shown as one asset with its error."""
     pipelines, broken = read_deployed(settings)
     pipelines, unshown = with_outlines(pipelines)
@@ -124,7 +124,7 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
 
 
 def _described(spec: dg.AssetSpec, settings: Settings, owners: dict[str, tuple[str, ...]]) -> dg.AssetSpec:
-    """With its owners, and tags by which people find it."""
+    """The spec with its owners and search tags."""
     tags = {"rollforward/service": settings.service, "rollforward/group": spec.group_name or "none"}
     return spec.replace_attributes(
         owners=list(owners.get(spec.group_name or "") or settings.owners), tags={**spec.tags, **tags}

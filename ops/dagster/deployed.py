@@ -1,4 +1,4 @@
-"""The deployed pipelines as Dagster shows them, read so that one bad row spoils only itself."""
+"""Reads the deployed pipelines for Dagster. A corrupt definition affects only its own pipeline."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from pipelines.settings import Settings
 
 @dataclass(frozen=True)
 class Deployed:
-    """A pipeline whose definition reads.
+    """A pipeline whose definition was read successfully.
 
-    `sources` are (stream, topic), also those that no query reads. `queries` are the SQL queries among its `stages`.
+    `sources` are (stream, topic) pairs, including those that no query reads. `queries` are the SQL queries among its
+    `stages`.
     """
 
     name: str
@@ -41,7 +42,7 @@ class Deployed:
 
     @cached_property
     def outline(self) -> Outline:
-        """What its assets are made from."""
+        """The description from which its assets are built."""
         if self.script is not None:
             return script_outline(self.name, self.script, self.stages)
         return sql_outline(self.name, self.sql, self.queries, self.stages)
@@ -49,45 +50,48 @@ class Deployed:
 
 @dataclass(frozen=True)
 class Broken:
-    """A pipeline whose definition does not read, and why."""
+    """A pipeline whose definition cannot be read, with the error."""
 
     name: str
     error: str
 
     @classmethod
     def of(cls, name: str, error: Exception) -> Broken:
-        """From the error that reading or showing it raised."""
+        """Build it from the exception raised while reading the pipeline or building its assets."""
         return cls(name, f"{type(error).__name__}: {error}")
 
 
 @contextmanager
 def opened(settings: Settings) -> Iterator[Registry]:
-    """The registry, for one short use: a home that was wiped meanwhile is not held by an old connection."""
+    """Open the registry for one short use, so that no connection outlives a wipe of the home directory."""
     with closing(Registry(settings.metastore)) as registry:
         yield registry
 
 
 @contextmanager
 def current(settings: Settings) -> Iterator[Registry]:
-    """The registry with what the log says now, or said when Kafka was last there."""
+    """Open the registry, caught up with the command log if Kafka is reachable."""
     refresh(settings)
     with opened(settings) as registry:
         yield registry
 
 
 def read_deployed(settings: Settings) -> tuple[list[Deployed], list[Broken]]:
-    """All pipelines, by name. An empty or missing metastore has none. Raises SQLAlchemyError if it cannot be opened."""
+    """The readable and the broken pipelines, sorted by name. Raises SQLAlchemyError if the database cannot be opened.
+
+    An empty or missing metastore has no pipelines.
+    """
     with current(settings) as registry:
         return _read(registry)
 
 
 def showable(registry: Registry) -> list[Deployed]:
-    """The pipelines that have assets, as the database has them now."""
+    """The pipelines in the database for which assets can be built."""
     return with_outlines(_read(registry)[0])[0]
 
 
 def with_outlines(pipelines: Sequence[Deployed]) -> tuple[list[Deployed], list[Broken]]:
-    """The pipelines that have an outline and asset keys of their own, and the others."""
+    """Split the pipelines into those with a valid outline and unique asset keys, and broken ones."""
     good: list[Deployed] = []
     bad: list[Broken] = []
     for pipeline in pipelines:
@@ -110,7 +114,7 @@ def _read(registry: Registry) -> tuple[list[Deployed], list[Broken]]:
     for name in registry.pipeline_names():
         try:
             good.append(deployed(registry.pipeline(name)))
-        except Exception as error:  # Whatever a damaged row makes of itself is shown, never raised.
+        except Exception as error:  # Any error from a corrupt row is shown in Dagster, never raised.
             bad.append(Broken.of(name, error))
     return good, bad
 
@@ -122,7 +126,7 @@ def newest_batch_id(settings: Settings) -> int:
 
 
 def deployed(row: PipelineDefinition) -> Deployed:
-    """A row's definition. Raises whatever is wrong with it."""
+    """Parse a pipeline's definition. A corrupt one may raise any exception."""
     stages = tuple(stage_from_json(query["plan"]) for query in row.queries)
     return Deployed(
         name=row.name,

@@ -1,9 +1,9 @@
-"""The check `drift` on every table: is the world of its pipeline as the metastore says? Run on a schedule and by hand.
+"""The `drift` asset check on every table: whether its pipeline's actual resources match the metastore.
 
-It changes nothing; `rollforward drift --repair` does.
+It runs on a schedule or by hand, and changes nothing. `rollforward drift --repair` makes the repairs.
 """
 
-# Annotations stay real here: Dagster reads a check's parameters from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the parameters.
 from collections.abc import Iterable, Sequence
 
 import dagster as dg
@@ -23,7 +23,7 @@ EVERY_10_MINUTES = "*/10 * * * *"
 def drift_checks(
     pipelines: Sequence[Deployed],
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
-    """The checks of what is deployed, with the schedule that runs them; none without a pipeline."""
+    """The drift checks of the deployed pipelines, and their schedule. Both are empty if there are no tables."""
     tables = {key: pipeline.name for pipeline in pipelines for key in pipeline.outline.keys.tables.values()}
     if not tables:
         return [], []
@@ -33,12 +33,12 @@ def drift_checks(
     @dg.multi_asset_check(name="compare_metastore_with_the_world", specs=specs, can_subset=True)
     def compare(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
         with told_to_dagster():
-            # Kafka's library is needed by this run alone, not by those who load the definitions.
+            # Loading the definitions must not import the Kafka library.
             from ops.drift import find
 
             findings = find(settings_now())
         for selected in sorted(context.selected_asset_check_keys):
-            # What concerns the log concerns every pipeline.
+            # A finding about the command log applies to every pipeline.
             mine = [f for f in findings if f.pipeline in ("", tables[selected.asset_key])]
             lines = [
                 f"{f.what}: {f.text}; {f'rollforward drift --repair would {f.repair}' if f.repair else f.hint}"

@@ -1,4 +1,4 @@
-"""Our errors as Dagster shows them: the message as the run's failure, the facts as its metadata."""
+"""Converts Rollforward's errors to Dagster failures, with the message as description and the fields as metadata."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from statestore.errors import RollforwardError
 
 @contextmanager
 def told_to_dagster() -> Iterator[None]:
-    """Errors that this project raises on purpose become `Failure`s that Dagster does not retry; others pass."""
+    """Re-raise expected errors as a `Failure` that Dagster does not retry. Other exceptions propagate unchanged."""
     try:
         yield
     except RollforwardError as error:
@@ -27,7 +27,10 @@ def told_to_dagster() -> Iterator[None]:
 
 
 class Failures:
-    """Lets one run work on many pipelines: an error in one is logged, and fails the run after the others had their turn."""
+    """Collects errors in a run over many pipelines.
+
+    Each is logged, and fails the run only after all pipelines are processed.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
@@ -35,7 +38,7 @@ class Failures:
 
     @contextmanager
     def of(self, pipeline: str) -> Iterator[None]:
-        """Catch what the work on one pipeline raises."""
+        """Catch and record any error from the work on one pipeline."""
         try:
             yield
         except Exception as error:

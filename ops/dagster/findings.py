@@ -1,4 +1,4 @@
-"""What is found of a pipeline before it is recovered, and its recovery plans, as text for people."""
+"""Diagnoses a pipeline before a recovery, and formats the diagnosis and the recovery plans for Dagster."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ _COLUMNS = {
 
 @dataclass(frozen=True)
 class Findings:
-    """The newest driver, what still lives of it, where its queries stood, and the end of its log.
+    """The latest driver, its leftover store servers, each query's newest batch, and the end of the driver's log.
 
-    `driver` is None also where the newest is a dead one of an earlier pipeline of the name; what that left is in `remains`.
+    `driver` is also None if the latest one is dead and belonged to an earlier pipeline of the same name. Its leftover
+    servers are still in `remains`.
     """
 
     status: control.PipelineStatus
@@ -46,11 +47,11 @@ class Findings:
     log: str
 
     def markdown(self) -> str:
-        """As a page of the run."""
+        """The diagnosis as Markdown, for the run's metadata."""
         return f"{markdown.bullets(self._facts())}\n\n{markdown.block(self.log or '(no log)')}"
 
     def text(self) -> str:
-        """As a log message."""
+        """The diagnosis as plain text, for the run's log."""
         return "\n".join(["Diagnosis:", *(f"  {line}" for line in self._facts()), "End of the driver's log:", self.log])
 
     def _facts(self) -> list[str]:
@@ -62,20 +63,20 @@ class Findings:
         lines.append(
             f"Driver pid {self.driver.pid} on {self.driver.host} is {'alive' if self.status.alive else 'dead'}."
         )
-        lines.append(f"Last heartbeat: {_moment(self.driver.heartbeat_at)}, {self.status.heartbeat_age_s} s ago.")
+        lines.append(f"Last heartbeat: {_utc_text(self.driver.heartbeat_at)}, {self.status.heartbeat_age_s} s ago.")
         if self.driver.error:
             lines.append(f"Last error: {self.driver.error}")
         lines += [
-            f"Query {batch.query} finished batch {batch.batch} at {_moment(batch.finished_at)}."
+            f"Query {batch.query} finished batch {batch.batch} at {_utc_text(batch.finished_at)}."
             for batch in self.batches
         ] or ["No batch has finished yet."]
         return lines + leftovers
 
 
 def look(settings: Settings, registry: Registry, name: str) -> Findings:
-    """What there is to know now. Changes nothing. Raises `InvalidInput` for an unknown pipeline."""
+    """Diagnose the pipeline without changing anything. Raises `InvalidInput` for an unknown pipeline."""
     row, status, driver = registry.pipeline(name), control.status(registry, name), registry.driver(name)
-    # An agent ends them itself, before it starts the next driver.
+    # An agent kills leftover servers itself, before it starts the next driver.
     has_remains = driver is not None and not status.alive and not settings.agent
     return Findings(
         status=status,
@@ -87,12 +88,15 @@ def look(settings: Settings, registry: Registry, name: str) -> Findings:
 
 
 def end_remains(findings: Findings) -> list[int]:
-    """Kill what is left of a dead driver; gives the pids. Kafka and the stores hold whatever they were doing."""
+    """Kill a dead driver's leftover store servers, and return their pids.
+
+    Their committed work is safe in Kafka and the stores.
+    """
     return kill_all(findings.remains)
 
 
 def plans_markdown(plans: Sequence[Mapping[str, Any]]) -> str:
-    """Recovery plans as a table, tasks in order; what a plan does not know stays empty."""
+    """The recovery plans as a Markdown table, sorted by task. Missing fields are left empty."""
     rows = sorted(plans, key=lambda plan: _task_order(str(plan.get("task", ""))))
     return markdown.table(list(_COLUMNS.values()), ([plan.get(field, "") for field in _COLUMNS] for plan in rows))
 
@@ -106,7 +110,7 @@ def plan_text(plan: Mapping[str, Any]) -> str:
 def summary(
     findings: Findings, reason: str, plans: Sequence[Mapping[str, Any]], *, seconds: float, output: float | None
 ) -> str:
-    """The incident as a short page for the morning after."""
+    """A short Markdown report of the incident: its cause, the action taken, and how long the recovery took."""
     ways = Counter(str(plan.get("way", "")) for plan in plans)
     slowest = max((float(plan.get("seconds", 0.0)) for plan in plans), default=0.0)
     committed = "No new batch had finished yet" if output is None else f"First new batch after {output} s"
@@ -138,7 +142,7 @@ def _task_order(task: str) -> tuple[str, int]:
     return query, int(number) if number.isdigit() else 0
 
 
-def _moment(seconds: float) -> str:
+def _utc_text(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
@@ -151,5 +155,5 @@ def _tail(settings: Settings, name: str) -> str:
 
 
 def seconds_since(moment: float) -> float:
-    """Seconds from a wall time to now, never negative."""
+    """Seconds elapsed since a Unix time, never negative."""
     return round(max(0.0, time.time() - moment), 2)

@@ -4,7 +4,7 @@ Each result names its runbook. The checks change nothing. One that cannot be eva
 have been evaluated.
 """
 
-# Annotations stay real here: Dagster reads a check's parameters from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the parameters.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -38,17 +38,17 @@ CHECKS = {
     "dead_letters": ("The last 24 hours had at most `check_dead_letters_max` dead letters.", "RollforwardDeadLetters"),
 }
 LOOK_JOB, VERIFY_JOB = "check_health", "verify_sample"
-# Tables are asked for one after the other: a Kafka that is away must not take each one's full patience.
+# A short Kafka timeout: tables are checked one at a time, and each would wait for it if Kafka is down.
 ANSWER_S = 10.0
-_LOOKS = "Runs the health checks of every table and stream."
-_VERIFIES = "Compares a sample of every store with its changelog."
+_HEALTH_DESCRIPTION = "Runs the health checks of every table and stream."
+_VERIFY_DESCRIPTION = "Compares a sample of every store with its changelog."
 _Tables = Mapping[dg.AssetKey, tuple[str, Stage]]
 
 
 def health_checks(
     pipelines: Sequence[Deployed],
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
-    """The checks of what is deployed, with the schedules that run them; none without a pipeline."""
+    """The health checks of the deployed pipelines, and their schedules. Both are empty if there are no tables."""
     tables: _Tables = {
         pipeline.outline.keys.tables[stage.query]: (pipeline.name, stage)
         for pipeline in pipelines
@@ -59,17 +59,20 @@ def health_checks(
         return [], []
     looks, verifies = _look(tables), sample_check(pipelines)
     looking = dg.define_asset_job(
-        LOOK_JOB, selection=dg.AssetSelection.checks(looks), executor_def=dg.in_process_executor, description=_LOOKS
+        LOOK_JOB,
+        selection=dg.AssetSelection.checks(looks),
+        executor_def=dg.in_process_executor,
+        description=_HEALTH_DESCRIPTION,
     )
     verifying = dg.define_asset_job(
         VERIFY_JOB,
         selection=dg.AssetSelection.checks(verifies),
         executor_def=dg.in_process_executor,
-        description=_VERIFIES,
+        description=_VERIFY_DESCRIPTION,
     )
     schedules = [
-        scheduled(looking, "*/5 * * * *", _LOOKS),
-        scheduled(verifying, "40 4 * * *", _VERIFIES),
+        scheduled(looking, "*/5 * * * *", _HEALTH_DESCRIPTION),
+        scheduled(verifying, "40 4 * * *", _VERIFY_DESCRIPTION),
     ]
     return [looks, verifies], schedules
 
@@ -83,7 +86,7 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
     def look(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
         wanted = {(key.asset_key, key.name) for key in context.selected_asset_check_keys}
         with told_to_dagster():
-            # Kafka's library is needed by this run alone, not by those who load the definitions.
+            # Loading the definitions must not import the Kafka library.
             from ops.health import table_findings
             from statestore.kafka.admin import Admin
 
@@ -97,7 +100,7 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
                     with failures.of(pipeline):
                         for finding in table_findings(settings, registry, admin, pipeline, query):
                             if (asset, finding.check) in wanted:
-                                yield kept_visible(context.instance, _told(asset, finding))
+                                yield kept_visible(context.instance, _check_result(asset, finding))
                                 if finding.error:
                                     failures.add(pipeline, finding.error)
             failures.raise_first()
@@ -105,8 +108,8 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
     return look
 
 
-def _told(asset: dg.AssetKey, finding: "Finding") -> dg.AssetCheckResult:
-    """A finding as Dagster shows it."""
+def _check_result(asset: dg.AssetKey, finding: "Finding") -> dg.AssetCheckResult:
+    """Convert a finding to an asset check result."""
     figure = {} if finding.figure is None else {"figure": finding.figure}
     return dg.AssetCheckResult(
         passed=finding.passed,

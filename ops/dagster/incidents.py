@@ -1,16 +1,17 @@
-"""Deciding what a pipeline needs, from what is desired and what is observed. Nothing is done or read here.
+"""Decides which run a pipeline needs, from its desired and observed states. Pure functions, with no I/O.
 
-    desired   observed                              due
+    desired   observed                              job
     running   never started, or stopped             launch_pipeline
-    running   died, failed, or silent too long      recover_pipeline
-    running   fenced by another driver              nothing: another owner lives, and starting would fight it
+    running   dead, failed, or heartbeat stale      recover_pipeline
+    running   fenced by another driver              none: the two drivers would keep fencing each other
     stopped   alive for longer than STOP_GRACE_S    stop_pipeline
 
-An incident is one such finding about one driver process. It gets one run; another one only if that run is over and the
-finding still stands. After a run, the next one of the pipeline waits: BACKOFF_FIRST_S, doubled with each run up to
-BACKOFF_MAX_S, until a driver has run for STEADY_S. After RUNS_MAX of them the pipeline is given up and left alone,
-unless it is Kafka or the storage that does not answer: a person mends the cause and runs recover_pipeline, or stops the
-pipeline and starts it, and all is forgotten. So it is when the pipeline was dropped and another one deployed under its name.
+An incident is one such mismatch for one driver process. It gets one run, and another only if the mismatch remains after
+that run. Runs back off exponentially from BACKOFF_FIRST_S to BACKOFF_MAX_S, until a driver has run for STEADY_S.
+
+After RUNS_MAX runs, recoveries stop, unless the cause is an outage of Kafka, object storage or the store servers. An
+operator then fixes the cause and runs recover_pipeline, or stops and starts the pipeline. The count is reset once a
+driver is steady, the pipeline is stopped, or another pipeline is deployed under its name.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ BACKOFF_MAX_S = 300.0
 STEADY_S = 60.0
 STOP_GRACE_S = 60.0
 RUNS_MAX = 10
-# So many drivers in a row that failed of one batch, and the batch is called poisoned.
+# A batch is reported as poisoned after this many consecutive drivers have failed on it.
 POISONED = 3
-# What comes back by itself is waited for without end, at the longest distance.
-_OUTSIDE = re.compile(
+# Outages that can end by themselves. They are retried forever, at the maximum backoff.
+_EXTERNAL_OUTAGE = re.compile(
     "kafka does not answer|object storage|no store server (answers|is responding)|store server is not running"
 )
 _FAILED_BATCH = re.compile(r"batch failed query=`([^`]*)` batch=`(\d+)`")
 
 
 class Action(Enum):
-    """What is done about an incident; the value is the job's name."""
+    """The response to an incident. The value is the job's name."""
 
     LAUNCH = "launch_pipeline"
     RECOVER = "recover_pipeline"
@@ -47,7 +48,7 @@ class Action(Enum):
 
 @dataclass(frozen=True)
 class Incident:
-    """`key` is the same for as long as it is the same finding about the same process."""
+    """A mismatch that needs a run. `key` stays the same for the same action on the same driver process."""
 
     action: Action
     key: str
@@ -56,12 +57,12 @@ class Incident:
 
 @dataclass(frozen=True)
 class Memory:
-    """What the sensor remembers of one pipeline between ticks; it is part of the sensor's cursor.
+    """The sensor's state for one pipeline, kept in its cursor between ticks.
 
-    `runs` counts runs since a driver was last steady, `tries` those for `incident`; `run_seen_at` is when the last of
-    them was requested or seen in progress; `stopping_since` is when a driver was first seen that should not run;
-    `failed_batch` is what the newest driver failed of and `batch_failures` how many in a row did. All of it is of the
-    pipeline that was deployed at `deployed_at`; 0.0 where that was not noted.
+    `runs` counts the runs since a driver was last steady, and `tries` those for `incident`. `run_seen_at` is when the
+    last run was requested or seen in progress. `stopping_since` is when a driver was first seen that should be stopped.
+    `failed_batch` is the batch on which the latest driver failed, and `batch_failures` the number of consecutive
+    drivers that did. `deployed_at` identifies the deployment that all this applies to, and is 0.0 if unknown.
     """
 
     incident: str = ""
@@ -76,7 +77,10 @@ class Memory:
 
 @dataclass(frozen=True)
 class Decision:
-    """A run to request, or None; `text` says in words why or why not."""
+    """The incident to request a run for, or None.
+
+    `text` explains the decision, and `memory` is the state for the next tick.
+    """
 
     incident: Incident | None
     run_key: str
@@ -87,7 +91,10 @@ class Decision:
 def find_incident(
     status: PipelineStatus, driver: DriverRow | None, deployed_at: float, *, stopping_s: float
 ) -> Incident | None:
-    """The table above. `stopping_s` is for how long a driver has been seen that is not desired."""
+    """Apply the table in the module docstring.
+
+    `stopping_s` is how long a driver that should be stopped has been seen alive.
+    """
     name = status.pipeline
     process = f"{name}-{deployed_at}" if driver is None else f"{name}-{driver.pid}-{driver.started_at}"
     if status.desired != RUNNING:
@@ -112,7 +119,10 @@ def decide(
     now: float,
     busy: str = "",
 ) -> Decision:
-    """What to do now. `busy` says what else is at work on the pipeline, if anything: then nothing is started."""
+    """Decide whether to request a run now.
+
+    `busy` describes any other work in progress on the pipeline, which rules one out.
+    """
     memory = _observed(status, driver, _of_deployment(memory, deployed_at), now)
     stopping_s = 0.0 if memory.stopping_since is None else now - memory.stopping_since
     incident = find_incident(status, driver, deployed_at, stopping_s=stopping_s)
@@ -120,7 +130,7 @@ def decide(
         return Decision(None, "", busy, replace(memory, run_seen_at=now))
     if incident is None:
         return Decision(None, "", _nothing_due(status, stopping_s), memory)
-    if memory.runs >= RUNS_MAX and incident.action is Action.RECOVER and not _OUTSIDE.search(incident.reason):
+    if memory.runs >= RUNS_MAX and incident.action is Action.RECOVER and not _EXTERNAL_OUTAGE.search(incident.reason):
         return Decision(None, "", _gave_up(incident, memory), memory)
     wait_s = memory.run_seen_at + backoff_s(memory.runs) - now
     if memory.runs and wait_s > 0:
@@ -136,7 +146,7 @@ def decide(
 
 
 def _of_deployment(memory: Memory, deployed_at: float) -> Memory:
-    """The memory, or a new one: what another pipeline of the name went through says nothing of this one."""
+    """The memory, or an empty one if it belongs to an earlier pipeline of the same name."""
     known = memory.deployed_at in (0.0, deployed_at)
     return replace(memory if known else Memory(), deployed_at=deployed_at)
 
@@ -147,7 +157,7 @@ def backoff_s(runs: int) -> float:
 
 
 def _failed(memory: Memory, driver: DriverRow | None, *, again: bool) -> Memory:
-    """The memory with the batch that this driver failed of. One driver counts once, however often a run is tried."""
+    """Record the batch on which this driver failed. Each driver counts once, however often its recovery is retried."""
     found = None if driver is None else _FAILED_BATCH.search(driver.error)
     if again:
         return memory
@@ -173,7 +183,7 @@ def _gave_up(incident: Incident, memory: Memory) -> str:
 
 
 def _observed(status: PipelineStatus, driver: DriverRow | None, memory: Memory, now: float) -> Memory:
-    """The memory with what this tick sees."""
+    """Update the memory with this tick's status. A steady driver or a stopped pipeline resets the failure counts."""
     undesired = status.alive and status.desired != RUNNING
     since = (now if memory.stopping_since is None else memory.stopping_since) if undesired else None
     memory = replace(memory, stopping_since=since)

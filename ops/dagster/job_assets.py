@@ -4,7 +4,7 @@ Stop and recover are not assets, so "Materialize all" never interrupts a pipelin
 job with the configuration filled in. That needs no job per pipeline, which keeps the code location quick to load.
 """
 
-# Annotations stay real here: Dagster reads an asset's context and configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context and config.
 import json
 from collections.abc import Iterator, Sequence
 from urllib.parse import quote

@@ -1,10 +1,10 @@
-"""The three jobs, for the sensor and for people (Dagster's launchpad): start, stop, recover a pipeline.
+"""The jobs that start, stop and recover a pipeline. Sensors request them, and users launch them from the launchpad.
 
-Each is one step in the run's own process, which starts within two seconds. Drivers are detached: ending a run never
-ends a driver, and to run a job again is harmless.
+Each is a single op in the run's own process, which starts within two seconds. Drivers are detached, so terminating a
+run never stops a driver. All three jobs are safe to repeat.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 import logging
 from typing import Any
 

@@ -1,14 +1,14 @@
-"""Asset keys: one place, so that definitions, observations and recoveries name the same asset.
+"""Builds all asset keys, so that definitions, observations and recoveries agree on them.
 
-    [<topic>]                        a source topic, once for all pipelines that read it
-    [<pipeline>, <table>]            a result topic; also where another pipeline reads it as its source
+    [<topic>]                        a source topic, shared by all pipelines that read it
+    [<pipeline>, <table>]            a result topic, also when another pipeline reads it
     [<pipeline>, <store>_store]      a query's store
-    [<pipeline>, <query>, <target>]  where the foreachBatch function of a query writes
-    [<pipeline>, dead_letters]       records that could not be used
+    [<pipeline>, <query>, <target>]  a destination of a query's foreachBatch function
+    [<pipeline>, dead_letters]       records that could not be processed
     [<pipeline>, job]                the streaming job itself
     [<pipeline>, snapshots]          the snapshots of all its stores
 
-Parts are of `[A-Za-z0-9_]`. Two different things never get one key: a part that is taken is told apart by a suffix.
+Key parts consist of `[A-Za-z0-9_]`. Keys are unique: a part that is already taken gets a suffix.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class PipelineKeys:
 
 
 def pipeline_keys(pipeline: str, queries: Iterable[str], stores: Iterable[str] | None = None) -> PipelineKeys:
-    """Keys from names in any order. Tables keep their names in a clash. By default each query has a store of its name."""
+    """A pipeline's asset keys, independent of the order of the names. In a name clash, the table keeps its name.
+
+    By default each query has one store, named like the query.
+    """
     names = sorted(queries)
     taken = set(names)
 
@@ -61,17 +64,17 @@ def pipeline_keys(pipeline: str, queries: Iterable[str], stores: Iterable[str] |
 
 
 def target_key(query: AssetKey, kind: str, name: str) -> AssetKey:
-    """The key of a target of the query: the last word of its name, and a hash that tells it from the others."""
+    """The key of a query's foreachBatch target: the last word of its name, plus a hash that makes it unique."""
     word = ["", *re.findall(r"[A-Za-z0-9_]+", name)][-1][:50]
     digest = hashlib.sha256(f"{kind} {name}".encode()).hexdigest()[:6]
     return AssetKey([*query.path, f"{word}_{digest}"])
 
 
 def source_keys(topics: Iterable[str], results: Mapping[str, AssetKey]) -> dict[str, AssetKey]:
-    """The key of every source topic, by topic; a topic that is some query's result has the result's key.
+    """The asset key of each source topic. A topic that is a query's result has that result's key.
 
-    Topics may hold `.` and `-`. Of two that become the same text (`a.b`, `a_b`), the one that needs no change keeps
-    it, and the others carry a piece of their hash.
+    Topic names may contain `.` and `-`. If two map to the same key (`a.b`, `a_b`), the one that needs no change keeps
+    it, and the others get a hash suffix.
     """
     names = sorted(set(topics))
     keys: dict[str, AssetKey] = {}

@@ -15,7 +15,7 @@ from statestore.errors import Unavailable
 if TYPE_CHECKING:
     from statestore.kafka.admin import Admin
 
-# For all topics together. They are asked concurrently, so that one that does not answer delays no other.
+# The time limit for all topics together. They are queried concurrently, so an unresponsive one delays no other.
 MEASURE_S_MAX = 4.0
 _TOPICS_AT_ONCE = 16
 # The first offset and the stable end offset of each partition.
@@ -67,7 +67,7 @@ def _lag(pipeline: Deployed, batches: Batches, bounds: Mapping[str, Future[_Boun
     for result in pipeline.outline.results:
         batch = batches.get((pipeline.name, result.name))
         if batch is not None and len(result.sources) > 1:
-            # A batch's offsets do not name their topic, so only the driver's own figure is known.
+            # A batch's offsets do not name their topic, so use the lag that the driver reported.
             lag += batch.lag
             continue
         done = {} if batch is None else {int(partition): span[1] for partition, span in batch.offsets.items()}

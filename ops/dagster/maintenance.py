@@ -1,12 +1,11 @@
-"""Work that is due by the clock: snapshots, collecting them, checkpoint and backup of the metastore.
+"""Scheduled maintenance: taking and garbage-collecting snapshots, and checkpointing and backing up the metastore.
 
-Each job has a schedule. A tick is skipped while a run of the job is at work. After a downtime Dagster evaluates the
-ticks that were missed, and the first of them starts a run that stands for all: the work is about now, not about the
-hour that was missed. A run that a schedule starts waits some seconds, the same each time and another for each service,
-so that services on one storage do not all begin at the full hour.
+Each job has a schedule. A tick is skipped while a run of the job is in progress. After downtime Dagster evaluates all
+missed ticks, and only the first starts a run, because the work applies to the present state. A scheduled run first
+sleeps for a jitter that is fixed per service, so that services sharing a storage do not all start at once.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 import hashlib
 import time
 from collections.abc import Callable
@@ -30,10 +29,10 @@ CHECKPOINT_OP, BACKUP_OP = "checkpoint", "backup"
 BACKUPS_KEPT = 14
 JITTER_S = 60.0
 VERIFY_PERCENT = 5.0
-# Dagster ends a run behind this: one whose process was killed would stay at work for ever, and keep the next ones away.
+# Without a time limit, a run whose process was killed would stay in progress forever and block later ticks.
 RUNTIME_MAX = {"dagster/max_runtime": "7200"}
 TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", **RUNTIME_MAX}
-# What a run by the clock carries, with its job's name.
+# The tag of scheduled runs. Its value is the job's name.
 SCHEDULED_TAG = "rollforward/scheduled"
 Work = Callable[[dg.OpExecutionContext, Settings, Registry, PipelineDefinition], dict[str, Any]]
 
@@ -53,12 +52,12 @@ class ClockConfig(dg.Config):
 
 
 def wait_s(jitter_s: float, what: str) -> float:
-    """How long to wait: spread evenly over names, and the same at every run."""
+    """A delay of up to `jitter_s`, derived from the hash of `what`: stable across runs, and spread evenly over names."""
     return jitter_s * int(hashlib.sha256(what.encode()).hexdigest()[:8], 16) / 0xFFFFFFFF
 
 
 def _each(context: dg.OpExecutionContext, config: WorkConfig, work: Work) -> dict[str, Any]:
-    """Do the work for each pipeline; one that fails fails the run after the others had their turn."""
+    """Run `work` for each pipeline. An error fails the run only after all pipelines are processed."""
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))
     if config.reason:
@@ -174,7 +173,10 @@ WORK_JOBS = [snapshot_pipelines, collect_snapshots, checkpoint_metastore, backup
 def scheduled(
     job: dg.JobDefinition | Any, cron: str, text: str, config: dict[str, Any] | None = None
 ) -> dg.ScheduleDefinition:
-    """A schedule with the head's rules, for a job or what becomes one when the definitions load."""
+    """A schedule that skips a tick while a run is in progress, and covers missed ticks with one run.
+
+    `job` may also be an unresolved asset job.
+    """
 
     def tick(context: dg.ScheduleEvaluationContext) -> dg.RunRequest | dg.SkipReason:
         busy = context.instance.get_runs(dg.RunsFilter(job_name=job.name, statuses=UNFINISHED), limit=1)
@@ -196,7 +198,7 @@ def scheduled(
 
 
 def _later_run(context: dg.ScheduleEvaluationContext, job: str) -> str | None:
-    """A run of the job that began after the tick was due: then the tick is one of a downtime, and made up for."""
+    """The id of a run of the job created after this tick was due. If there is one, it has covered this missed tick."""
     due = context.scheduled_execution_time.replace(tzinfo=context.scheduled_execution_time.tzinfo or UTC)
     newest = context.instance.get_run_records(dg.RunsFilter(job_name=job), limit=1)
     if newest and newest[0].create_timestamp.astimezone(UTC) > due.astimezone(UTC):
@@ -205,7 +207,7 @@ def _later_run(context: dg.ScheduleEvaluationContext, job: str) -> str | None:
 
 
 def clocked(job: dg.JobDefinition, cron: str, op: str) -> dg.ScheduleDefinition:
-    """A schedule with the head's rules for a job of this one op, which waits a little."""
+    """Like `scheduled`, for a job with a single op, which is configured to start with a jitter."""
     return scheduled(job, cron, job.description or "", {"ops": {op: {"config": {"jitter_s": JITTER_S}}}})
 
 

@@ -1,8 +1,8 @@
-"""Thins the events that our sensors report, which belong to no run and which Dagster would keep for ever.
+"""Downsamples the runless events that the sensors report, which Dagster would otherwise keep forever.
 
-For each asset and kind of event, everything from the last `ALL_KEPT` stays, then the last event of each hour back to
-`HOURLY_KEPT`. The latest event always stays, because the sensors continue from it. Of a partition, only the
-latest event stays. Dagster has no API for this.
+For each asset and event type, all events of the last `ALL_KEPT` are kept, and one per hour back to `HOURLY_KEPT`. The
+latest event is always kept, because the sensors continue from it. For a partition, only the latest event is kept.
+Dagster has no API for this, so the rows are deleted directly.
 """
 
 from __future__ import annotations

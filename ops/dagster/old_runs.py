@@ -1,9 +1,10 @@
-"""Runs of our own schedules that are some days old go: Dagster keeps every run for ever, and these are hundreds a day.
+"""Deletes old runs of the built-in schedules. There are hundreds a day, and Dagster would keep them forever.
 
-They are known by the tag of a run by the clock. Runs by hand and of alerts, and those that start, recover, reset or archive are somebody's history, and stay.
+They are identified by `SCHEDULED_TAG`. Manual runs, runs started by alerts, and runs that start, recover, reset or
+archive are kept as history.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 import shutil
 import time
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from ops.environment import settings_now
 
 DELETE_OP, DELETE_JOB = "delete_runs", "delete_old_runs"
 KEPT_DAYS = 7
-# Of one run, which takes a quarter of an hour for so many: the backlog of years goes in some nights.
+# The limit per run, which takes about 15 minutes. A backlog of years is cleared in a few nights.
 DELETED_MAX = 10_000
 _AT_ONCE = 100
 _DELETES = f"Deletes scheduled maintenance and backfill runs after {KEPT_DAYS} days, and thins the old events of pipeline assets."
@@ -39,7 +40,7 @@ JOBS = (
 
 
 def delete_runs(instance: dg.DagsterInstance, *, before: datetime) -> int:
-    """Delete our schedules' finished runs that were made before this moment, DELETED_MAX at most; gives how many."""
+    """Delete up to `DELETED_MAX` finished scheduled runs created before `before`. Returns how many were deleted."""
     count = 0
     old = dg.RunsFilter(tags={SCHEDULED_TAG: [*JOBS]}, statuses=_FINISHED, created_before=before)
     while count < DELETED_MAX and (runs := instance.get_runs(old, limit=_AT_ONCE)):
@@ -49,7 +50,7 @@ def delete_runs(instance: dg.DagsterInstance, *, before: datetime) -> int:
 
 
 def _delete(instance: dg.DagsterInstance, run_ids: Sequence[str]) -> None:
-    """With what Dagster itself leaves of a deleted run: its checks' results, its folder, with SQLite its database."""
+    """Delete the runs, and also what Dagster would leave behind: check results, storage folders and SQLite files."""
     events = instance.event_log_storage
     if isinstance(events, SqlEventLogStorage):
         with events.index_connection() as connection:

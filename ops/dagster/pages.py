@@ -21,7 +21,7 @@ from infra.errors import InfraError
 if TYPE_CHECKING:
     from playwright.sync_api import Locator, Page
 
-# Animations of graph and plots are over after this; nothing tells their end.
+# How long graph and plot animations take. No event signals their end.
 _DRAWING_MS = 2_500
 _POLL_S = 1.0
 _ASSETS = "{ assetNodes { assetKey { path } groupName isPartitioned repository { name location { name } } } }"
@@ -65,14 +65,14 @@ def browser_page() -> Iterator[Page]:
 
 @dataclass(frozen=True)
 class Backfill:
-    """A backfill that has ended; `figures` are what its check has counted, in keys."""
+    """A finished backfill. `figures` are the key counts from its asset check."""
 
     run: str
     figures: dict[str, int]
 
 
 class Dagster:
-    """A Dagster webserver in one page of a browser, and the assets of one pipeline."""
+    """Controls the Dagster UI in one browser page, for the assets of one pipeline."""
 
     def __init__(self, page: Page, url: str, pipeline: str) -> None:
         self.page = page
@@ -95,10 +95,10 @@ class Dagster:
             )
         return answer["data"]
 
-    # Looking.
+    # Viewing pages.
 
     def graph(self) -> None:
-        """The asset graph of the pipeline's group, unfolded."""
+        """Open the asset graph of the pipeline's group."""
         node = self.nodes[0]
         repository, location = node["repository"]["name"], node["repository"]["location"]["name"]
         self.page.goto(
@@ -110,7 +110,7 @@ class Dagster:
         self._settle()
 
     def plots(self, path: list[str], *figures: str) -> None:
-        """An asset's figures over time."""
+        """Open an asset's plots, and wait for those with these labels."""
         self._asset(path)
         self.page.get_by_role("button", name="Plots").click()
         for figure in figures:
@@ -119,7 +119,7 @@ class Dagster:
         self._settle()
 
     def asset(self, path: list[str], *words: str) -> None:
-        """An asset's page with these words on it."""
+        """Open an asset's page, and wait until it shows these words."""
         self._asset(path)
         for word in words:
             self.page.get_by_text(word, exact=True).first.wait_for()
@@ -136,7 +136,7 @@ class Dagster:
         return found
 
     def text_of_run(self, run: str, entry: str) -> Locator:
-        """A text among the metadata of a run's events, opened as a person does to read it; gives what it is shown in."""
+        """Open a Markdown metadata entry of a run by clicking it, and return its dialog."""
         self.page.goto(f"{self.url}/runs/{run}")
         row = self.page.locator("tr", has=self.page.get_by_text(entry, exact=True)).last
         row.get_by_text("[Show Markdown]").click()
@@ -144,14 +144,17 @@ class Dagster:
         return self.page.get_by_role("dialog")
 
     def picture(self, picture: Path, *, height: int) -> Path:
-        """What the page shows now, in a window so high: what is below the fold is in panes that scroll by themselves."""
+        """Save a screenshot with the window at this height.
+
+        A full-page one would miss content in panes that scroll separately.
+        """
         self.page.set_viewport_size({"width": _WIDTH, "height": height})
         self.page.wait_for_timeout(_DRAWING_MS)
         self.page.screenshot(path=picture)
         return picture
 
     def asset_of(self, *, ends_with: str = "", partitioned: bool = False) -> list[str]:
-        """The key of the pipeline's first asset of a kind."""
+        """The key of the pipeline's first asset that matches the filters."""
         for node in self.nodes:
             path: list[str] = node["assetKey"]["path"]
             if node["isPartitioned"] == partitioned and path[-1].endswith(ends_with):
@@ -166,7 +169,7 @@ class Dagster:
             raise InfraError("this job has no successful run", job=job, url=self.url, hint="kill the driver, and wait")
         return str(found[0]["runId"])
 
-    # Doing.
+    # Launching runs.
 
     def materialize(self, path: list[str]) -> None:
         """Click Materialize on an asset's page, and stay there."""
@@ -182,7 +185,7 @@ class Dagster:
         self.page.wait_for_url(re.compile("/runs/"))
 
     def choose_partitions(self, path: list[str], partitions: str) -> Locator:
-        """Open the dialog that materializes partitions, and choose some; gives the button that launches."""
+        """Open the dialog that materializes partitions, and select some. Returns the launch button."""
         self._asset(path)
         self.page.get_by_role("button", name="Materialize").first.click()
         box = self.page.get_by_placeholder(re.compile("^ex: |^No matching partitions"))
@@ -198,7 +201,7 @@ class Dagster:
         return self.page.get_by_role("button", name="Launch backfill")
 
     def backfill(self, launch: Locator, path: list[str], *, timeout_s: float) -> Backfill:
-        """Press the button and wait for the end. Raises InfraError if it ends otherwise than well."""
+        """Click the launch button, and wait for the backfill to finish. Raises InfraError unless it succeeds."""
         before = {found["id"] for found in self._backfills()}
         launch.click()
         deadline = time.monotonic() + timeout_s
@@ -228,6 +231,6 @@ class Dagster:
         self.page.get_by_role("button", name="Materialize").first.wait_for()
 
     def _settle(self) -> None:
-        """Wait until nothing loads: the page asks again every few seconds, so silence alone may never come."""
+        """Wait until loading has finished. The page polls every few seconds, so the network may never be idle."""
         self.page.get_by_text("Loading").first.wait_for(state="hidden")
         self.page.wait_for_timeout(_DRAWING_MS)

@@ -25,7 +25,7 @@ from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
 BY_DAY, BY_HOUR = "by_day", "by_hour"
 _UNIT_MS = {BY_DAY: DAY_MS, BY_HOUR: HOUR_MS}
 _FORMAT = {BY_DAY: "%Y-%m-%d", BY_HOUR: "%Y-%m-%d-%H:%M"}
-# Where partitions begin until a pipeline's data has been checked.
+# The first partition, until the sensor has found where a pipeline's data begins.
 _UNCHECKED_MS = int(datetime(2010, 1, 1, tzinfo=UTC).timestamp()) * 1000
 # Dagster draws every partition, so older data has daily partitions only.
 _FIRST_HOUR_MS = int(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) * 1000

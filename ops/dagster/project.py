@@ -3,7 +3,7 @@
 The folder comes from the settings, never from a run's configuration. Dagster has no login, and a deploy runs code.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -30,14 +30,14 @@ class ApplyConfig(dg.Config):
 
 
 def project_folder(settings: Settings) -> Path:
-    """Raises `InvalidConfig` if there is none."""
+    """The configured project directory. Raises `InvalidConfig` if there is none."""
     if settings.project_dir is None:
         raise InvalidConfig("no project is configured", hint="set project_dir, then restart Dagster")
     return settings.project_dir
 
 
 def reload_location(context: dg.OpExecutionContext, settings: Settings) -> None:
-    """Make the local stack's Dagster show what was deployed. Of any other, the run's log asks for a reload."""
+    """Reload the local stack's code location. With any other Dagster, log a request to reload it by hand."""
     url = Stack(settings.home).status().dagster_url
     if url is None or not reload_definitions(url):
         context.log.info("Reload this code location to see the changes")
@@ -76,7 +76,7 @@ def apply_project() -> None:
 
 
 def start_schedules(pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition]:
-    """One for each script that has a schedule. A tick leaves a script that is still running alone."""
+    """A schedule for each script that has a start schedule. A tick does nothing if the script is still running."""
     return [
         dg.ScheduleDefinition(
             name=f"start_{pipeline.name}",

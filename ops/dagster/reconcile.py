@@ -1,7 +1,7 @@
-"""The sensor that keeps pipelines as people want them: it compares, and requests at most one run per incident.
+"""The sensor that brings pipelines to their desired states. It requests at most one run at a time per incident.
 
-The cursor keeps a `Memory` per pipeline. Dagster writes it before it launches what the tick requested, and ignores a
-run key it has seen; so a daemon that is killed anywhere neither loses a request nor makes it twice.
+The cursor holds a `Memory` per pipeline. Dagster stores it before it launches the tick's runs, and deduplicates run
+keys. So a daemon crash at any point neither loses nor repeats a request.
 """
 
 from __future__ import annotations
@@ -43,34 +43,34 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     with opened(settings) as registry:
         agent_down, launching = client.problem(registry, settings.agent), client.launching(registry, settings.agent)
         busy = {each.name: _busy(settings, each.name, runs.get(each.name), launching) for each in pipelines}
-        # Looked at after the runs: what a run has changed before it ended is seen.
+        # Read the statuses after the runs, so that they include the effects of any run that has just ended.
         found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
     for pipeline in pipelines:
-        # One that was dropped since needs nothing.
+        # Skip a pipeline that was dropped in the meantime.
         if pipeline.name in found:
             memory, (status, driver) = memories.get(pipeline.name, Memory()), found[pipeline.name]
             decision = decide(status, driver, pipeline.deployed_at, memory, now=now, busy=busy[pipeline.name])
             if decision.incident and agent_down:
-                # The run would fail, and count towards giving up.
+                # The run would fail, and count towards the limit on recoveries.
                 decision = Decision(None, "", f"{decision.incident.reason}, but {agent_down}", memory)
             decisions[pipeline.name] = decision
     requests = [_request(name, d.incident, d.run_key, now) for name, d in decisions.items() if d.incident]
     for name, decision in decisions.items():
-        # A tick's log is a file that Dagster keeps: idle ticks write none.
+        # Dagster keeps a log file for each tick that logs, so idle ticks log nothing.
         if decision.incident:
             context.log.info(
                 f"{name} {decision.text}; requesting {decision.incident.action.value} with run key {decision.run_key}"
             )
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:
-        # The tick fails with the reason. The runs would fail one after the other.
+        # Fail the tick with the reason, instead of launching runs that would all fail.
         require_lasting_machine(context.instance)
         return dg.SensorResult(run_requests=requests, cursor=cursor)
     return dg.SensorResult(cursor=cursor, skip_reason=dg.SkipReason(_summary(decisions, broken)))
 
 
 def _busy(settings: Settings, name: str, run: dg.DagsterRun | None, launching: set[str]) -> str:
-    """What is at work on the pipeline; empty if nothing is."""
+    """A description of the run or launch in progress for the pipeline, or empty if there is none."""
     if run is not None:
         return f"has a run in progress: {run.job_name} {run.run_id[:8]}"
     return "is being started" if name in launching or control.is_launching(settings, name) else ""
@@ -102,7 +102,7 @@ def _summary(decisions: dict[str, Decision], broken: list[Broken]) -> str:
 
 
 def _load(cursor: str | None) -> dict[str, Memory]:
-    """The memories in a cursor; one that does not read, as of another version, is forgotten: run keys still hold."""
+    """Parse the cursor. An unreadable one, as from another release, is discarded; run keys still prevent duplicates."""
     try:
         return {name: Memory(**fields) for name, fields in json.loads(cursor or "{}").items()}
     except (ValueError, TypeError, AttributeError):

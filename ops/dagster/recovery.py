@@ -1,13 +1,13 @@
-"""The run that brings a pipeline back: look, plan, end what is left, start anew, and tell how it went.
+"""The steps of a recovery run.
 
-    1 look     what is found of the driver: its last heartbeat, its last batches, the end of its log
-    2 plan     what each task needs, estimated from outside; where a task has no way the run fails and starts nothing
-    3 end      a driver that hangs, and store servers that a dead one left
-    4 start    a new detached driver; it recovers every task, and each recovery is logged as it ends
-    5 report   the plans as they were carried out, on the run and on every store
+    1 diagnose   collect the driver's last heartbeat, its last batches and the end of its log
+    2 plan       estimate each task's recovery; if a task cannot be recovered, fail the run and start nothing
+    3 stop       kill a hung driver, and store servers that a dead one left
+    4 start      start a new detached driver, and log each task's recovery as it finishes
+    5 report     record the executed plans on the run and on every store asset
 
-The driver does the recovery, in a session of its own: a run that is killed at any step may be repeated, and one that
-is killed after step 4 has done its work.
+The detached driver performs the recovery. So a run that is killed at any step can be repeated, and one that is killed
+after step 4 has already done its work.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from statestore.errors import RollforwardError, Unrecoverable
 
 _POLL_S = 0.5
 
-# An estimate must not keep a recovery waiting.
+# A short timeout, so that the estimate does not delay the recovery.
 _ESTIMATE_TIMEOUT_S = 10.0
-# A driver that an alert says is stuck gets this long to end in order.
+# How long a driver that an alert reports as stuck gets to shut down cleanly.
 _END_S = 10.0
-# The first batch is part of the story, where one comes soon.
+# How long to wait for the first new batch, to include it in the report.
 _FIRST_BATCH_S = 5.0
 
 
 class Watcher:
-    """Logs a driver's way up: each state once, and each task's recovery as it is reported."""
+    """Logs a driver's startup: each state once, and each task's recovery when it is reported."""
 
     def __init__(self, log: Callable[[str], None], registry: Registry, pipeline: str) -> None:
         self.plans: list[dict[str, Any]] = []
@@ -61,7 +61,7 @@ class Watcher:
         self._polled = 0.0
 
     def __call__(self, step: str, detail: str) -> None:
-        """Progress of a launch, called many times a second."""
+        """The progress callback of a launch. It is called many times a second."""
         if (step, detail) != self._step:
             self._step = (step, detail)
             self._log(f"{step}: {detail}")
@@ -69,7 +69,7 @@ class Watcher:
             self.poll()
 
     def poll(self) -> None:
-        """Log the recoveries that are new."""
+        """Log the recoveries reported since the last poll."""
         self._polled = time.monotonic()
         for row in self._registry.recoveries(self._pipeline, since=self._since):
             if row.id not in self._seen:
@@ -89,7 +89,10 @@ def recover(
     dry_run: bool,
     restart_if_older_than: float = 0.0,
 ) -> dict[str, Any]:
-    """Steps 1 to 5; with `dry_run` 1 and 2 alone. Raises our own errors; the driver may be coming up all the same."""
+    """Run steps 1 to 5, or only 1 and 2 with `dry_run`.
+
+    If it raises a `RollforwardError`, the driver may still be starting.
+    """
     settings = settings_now()
     detected = detected_at or time.time()
     with current(settings) as registry:
@@ -104,9 +107,9 @@ def recover(
         if only_if_desired and not _is_desired(settings, registry, pipeline):
             context.log.info(f"Skipped: {pipeline} was stopped after this run was requested")
             return {"pipeline": pipeline, "skipped": True}
-        _require_ways(estimated, pipeline)
+        _require_recoverable(estimated, pipeline)
         require_lasting_machine(context.instance)
-        # Looked at again: the estimate takes seconds, in which another driver may have come up.
+        # Diagnose again: the estimate takes seconds, in which another driver may have started.
         fresh = look(settings, registry, pipeline)
         if outlived(fresh, restart_if_older_than):
             context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
@@ -134,14 +137,14 @@ def recover(
 
 
 def _is_desired(settings: Settings, registry: Registry, pipeline: str) -> bool:
-    """Whether people want it to run at this moment: the estimate takes seconds, in which they may stop it."""
+    """Whether the pipeline is still marked as running. It may have been stopped during the estimate."""
     refresh(settings)
     row = registry.find(pipeline)
     return row is not None and row.desired == RUNNING
 
 
-def _require_ways(plans: list[dict[str, Any]], pipeline: str) -> None:
-    """Raises `Unrecoverable` where no way leads to a task's committed version: a driver would only fail at it again."""
+def _require_recoverable(plans: list[dict[str, Any]], pipeline: str) -> None:
+    """Raise `Unrecoverable` if a task has no usable recovery strategy, since a new driver would only fail again."""
     from ops.recovery_plans import UNRECOVERABLE
 
     lost = {plan["task"]: plan["reason"] for plan in plans if plan["way"] == UNRECOVERABLE}
@@ -156,13 +159,15 @@ def _require_ways(plans: list[dict[str, Any]], pipeline: str) -> None:
 
 
 def outlived(findings: Findings, since: float) -> bool:
-    """Whether a living driver is the one that an alert was about."""
+    """Whether the driver is alive and started before `since`, so that an alert from that time is about it."""
     driver = findings.driver
     return findings.status.alive and driver is not None and driver.started_at < since
 
 
 def _first_output(registry: Registry, pipeline: str, detected: float) -> float | None:
-    """Seconds from detection to the first batch that the new driver finished; None if none came within moments."""
+    """Seconds from detection to the new driver's first finished batch, or None if none finishes within
+    `_FIRST_BATCH_S`.
+    """
     driver = registry.driver(pipeline)
     began = detected if driver is None else driver.started_at
     deadline = time.monotonic() + _FIRST_BATCH_S
@@ -177,8 +182,8 @@ def _first_output(registry: Registry, pipeline: str, detected: float) -> float |
 def _estimate(
     context: dg.OpExecutionContext, settings: Settings, registry: Registry, pipeline: str
 ) -> list[dict[str, Any]]:
-    """Step 2. What stands in the way of the estimate itself is only told: the driver looks for itself."""
-    # Kafka's and RocksDB's libraries are needed by this run alone, not by those who load the definitions.
+    """Step 2. If the estimate itself fails, only log that: the driver makes its own plan."""
+    # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.recovery_plans import plans_of
 
     try:
@@ -212,13 +217,13 @@ def _report(
 
 
 def spark_page(registry: Registry, pipeline: str) -> dict[str, Any]:
-    """A link to Spark's own page of the driver of now, where `spark_ui` is on."""
+    """Metadata with a link to the current driver's Spark UI. Empty unless `spark_ui` is on."""
     url = control.status(registry, pipeline).spark_url
     return {"Spark UI": dg.MetadataValue.url(url)} if url else {}
 
 
 def _work(plans: list[dict[str, Any]]) -> dict[str, Any]:
-    """The plans and what they took; tasks recover side by side, so the slowest is what one waited for."""
+    """Metadata about the executed plans. Tasks recover concurrently, so the duration is that of the slowest."""
     return {
         "recovery plan": dg.MetadataValue.md(plans_markdown(plans)),
         "seconds of recovery": max((float(plan.get("seconds", 0.0)) for plan in plans), default=0.0),

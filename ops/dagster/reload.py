@@ -1,4 +1,4 @@
-"""Telling a running Dagster that a pipeline was deployed."""
+"""Makes a running Dagster reload its definitions, for example after a deploy."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ _RELOAD = """mutation Reload($name: String!) {
 
 
 def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
-    """Reload every code location of the webserver; True if all loaded. False, never an error, if it does not answer.
+    """Reload every code location of the webserver. Returns True if all loaded, and False otherwise, even if it is
+    unreachable.
 
-    The webserver's assets change. Its daemon refreshes its own copy once a minute, which no sensor of ours depends on.
+    This updates only the webserver. The daemon reloads once a minute, which none of the sensors depends on.
     """
     try:
         found = ask_graphql(dagster_url, _WORKSPACE, {}, timeout_s)["workspaceOrError"]["locationEntries"]

@@ -1,9 +1,9 @@
-"""The job that gives a deployed pipeline the code that its entry in the project has now.
+"""The job that replaces a deployed pipeline's code with the current code in the project.
 
 As in `ops.dagster.project`, the code never comes from a run's configuration.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 from collections.abc import Sequence
 from typing import Any
 
@@ -62,7 +62,7 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
         else:
             if before.desired == RUNNING:
                 require_lasting_machine(context.instance)
-            # The sensor leaves the pipeline to this run.
+            # Tag the run, so that the reconcile sensor does not act on the pipeline meanwhile.
             take_run(context, name)
             try:
                 changes = replace_entry(folder, name, entry, settings, registry, tell)

@@ -1,10 +1,10 @@
-"""Jobs that make a pipeline begin elsewhere: reset, and bootstrap with all history. For people, from the launchpad.
+"""The jobs that reset a pipeline's offsets, or bootstrap it from the archive. Users start them from the launchpad.
 
-Both want the pipeline stopped and its name typed a second time; without it they only show what they would do. What they
-write is one transaction for each query, so a run that is killed may be run again.
+Both need a stopped pipeline, and are dry runs unless its name is repeated in `confirm`. Each query's reset is
+transactional, so a killed run can be repeated.
 """
 
-# Annotations stay real here: Dagster reads an op's configuration from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 from typing import TYPE_CHECKING, Any, Literal
 
 import dagster as dg
@@ -54,7 +54,7 @@ class ResetConfig(dg.Config):
 @dg.op(name=RESET_OP, description="Empties a stopped pipeline's stores and moves its input offsets.")
 def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[str, Any]]:
     """See `pipelines/admin/reset.py`."""
-    # Kafka's and RocksDB's libraries are needed by this run alone.
+    # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.reset import reset_all
 
     take_run(context, config.pipeline)
@@ -63,11 +63,14 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
     with told_to_dagster(), current(settings) as registry:
         target = _target(config)
         done = reset_all(registry, settings, config.pipeline, config.query or None, target, dry_run=dry_run)
-    return _told(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
+    return _report(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
 
 
 def _target(config: ResetConfig) -> "Target":
-    """Raises `InvalidInput` where the field that `to` names was forgotten: nothing of it would mean all that there is."""
+    """The reset target.
+
+    Raises `InvalidInput` if the field that `to` needs is missing, since its default would reprocess everything.
+    """
     from pipelines.admin.reset import Target
     from statestore.log.batch_log import slot_of_label
 
@@ -98,10 +101,10 @@ def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> lis
             want(config.pipeline, RUNNING, settings, registry)
             pid = control.launch(settings, registry, config.pipeline, timeout_s=900.0)
             context.log.info(f"The pipeline is running; its driver has pid {pid}")
-    return _told(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
+    return _report(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
 
 
-def _told(
+def _report(
     context: dg.OpExecutionContext, pipeline: str, done: list[dict[str, Any]], *, dry_run: bool
 ) -> list[dict[str, Any]]:
     if dry_run:

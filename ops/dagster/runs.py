@@ -1,7 +1,7 @@
-"""Runs that work on a pipeline: how they are marked, and which of them is really still at it.
+"""Tags the runs that work on a pipeline, and finds those that are really still in progress.
 
-A run carries the pipeline's name and, once it works, its worker process. Dagster keeps a run as started for ever when
-its worker and the code server die together; here such a run is marked as failed and blocks nothing.
+A run is tagged with its pipeline and, once it executes, with its worker process. If the worker and the code server die
+together, Dagster shows the run as started forever. This module marks such a run as failed, so that it blocks nothing.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ WORKER_TAG = "rollforward/worker"
 LAUNCH_JOB, STOP_JOB, RECOVER_JOB = "launch_pipeline", "stop_pipeline", "recover_pipeline"
 # In a Dagster with a run queue, these start before runs of the default priority, 0.
 PRIORITIES = {RECOVER_JOB: 10, LAUNCH_JOB: 5, STOP_JOB: 5}
-# A run that never got a worker, because whoever launched it died, is waited for no longer than this.
+# How long a run without a worker counts as in progress. The process that launched it may have died.
 UNSTARTED_MAX_S = 300.0
 UNFINISHED = [Status.NOT_STARTED, Status.QUEUED, Status.STARTING, Status.STARTED, Status.CANCELING]
 
 
 def take_run(context: dg.OpExecutionContext, pipeline: str) -> None:
-    """Mark the run as this pipeline's and this process's."""
+    """Tag the run with the pipeline and with this process as its worker."""
     context.instance.add_run_tags(context.run_id, {PIPELINE_TAG: pipeline, WORKER_TAG: _this_process()})
 
 
 def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float | None = None) -> dg.DagsterRun | None:
-    """The newest run that works on the pipeline, or None. Runs whose worker has died are marked as failed on the way."""
+    """The pipeline's newest run in progress, or None. Also marks runs whose worker has died as failed."""
     moment = time.time() if now is None else now
     wanted = dg.RunsFilter(tags={PIPELINE_TAG: pipeline}, statuses=UNFINISHED)
     for record in instance.get_run_records(wanted, limit=20):
@@ -49,8 +49,8 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
 def _is_waiting(record: dg.RunRecord, now: float) -> bool:
     """Whether a run without a worker is still expected to start.
 
-    A queued recovery is, however long the queue: another one would only queue behind it. A queued run of lower priority
-    must not hold a recovery back for ever.
+    A queued start, stop or recovery always is, because another one would only queue after it. Any other run times out,
+    so that it cannot block a recovery forever.
     """
     run = record.dagster_run
     if run.status is Status.QUEUED and run.job_name in PRIORITIES:
@@ -59,7 +59,7 @@ def _is_waiting(record: dg.RunRecord, now: float) -> bool:
 
 
 def runs_in_progress(instance: dg.DagsterInstance, *, now: float) -> dict[str, dg.DagsterRun]:
-    """The newest run at work of every pipeline that has one, as `run_in_progress` gives it, with one question."""
+    """`run_in_progress` for all pipelines. It needs only one query if no run is unfinished."""
     if not instance.get_runs_count(dg.RunsFilter(statuses=UNFINISHED)):
         return {}
     records = instance.get_run_records(dg.RunsFilter(statuses=UNFINISHED), limit=1000)
@@ -73,7 +73,7 @@ def _this_process() -> str:
 
 
 def _may_live(worker: str) -> bool:
-    """False only where it is certain: a process of this host that is not there."""
+    """Whether the worker may be alive. False only if it ran on this host and its process is gone."""
     try:
         host, pid, created = worker.rsplit("/", 2)
         if host != socket.gethostname():

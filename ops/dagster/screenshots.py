@@ -30,10 +30,10 @@ PARTITIONS = "[2013-01-01...2013-01-14]"
 def take_screenshots(
     dagster_url: str, pipeline: str, folder: Path = FOLDER, partitions: str = PARTITIONS
 ) -> list[Path]:
-    """Writes the pictures into the folder; gives their paths.
+    """Write the screenshots to the folder, and return their paths.
 
-    Raises InfraError if there is no browser, if Dagster does not answer, if it does not know the pipeline, or if the
-    backfill does not end well.
+    Raises InfraError if there is no browser, if Dagster is unreachable or does not know the pipeline, or if the
+    backfill fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with browser_page() as page:

@@ -3,7 +3,7 @@
 A materialization lists the newest snapshot of every task as it is found in the object store.
 """
 
-# Annotations stay real here: Dagster reads an asset's context from them.
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context.
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -100,12 +100,15 @@ def take(context: dg.OpExecutionContext, registry: Registry, row: PipelineDefini
 def newest_snapshots(
     settings: Settings, row: PipelineDefinition, last: Reported | None = None
 ) -> dg.AssetMaterialization | None:
-    """The newest snapshot of each task as a materialization; None if there is none, or none that `last` does not list."""
+    """A materialization that lists each task's newest snapshot.
+
+    None if there is no snapshot, or nothing new since `last`.
+    """
     from ops.snapshots import config_of, repositories
 
     kept = repositories(row, settings)
     known = {task["task"]: task["batch"] for task in last.rows(TASKS)} if last else {}
-    # Listing is enough to tell that nothing is new.
+    # A listing shows whether anything is new, without reading the manifests.
     if last and all(max(one.batches(), default=None) == known.get(task) for task, one in kept.items()):
         return None
     manifests = {task: found for task, one in kept.items() if (found := one.newest_readable()) is not None}
@@ -167,7 +170,7 @@ def observe_snapshots(context: dg.SensorEvaluationContext) -> dg.SensorResult:
                 saved.get(f"{result.name}-{task}", -1) < batch.batch
                 for result in pipeline.outline.results
                 if (batch := batches.get((pipeline.name, result.name))) is not None
-                # A later stage commits in the same batches.
+                # Checking the first stage is enough, because later stages commit the same batches.
                 for task in range(result.stage_tasks.get(result.name, 0))
             )
             found = newest_snapshots(settings, registry.pipeline(pipeline.name), last) if behind else None

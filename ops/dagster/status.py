@@ -31,9 +31,10 @@ STOPPING, STOPPED, FAILED, NEVER_STARTED = "stopping", "stopped", "failed", "nev
 
 @dataclass(frozen=True)
 class Status:
-    """`lag` is in source offsets, or the reason why it is unknown. `detail` changes only when the situation does.
+    """A pipeline's status. `lag` is in source offsets, or the reason why it is unknown.
 
-    revision: that of the deployed code. `running_revision` is the live driver's, which lags during a replacement.
+    `detail` changes only when the situation does. `revision` is that of the deployed code, and `running_revision` that
+    of the live driver, which is older during a replacement.
     """
 
     state: str
@@ -44,7 +45,7 @@ class Status:
     running_revision: int | None = None
 
     def metadata(self) -> dict[str, Any]:
-        """For the job asset's materialization."""
+        """The metadata of the job asset's materialization."""
         metadata: dict[str, Any] = {STATE: self.state, DETAIL: self.detail}
         metadata[LAG if isinstance(self.lag, int) else "lag is unknown"] = self.lag
         metadata[REVISION] = self.revision
