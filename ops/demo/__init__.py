@@ -1,1 +1,1 @@
-"""The demo: real flights through the whole of it, killed twice, every result compared with another computation."""
+"""The demo: runs real flight data through the whole system, injects faults, and compares every result with pandas."""

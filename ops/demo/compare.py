@@ -1,7 +1,7 @@
-"""Every key of a table, as its topic and its store give it, against what is expected.
+"""Compares every key of a table, in its topic and in its store, with the expected rows.
 
-The topic is read with `read_committed`; the newest record of a key is its row, a null value deletes it. Numbers must
-be equal, doubles included.
+The topic is read with `read_committed`. A key's newest record is its row, and a tombstone deletes it. Numbers must be
+exactly equal, including doubles.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def join_with_pandas(
 
 
 def from_topic(query: Query, reader: Reader) -> Rows:
-    """The table as a consumer of its topic has it in the end."""
+    """The table that results from reading its whole topic."""
     newest: dict[bytes, bytes | None] = {}
     for partition in range(query.output_partitions):
         start, _ = reader.begin_and_end(query.output_topic, partition)
@@ -72,7 +72,10 @@ def from_topic(query: Query, reader: Reader) -> Rows:
 
 
 def from_store(reader: StoreReader) -> Rows:
-    """The table's store, all tasks of it. A key that comes twice is an error of the store's: it is shown as a row."""
+    """The rows in all tasks' stores.
+
+    A duplicate key is a bug, so it is kept as an extra row that the comparison reports.
+    """
     rows: Rows = {}
     for row in reader.scan(None, None, Isolation.READ_COMMITTED):
         key = tuple(row.key.values())
@@ -81,7 +84,7 @@ def from_store(reader: StoreReader) -> Rows:
 
 
 def differences(where: str, found: Rows, expected: Rows, *, stored: bool) -> Iterator[str]:
-    """One line per key that is missing, should not be there, or has another value."""
+    """One line per key that is missing, unexpected, or has a different value."""
     for key, values in expected.items():
         wanted = {name: value for name, value in values.items() if not (stored and name in ONLY_IN_TOPIC)}
         if key not in found:
@@ -97,7 +100,7 @@ def differences(where: str, found: Rows, expected: Rows, *, stored: bool) -> Ite
 
 
 def _same(one: object, other: object) -> bool:
-    """Equal, and of one type: 3 is not 3.0."""
+    """Whether the values are equal and of the same type, so that 3 differs from 3.0."""
     return one == other and type(one) is type(other)
 
 
@@ -106,6 +109,6 @@ def _name(key: tuple[Any, ...]) -> str:
 
 
 def shortened(lines: list[str]) -> list[str]:
-    """The first few, and how many more there are."""
+    """The first few lines, followed by a count of the rest."""
     more = len(lines) - _SHOWN
     return [*lines[:_SHOWN], f"and {more:,} more"] if more > 0 else lines

@@ -1,6 +1,6 @@
-"""What the demo's SQL and flights.py must produce, computed from the same data with pandas alone.
+"""The expected results of the demo's SQL and flights.py, computed from the same data with pandas alone.
 
-A mean is the exact sum divided by the count, one rounding: the same double as the pipeline must give.
+A mean is the exact sum divided by the count. That rounds only once, so the pipeline must produce the same double.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LATE_MIN = 15
 POOR_MILES = 3
 # The watermark delay of flights.py.
 DELAY_DAYS = 45
-# Part of an expression over aggregates: it is in the table's topic, the store holds what it is computed from.
+# Computed from aggregates, so it is in the table's topic but not in its store.
 ONLY_IN_TOPIC = frozenset({"LATE_SHARE"})
 
 
@@ -31,8 +31,8 @@ def carrier_delays(flights: pd.DataFrame) -> Rows:
             "FLIGHTS": int(number),
             "DEPARTED": int(departed),
             "MEAN_DELAY": _mean(total, departed),
-            "WORST_DELAY": _whole(worst),
-            "BEST_DELAY": _whole(best),
+            "WORST_DELAY": _integer(worst),
+            "BEST_DELAY": _integer(best),
             "LATE": int(late),
             "LATE_SHARE": _ratio(late, departed),
             "TOTAL_DISTANCE": int(distance),
@@ -45,7 +45,7 @@ def route_days(flights: pd.DataFrame) -> Rows:
     """Flights and arrival delays of every route on every day."""
     by = flights.groupby(["origin", "dest", "year", "month", "day"])["arr_delay"]
     return {
-        key: {"FLIGHTS": int(size), "MEAN_ARR_DELAY": _mean(total, count), "WORST_ARR_DELAY": _whole(worst)}
+        key: {"FLIGHTS": int(size), "MEAN_ARR_DELAY": _mean(total, count), "WORST_ARR_DELAY": _integer(worst)}
         for key, size, count, total, worst in by.agg(["size", "count", "sum", "max"]).itertuples()
     }
 
@@ -76,24 +76,27 @@ def closed_days(flights: pd.DataFrame) -> Rows:
     last_start = times.max() - pd.Timedelta(days=DELAY_DAYS + 1)
     days = flights.groupby([times.dt.floor("D"), "origin"])["dep_delay"].agg(["size", "max"])
     return {
-        (day.date(), origin): {"flights": int(size), "worst_delay": _whole(worst)}
+        (day.date(), origin): {"flights": int(size), "worst_delay": _integer(worst)}
         for (day, origin), size, worst in days.itertuples()
         if day <= last_start
     }
 
 
-def _whole(value: float) -> int | None:
-    """A delay: the data's missing values have made floats of whole numbers."""
+def _integer(value: float) -> int | None:
+    """A delay as an integer, or None. pandas reads an integer column with missing values as floats."""
     return None if math.isnan(value) else int(value)
 
 
 def _mean(total: float, count: int) -> float:
-    """What AVG gives: the mean of nothing is 0, as in ksqlDB."""
+    """The result of SQL's AVG, which is 0 for no values, as in ksqlDB."""
     return _ratio(total, count) or 0.0
 
 
 def _ratio(total: float, count: int) -> float | None:
-    """A whole total by a count, nothing by zero. Both are far below 2^53, so the one rounding is that of the division."""
+    """An integer total divided by a count, or None if that is zero.
+
+    Both are far below 2^53, so only the division rounds.
+    """
     return int(total) / int(count) if count else None
 
 

@@ -1,4 +1,4 @@
-"""The demo's PySpark job, `pipelines/examples/flights.py`: its deploy, and its results against pandas."""
+"""Deploys the demo's PySpark job, `pipelines/examples/flights.py`, and compares its results with pandas."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ SCRIPT = Path(__file__).resolve().parents[2] / "pipelines" / "examples" / "fligh
 
 
 def deploy(settings: Settings, registry: Registry) -> Deployment:
-    """As `rollforward deploy --require exactly-once` does."""
+    """Deploy the job, like `rollforward deploy --require exactly-once`."""
     arguments = ("--brokers", settings.bootstrap_servers, "--output", str(_output(settings)))
     return deploy_script(Request(PIPELINE, SCRIPT, arguments, require="exactly-once"), settings, registry)
 
 
 def with_pandas(settings: Settings, flights: pd.DataFrame) -> tuple[int, list[str]]:
-    """The number of keys in the topic and the files, and the differences."""
+    """Compare the job's topic and files with pandas. Returns the number of keys and the differences."""
     totals, days = destinations(flights), closed_days(flights)
     return len(totals) + len(days), [
         *differences(f"topic {TOPIC}", _from_topic(settings), totals, stored=False),
@@ -61,7 +61,7 @@ def committed_rows(folder: Path) -> Iterator[dict[str, Any]]:
 
 
 def _from_files(folder: Path) -> Rows:
-    """A repeated key is a row of its own."""
+    """The committed rows by key. A duplicate key is kept as an extra row, so that the comparison reports it."""
     rows: Rows = {}
     for row in committed_rows(folder):
         key = (row.pop("day"), row.pop("origin"))

@@ -1,5 +1,7 @@
-"""What the demo prints: numbered steps with their times. On a terminal the running step moves, elsewhere it reports
-every few seconds."""
+"""Prints the demo's numbered steps and their durations.
+
+On a terminal the current step has a spinner. Elsewhere its progress is printed every few seconds.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ _REPORT_S = 5.0
 
 @dataclass
 class Step:
-    """A running step: `note` says how far it is, `result` what came of it."""
+    """A step in progress. `note` shows its progress, and `result` is printed when it ends."""
 
     title: str
     result: str = ""
@@ -29,11 +31,11 @@ class Step:
 
     @property
     def seconds(self) -> float:
-        """Since the step began."""
+        """Seconds since the step began."""
         return time.monotonic() - self._started
 
     def note(self, text: str) -> None:
-        """Show how far the step is."""
+        """Show the step's progress."""
         if self._status is not None:
             self._status.update(styled(f"{self.title} ") + styled(text, "dim"))
         elif text != self._last and time.monotonic() - self._reported >= _REPORT_S:
@@ -41,7 +43,7 @@ class Step:
             output.say(f"            {text}")
 
     def progress(self, step: str, detail: str) -> None:
-        """`note`, as a progress function of (step, detail)."""
+        """Like `note`, with the (step, detail) signature of a progress callback."""
         self.note(f"{step}: {detail}")
 
 
@@ -55,16 +57,16 @@ class Show:
 
     @property
     def seconds(self) -> float:
-        """Since the demo began."""
+        """Seconds since the demo began."""
         return time.monotonic() - self._started
 
     def say(self, text: str = "") -> None:
-        """One line, as it is."""
+        """Print one line."""
         output.say(text)
 
     @contextmanager
     def step(self, title: str) -> Iterator[Step]:
-        """Runs a step and prints its line when it is over: a tick and the seconds, or a cross where it raised."""
+        """Run a step, then print its duration with a tick, or with a cross if it raised."""
         self._number += 1
         step = Step(title)
         head = f"{self._number:2d}"

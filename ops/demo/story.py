@@ -50,7 +50,7 @@ SQL = [job.SCRIPT.with_name(name) for name in ("flights.sql", "flights_weather.s
 # The stage of each pipeline whose batches the kills wait for. Of the join it is the middle stage.
 VICTIMS = {PIPELINE: f"{compare.JOINED}_2", job.PIPELINE: "days"}
 BATCHES_BEFORE_KILL = 3
-# Far longer than any step takes: a demo that hangs has to say so.
+# Far longer than any step takes. It only turns a hang into an error.
 WAIT_S = 300.0
 MEMORY_BOUND_BYTES = 3 * 1024**3
 _GIB = 1024**3
@@ -107,7 +107,7 @@ def _clear(settings: Settings, step: Step) -> None:
 
 @contextmanager
 def _down_at_the_end(settings: Settings, show: Show, *, keep: bool) -> Iterator[None]:
-    """Leaves no process behind, whatever happens; the data stays until the next demo."""
+    """Stop all processes on exit, even after an error, unless `keep` is set. The data stays until the next demo."""
     try:
         yield
     finally:
@@ -278,24 +278,24 @@ class _Story:
         then: Callable[[Watch, DriverRow], None] = lambda _watch, _driver: None,
     ) -> list[DriverRow]:
         """Kill one process of each pipeline. Returns the drivers as they were before."""
-        drivers, told = [], []
+        drivers, lines = [], []
         for watch in self._watches:
             driver, query = _require_driver(watch), VICTIMS[watch.pipeline]
             batch = watch.await_batch_begin(query)
             os.kill(pid_of(driver), signal.SIGKILL)
             then(watch, driver)
             drivers.append(driver)
-            told.append(f"{what} {pid_of(driver)} in batch {batch} of {query}")
-        step.result = ", ".join(told)
+            lines.append(f"{what} {pid_of(driver)} in batch {batch} of {query}")
+        step.result = ", ".join(lines)
         return drivers
 
     def _recover(self, old: list[DriverRow], since: float, title: str) -> None:
         with self._show.step(title) as step:
-            before, told = self._done(), []
+            before, lines = self._done(), []
             for watch, killed in zip(self._watches, old, strict=True):
                 self._await(partial(watch.running, newer_than=killed.pid), "the next driver", step)
-                told.append(f"{watch.pipeline} runs again after {time.time() - since:.1f} s")
-            step.result = ", ".join(told)
+                lines.append(f"{watch.pipeline} runs again after {time.time() - since:.1f} s")
+            step.result = ", ".join(lines)
             self._await_batches(step, 1, before=before)
         self._show_recoveries(since)
 

@@ -1,4 +1,4 @@
-"""Watching a pipeline from outside: when a batch is on its way, how much memory it takes, when it has read everything."""
+"""Observes a running pipeline for the demo: its open batch, its memory use, and whether it has read all input."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _SAMPLE_S = 1.0
 
 
 def wait_for(what: str, look: Callable[[], T | None], *, timeout_s: float, poll_s: float = 0.2) -> T:
-    """What `look` gives as soon as it is neither None nor False. Raises `Unavailable` after the time limit."""
+    """Poll `look` until its result is truthy, and return that. Raises `Unavailable` after the timeout."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         found = look()
@@ -39,7 +39,7 @@ def wait_for(what: str, look: Callable[[], T | None], *, timeout_s: float, poll_
 
 
 class Watch:
-    """One pipeline on this machine. `queries` are its stages."""
+    """Observes one pipeline on this machine. `queries` are its stages."""
 
     def __init__(self, pipeline: str, queries: list[DeployedQuery], settings: Settings, registry: Registry) -> None:
         self.pipeline = pipeline
@@ -52,7 +52,10 @@ class Watch:
         self._logs = {q.stage.name: BatchesLog(self._reader, q.batches_topic, tasks=q.stage.tasks) for q in queries}
 
     def running(self, *, newer_than: int | None = None) -> DriverRow | None:
-        """The driver if it runs, and is another process than `newer_than`. Raises `Unavailable` if it has failed."""
+        """The driver if it is running and its pid is not `newer_than`, otherwise None.
+
+        Raises `Unavailable` if it has failed.
+        """
         driver = self.registry.driver(self.pipeline)
         if driver is None or driver.pid == newer_than:
             return None
@@ -62,30 +65,30 @@ class Watch:
         return driver if driver.state == "running" and control.is_alive(driver) else None
 
     def done(self) -> dict[str, int]:
-        """The newest finished batch of each query, as the registry has it."""
+        """The newest finished batch of each query, according to the registry."""
         return {batch.query: batch.batch for batch in self.registry.newest_batches(self.pipeline)}
 
     def counted(self) -> int:
-        """Records of the finished batches of the slowest query, as the registry has them."""
+        """The number of records that the slowest query has processed, according to the registry."""
         records = {query.stage.query: 0 for query in self.queries}
         for batch in self.registry.batches(pipeline=self.pipeline, limit=100_000):
             records[batch.query] += batch.records
         return min(records.values())
 
     def in_batch(self, query: str) -> int | None:
-        """The batch that the query has planned and not finished, as Kafka has it."""
+        """The batch that the query has planned but not finished, according to its batch log."""
         log = self._logs[query].driver_log()
         planned = -1 if log.planned is None else log.planned.batch
         return planned if planned > log.done else None
 
     def await_batch_begin(self, query: str, *, timeout_s: float = 120.0) -> int:
-        """Return right after the query has planned a batch; gives its number."""
+        """Wait until the query has just planned a batch, and return its number."""
         wait_for("the end of a batch", lambda: self.in_batch(query) is None, timeout_s=timeout_s, poll_s=_POLL_S)
         begun = wait_for("a new batch", lambda: str(self.in_batch(query) or ""), timeout_s=timeout_s, poll_s=_POLL_S)
         return int(begun)
 
     def has_read_all(self) -> bool:
-        """Whether every query has finished all input in all its stages and needs no further batch, as Kafka has it."""
+        """Whether all stages have processed all input and need no further batch, according to their batch logs."""
         newest: dict[str, int] = {}
         for stage in (deployed.stage for deployed in self.queries):
             log = self._logs[stage.name].driver_log()
@@ -103,7 +106,7 @@ class Watch:
         return True
 
     def batches(self) -> dict[str, int]:
-        """How many batches each query has finished, as Kafka has it."""
+        """The number of batches that each stage has finished, according to its batch log."""
         return {name: log.driver_log().done + 1 for name, log in self._logs.items()}
 
 
@@ -118,12 +121,12 @@ class Memory:
 
     @property
     def total(self) -> int:
-        """All of it. Pages that forked workers share are counted once for each."""
+        """The sum over all processes. Pages shared by forked workers are counted once per worker."""
         return self.driver + self.jvm + self.servers + self.workers
 
 
 class MemoryWatch(threading.Thread):
-    """Keeps the `peak` of a pipeline's memory, looking once a second."""
+    """Samples a pipeline's memory once a second, and keeps the `peak`."""
 
     def __init__(self, watch: Watch) -> None:
         super().__init__(name="memory", daemon=True)
@@ -132,13 +135,13 @@ class MemoryWatch(threading.Thread):
         self._ended = threading.Event()
 
     def stop(self) -> Memory:
-        """End; gives the peak."""
+        """Stop sampling, and return the peak."""
         self._ended.set()
         self.join()
         return self.peak
 
     def run(self) -> None:
-        """Look until `stop`."""
+        """Sample until `stop` is called."""
         while not self._ended.wait(_SAMPLE_S):
             driver = self._watch.registry.driver(self._watch.pipeline)
             if driver is not None and control.is_alive(driver):
@@ -146,7 +149,7 @@ class MemoryWatch(threading.Thread):
 
 
 def memory_of(driver: DriverRow) -> Memory:
-    """The memory of a driver and of everything below it, now."""
+    """The current memory of a driver and all its descendant processes."""
     servers = {server["pid"] for server in driver.servers}
     found = {"driver": 0, "jvm": 0, "servers": 0, "workers": 0}
     try:

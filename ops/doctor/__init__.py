@@ -1,1 +1,1 @@
-"""What stands in the way of a pipeline, found before it does: this machine, Kafka, storage, what is deployed."""
+"""The checks of `rollforward doctor`: this machine, Kafka, snapshot storage and the deployed pipelines."""

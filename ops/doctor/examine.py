@@ -1,4 +1,4 @@
-"""The whole examination, in the order in which one thing needs another."""
+"""Runs all checks, in dependency order."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from pipelines.settings import Settings
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 
-# Somebody waits for the answer.
+# Short, because a user is waiting for the result.
 TIMEOUT_S = 10.0
 
 
 def examine(settings: Settings) -> Iterator[Finding]:
-    """Findings as they are made. Changes nothing but one object of its own in the snapshots' storage."""
+    """Run the checks and yield their findings. The only write is a temporary probe object in the snapshot storage."""
     asking = settings.model_copy(update={"request_timeout_s": min(TIMEOUT_S, settings.request_timeout_s)})
-    # What is written below makes it, in whatever order that is.
+    # Create the home directory first, so that it does not matter which check writes to it first.
     in_home(settings.home)
     yield from machine(settings)
     yield from storage(settings)

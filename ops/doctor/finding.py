@@ -1,4 +1,4 @@
-"""One thing that was looked at."""
+"""The result of one check."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from statestore.errors import RollforwardError
 
 
 class Level(Enum):
-    """`WARNING` works and will hurt one day; `ERROR` does not work."""
+    """`ERROR` means that something does not work. `WARNING` means that it works now but is likely to cause trouble."""
 
     OK = "ok"
     WARNING = "warning"
@@ -21,7 +21,7 @@ class Level(Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """What was looked at, what was seen, and the fix where one is due."""
+    """What was checked, the result, and a fix if one is needed."""
 
     what: str
     level: Level
@@ -33,22 +33,22 @@ Check = Callable[[Settings], Iterator[Finding]]
 
 
 def ok(what: str, text: str) -> Finding:
-    """As it should be."""
+    """A finding that needs no action."""
     return Finding(what, Level.OK, text)
 
 
 def warning(what: str, text: str, fix: str) -> Finding:
-    """Will hurt one day."""
+    """A finding that is likely to cause trouble later."""
     return Finding(what, Level.WARNING, text, fix)
 
 
 def error(what: str, text: str, fix: str) -> Finding:
-    """Does not work."""
+    """A finding about something that does not work."""
     return Finding(what, Level.ERROR, text, fix)
 
 
 def told(what: str, raised: RollforwardError | InfraError | OSError) -> Finding:
-    """An error that looking has met, as a finding."""
+    """Convert an exception raised by a check into an error finding."""
     fix = "" if isinstance(raised, OSError) else raised.hint
     return error(
         what,

@@ -1,4 +1,4 @@
-"""Kafka: does it answer, may we do what we need, and does it keep what a recovery needs?"""
+"""Checks that Kafka is reachable, grants the needed permissions, and retains what a recovery needs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _READ, _WRITE = ("READ", "DESCRIBE"), ("READ", "WRITE", "DESCRIBE")
 
 
 def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
-    """The brokers' settings and what this user may do on the cluster. Raises `Unavailable` if they do not answer."""
+    """Check the brokers' settings. Raises `Unavailable` if they are unreachable."""
     admin.check()
     yield ok("kafka", f"reachable at {settings.bootstrap_servers}")
     broker = admin.broker_configs()
@@ -46,7 +46,7 @@ def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
 
 
 def pipelines(settings: Settings, registry: Registry, admin: Admin, deployed: list[str]) -> Iterator[Finding]:
-    """Topics, rights and retention of every deployed pipeline."""
+    """Check the topics, permissions and retention of every deployed pipeline."""
     for name in deployed:
         try:
             for query in deployed_queries(registry.pipeline(name)):
@@ -129,7 +129,7 @@ def _changelog(settings: Settings, kept: Mapping[str, str], topic: str) -> Findi
 
 
 def _lost(settings: Settings, admin: Admin, name: str, positions: Mapping[int, int]) -> int:
-    """How many records from the positions on are gone, from Kafka and from the archive."""
+    """The number of unread records that are in neither Kafka nor the archive."""
     topic = admin.describe([name])[name]
     begins = admin.begins(name, partitions=topic.partitions)
     gone = {p: (at, begins[p]) for p, at in positions.items() if begins.get(p, 0) > at}

@@ -1,4 +1,4 @@
-"""This machine: Java, memory, open files, disks, clock, monitoring."""
+"""Checks this machine: Java, memory, the open-file limit, disks, the clock and monitoring."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _UNITS = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 def machine(settings: Settings) -> Iterator[Finding]:
-    """Everything that is of this machine alone."""
+    """Run the checks that need only this machine."""
     yield from _java(settings)
     yield _memory(settings)
     yield _open_files()
@@ -112,7 +112,7 @@ def _monitoring(settings: Settings) -> Finding:
 
 
 def clock(registry: Registry, names: list[str]) -> Iterator[Finding]:
-    """Drivers on other machines write their heartbeats by their own clocks."""
+    """Detect clock skew from heartbeats in the future, which drivers on other machines stamp with their own clocks."""
     now = time.time()
     for name in names:
         driver = registry.driver(name)

@@ -1,4 +1,4 @@
-"""Snapshots' storage and the metastore's database: written to and read back."""
+"""Checks the snapshot storage with a probe object."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from statestore.objects.open import open_objects
 
 
 def storage(settings: Settings) -> Iterator[Finding]:
-    """One object, written, read, refused a second time, deleted."""
+    """Write a probe object, check that a second conditional write is rejected, read it back, and delete it."""
     try:
         config = settings.snapshot_config()
     except RollforwardError as raised:
