@@ -1,4 +1,4 @@
-"""Drift with what only this side knows: the drivers. For the command line and for Dagster's check."""
+"""Adds driver checks to the metastore's drift detection, for the command line and for Dagster's asset check."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from pipelines.settings import Settings
 
 
 def find(settings: Settings) -> list[Finding]:
-    """Every difference. A repair's `act` may be called after this returned."""
+    """All differences. A finding's `act` can still be called after this function has returned."""
     with metastore(settings) as opened, closing(Registry(settings.metastore)) as registry:
         return find_drift(opened, settings) + _jobs(settings, registry)
 
 
 def _jobs(settings: Settings, registry: Registry) -> list[Finding]:
-    """Drivers that are not as desired."""
+    """Find drivers that do not match their pipeline's desired state."""
     findings = []
     for name in registry.pipeline_names():
         try:
             now = control.status(registry, name)
         except (KeyError, TypeError, ValueError):
-            # Its definition does not read, which is a finding of its own.
+            # `find_drift` already reports an unreadable definition.
             continue
         if now.desired == RUNNING and not now.alive:
             text = f"the pipeline should be running, but its driver is {now.state}"

@@ -11,13 +11,13 @@ from ops.agent.tables import LOG
 from pipelines.settings import Settings
 
 FOLDER = "logs"
-# Of one read. Through the agent, it passes through the database.
+# The limit per read. With an agent, the text passes through the database.
 _BYTES_MAX = 1024 * 1024
 
 
 @dataclass(frozen=True)
 class Excerpt:
-    """Text from a log, and the byte offset at which to read on."""
+    """Text from a log, and the byte offset at which the next read starts."""
 
     text: str
     offset: int
@@ -29,7 +29,10 @@ def driver_log(settings: Settings, name: str) -> Path:
 
 
 def read(settings: Settings, name: str, *, lines: int = 0, offset: int | None = None) -> Excerpt | None:
-    """The last `lines` lines, or what follows `offset`; None if there is no log. Raises `Unavailable` without the agent."""
+    """The last `lines` lines, or the text after `offset`.
+
+    None if there is no log. Raises `Unavailable` if the agent is down.
+    """
     if settings.agent:
         found = client.ask_configured(settings, LOG, name, lambda _step, _detail: None, lines=lines, offset=offset)
         return None if found is None else Excerpt(**found)

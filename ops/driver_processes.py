@@ -14,7 +14,7 @@ import psutil
 from pipelines.processes import runs, started_of
 from pipelines.registry import DriverRow
 
-_GIVE_UP_S = 10.0
+_ABORT_S = 10.0
 _LOOK_S = 0.1
 
 
@@ -54,7 +54,7 @@ def detached_drivers(home: Path) -> Iterator[tuple[str, Adopted]]:
 
 
 def _exit_within(processes: Sequence[psutil.Process], timeout_s: float) -> bool:
-    """Wait for the processes to exit. One that its parent has not collected yet counts as gone."""
+    """Wait for the processes to exit, and return whether they did. A zombie counts as exited."""
     deadline = time.monotonic() + timeout_s
     while not all(map(_is_zombie, psutil.wait_procs(processes, timeout=_LOOK_S)[1])):
         if time.monotonic() >= deadline:
@@ -77,17 +77,17 @@ def await_gone(pid: int, timeout_s: float) -> None:
 
 
 def end_process(pid: int, *, timeout_s: float) -> None:
-    """Ask with SIGTERM, wait, then kill the process and everything below it."""
+    """Send SIGTERM, wait, and then kill the process and all its descendants."""
     try:
         process = psutil.Process(pid)
         family = [process, *process.children(recursive=True)]
         if timeout_s > 0:
-            # Asked once it finishes its batch, asked again it gives the batch up, asked once more it waits for nothing
-            # that is still under way, as a commit, and in the end it is killed.
-            give_up_s = min(_GIVE_UP_S, timeout_s / 2)
-            for patience_s in (timeout_s - give_up_s, give_up_s / 2, give_up_s / 2):
+            # The first SIGTERM lets the driver finish its batch, and the second aborts the batch. The third stops
+            # waiting for work in progress, such as a commit. SIGKILL comes last.
+            abort_s = min(_ABORT_S, timeout_s / 2)
+            for wait_s in (timeout_s - abort_s, abort_s / 2, abort_s / 2):
                 process.send_signal(signal.SIGTERM)
-                if _exit_within([process], patience_s):
+                if _exit_within([process], wait_s):
                     return
         kill_all(family)
     except psutil.NoSuchProcess:
@@ -117,7 +117,7 @@ def reap(pid: int) -> str:
 
 
 def exit_text(code: int) -> str:
-    """An exit code as `Popen` gives it, in words."""
+    """Describe a `Popen` return code in words."""
     if code >= 0:
         return f"exited with status {code}"
     name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
@@ -125,9 +125,9 @@ def exit_text(code: int) -> str:
 
 
 def leftover_servers(driver: DriverRow) -> Iterator[psutil.Process]:
-    """Store servers that the driver left: a recorded pid that listens on the recorded socket is one for certain."""
+    """The driver's store servers that are still running. A process counts only if it listens on the recorded socket."""
     for server in driver.servers:
-        # Those of other machines go on without a driver.
+        # Remote servers have no pid, and are meant to outlive the driver.
         if server.get("pid") is None:
             continue
         try:

@@ -26,7 +26,10 @@ def remote_tasks(settings: Settings, registry: Registry, row: PipelineDefinition
 
 
 def delete_files(settings: Settings, pipeline: str, remote: list[TaskSpec]) -> dict[str, str]:
-    """Call it after the drop. Returns the servers and the agent on which files may be left, each with the reason."""
+    """Delete a pipeline's files after its drop.
+
+    Returns the servers and agent that may still have some, each with the reason.
+    """
     delete_folders(settings, pipeline)
     left = RemoteStores(settings).delete(remote)
     if settings.agent:

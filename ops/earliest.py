@@ -77,7 +77,10 @@ def _archived_times(topic: Topic, partitions: list[int], settings: Settings) -> 
 
 
 def _key_times(deployed: DeployedQuery, settings: Settings, registry: Registry) -> Iterator[int]:
-    """Times of the first keys of each task. Keys sort by time, or by a group that has all of its times together."""
+    """The times of each task's first keys.
+
+    Keys sort by time, or by group and then time, so these include early times.
+    """
     # Imports RocksDB and Spark, which a deploy does not need.
     from pipelines.reads.store_reader import StoreReader
 

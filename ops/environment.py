@@ -1,6 +1,6 @@
-"""The settings of this machine: what is configured, completed with what the local stack and the caches give.
+"""This machine's effective settings: the configured ones, with defaults from the local stack and the caches.
 
-Every entry point of ops (command line, Dagster, demo) takes its settings from here, so all see the same world.
+The command line, Dagster and the demo all get their settings here, so they use the same cluster.
 """
 
 from __future__ import annotations
@@ -28,18 +28,21 @@ Progress = Callable[[str, str], None]
 
 
 def settings_now(**overrides: object) -> Settings:
-    """Settings with the running local stack's broker, and its S3 server, where none is configured. Starts and resolves nothing."""
+    """The settings, with the local stack's broker and S3 server as defaults.
+
+    Starts no process and downloads nothing.
+    """
     return on_local_stack(load_settings(**overrides))
 
 
 def on_local_stack(settings: Settings) -> Settings:
-    """These settings, with what the local stack of their home gives. This process uses their Schema Registry."""
+    """Fill unset addresses from the local stack in `settings.home`, and connect this process to the Schema Registry."""
     updates: dict[str, object] = {}
     stack = Stack(settings.home)
     if not settings.bootstrap_servers:
         updates["bootstrap_servers"] = stack.status().bootstrap_servers or ""
     if not settings.schema_registry_url:
-        # Also while it is down: a pipeline then waits for it.
+        # Use it even while it is down, so that a pipeline waits for it.
         updates["schema_registry_url"] = stack.schema_registry.url or ""
     if not settings.alertmanager_url:
         updates["alertmanager_url"] = stack.status().alertmanager_url or ""
@@ -52,9 +55,9 @@ def on_local_stack(settings: Settings) -> Settings:
 
 
 def _local_s3(settings: Settings, stack: Stack) -> dict[str, object]:
-    """The local stack's S3 server, if there is one and it holds the bucket that is asked for.
+    """The settings for the local stack's S3 server, if there is one and a configured URL names its bucket.
 
-    Whether it runs just now is not asked: a process that starts meanwhile would take Amazon's bucket of that name.
+    They apply even while the server is down. Otherwise a process started then would use the AWS bucket of that name.
     """
     endpoint = stack.s3.endpoint
     urls = (settings.snapshot_url, settings.archive_url)
@@ -69,11 +72,12 @@ def _local_s3(settings: Settings, stack: Stack) -> dict[str, object]:
 
 
 def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail: None) -> Settings:
-    """Settings with a Java, and with its class archive if there is one. Raises `JavaMissing` without a Java.
+    """The settings with `java_home`, and with the JVM class archive if it exists. Raises `JavaMissing` if there is no
+    Java.
 
-    A missing archive is made in the background for later starts.
+    A missing archive is built in the background for later starts.
     """
-    # Most commands start no driver.
+    # Imported late, because most commands start no driver.
     from ops import warm_up
     from pipelines.spark.class_archive import is_made
 
@@ -112,7 +116,10 @@ def cache_folder() -> Path:
 
 
 def driver_environment(settings: Settings) -> dict[str, str]:
-    """The environment of a driver process: ours, with the settings spelled out. Secrets travel here and nowhere else."""
+    """A driver process's environment, with all settings as variables.
+
+    This is the only way that secrets are passed to it.
+    """
     if not settings.bootstrap_servers:
         raise InvalidConfig("no Kafka is configured", hint="run `rollforward up`, or set bootstrap_servers")
     fields = {name: value for name, value in settings.model_dump(mode="json").items() if value is not None}

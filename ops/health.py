@@ -1,6 +1,6 @@
-"""How well a pipeline's tables are, measured now: from the registry, from the source topics' ends and from the snapshots.
+"""Measures the health of a pipeline's tables from the registry, the source topics' end offsets and the snapshots.
 
-Used by Dagster's checks, and by nobody to decide anything.
+The results are only displayed, by Dagster's asset checks. No automatic action depends on them.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ DAY_S = 86_400.0
 
 @dataclass(frozen=True)
 class Finding:
-    """One check of one table; `figure` is what is plotted over time, `text` says it in words.
+    """The result of one check of one table. `figure` is the value to plot, and `text` describes it.
 
-    A check that could not be made has failed with its `error`, and has no figure.
+    A check that could not run counts as failed, and has an `error` instead of a figure.
     """
 
     check: str
@@ -41,7 +41,10 @@ class Finding:
 def table_findings(
     settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage
 ) -> list[Finding]:
-    """Every check of a query, given any of its stages; one that cannot be made keeps no other from being made. Raises without the pipeline."""
+    """Run all checks of a query, given any of its stages. An error in one check does not stop the others.
+
+    Raises if the pipeline is not deployed.
+    """
     name = stage_of(query).query
     newest = next((row for row in registry.newest_batches(pipeline) if row.query == name), None)
     row = registry.pipeline(pipeline)
@@ -53,15 +56,15 @@ def table_findings(
         return [_fresh(settings, newest, lag, desired=desired), _lag_finding(settings, lag, desired=desired)]
 
     return [
-        *_made(waiting, "fresh", "lag"),
-        *_made(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
-        *_made(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
-        *_made(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
+        *_guarded(waiting, "fresh", "lag"),
+        *_guarded(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
+        *_guarded(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
+        *_guarded(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
     ]
 
 
-def _made(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
-    """What the look finds; if it raises, whatever it is, its checks have failed of it."""
+def _guarded(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
+    """The findings of `look`. If it raises any exception, a failed finding for each of `checks`."""
     try:
         return look()
     except Exception as error:
@@ -107,7 +110,7 @@ def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
 def _snapshots(
     settings: Settings, registry: Registry, row: PipelineDefinition, query: str, *, desired: bool
 ) -> Finding:
-    """As the metric has it: a task's age is 0 while its newest snapshot holds all that it has committed."""
+    """Check the snapshot age. As in the metric, a task's age is 0 while its newest snapshot holds all its commits."""
     if settings.snapshot_config() is None:
         return Finding("snapshot_age", True, "snapshots are turned off", 0.0)
     reader = Reader(settings.kafka_config())
@@ -131,12 +134,15 @@ def _snapshots(
         text += f", the oldest for {age:.0f} s"
     if without:
         text += f"; {without} have no snapshot yet"
-    # Of a pipeline that is to rest none is taken, so none is missed.
+    # A stopped pipeline takes no snapshots, so none is overdue.
     return Finding("snapshot_age", not desired or age <= settings.check_snapshot_age_s_max, text, age)
 
 
 def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None) -> float:
-    """When the first batch behind the snapshot was finished, but not before that was taken; now, if neither is known."""
+    """When the first batch after the snapshot finished, or when the snapshot was taken if that is later.
+
+    Now, if neither is known.
+    """
     behind = registry.first_batch(
         deployed.pipeline, deployed.stage.query, after=-1 if snapshot is None else snapshot.batch
     )

@@ -1,4 +1,4 @@
-"""Going back and cloning, for the command line: what has to be true of the running processes first."""
+"""Rewinds pipelines for the command line, and checks that a pipeline is stopped before a rewind, reset or clone."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def rewind_all(
     dry_run: bool,
     tell: Progress,
 ) -> list[Rewound]:
-    """Bring a stopped pipeline's queries back, or only look whether that is possible, which may be done while it runs.
+    """Rewind a stopped pipeline's queries. A dry run only checks that this is possible, and is allowed while it runs.
 
-    Ended between two queries the first is brought back and the second is not: run it again.
+    Queries are rewound one at a time. If this is interrupted between two, run it again.
     """
     if not dry_run:
         require_stopped(settings, registry, pipeline)
     found = chosen(registry.pipeline(pipeline), query, batch)
     if not dry_run and len(found) > 1:
-        # All are looked at first, so that one that is refused changes nothing of the others.
+        # Dry-run all queries first, so that none is changed if one is rejected.
         rewind_all(registry, settings, pipeline, query, batch=batch, at_ms=at_ms, dry_run=True, tell=tell)
 
     def rewound(one: DeployedQuery) -> Rewound:
@@ -41,9 +41,11 @@ def rewind_all(
 
 
 def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hint: str = "") -> None:
-    """Raises `InvalidInput` while the pipeline runs, is being started or is to run: somebody would start it in the middle.
+    """Raise `InvalidInput` if the pipeline is running, starting or marked as running, since it could start
+    mid-operation.
 
-    What is to run the log says, not what was seen of it last. Raises `MetastoreDegraded`, `Unavailable`.
+    The desired state is read from the command log, not from a stale copy. Raises `MetastoreDegraded` or `Unavailable`
+    if that fails.
     """
     require_current(settings)
     if control.is_running(settings, registry, pipeline) or registry.pipeline(pipeline).desired != STOPPED:

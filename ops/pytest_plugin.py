@@ -1,7 +1,7 @@
-"""A pytest plugin: every folder with statements.sql and what is expected of it is a test.
+"""A pytest plugin that runs every folder with statements.sql and an output.json or error.txt as a test.
 
-A folder with job.py, input.json and output.json is one too. The fixture `streaming_script` tests a script from Python.
-Collected below the paths that pytest is given, as `folder/statements.sql`. `--no-rollforward` turns it off.
+A folder with job.py, input.json and output.json is a test too, and the fixture `streaming_script` tests a script from
+Python. Cases are collected under pytest's paths, as `folder/statements.sql`. `--no-rollforward` turns that off.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def streaming_script() -> Callable[..., Any]:
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
-    """A case's folder, known by its statements."""
+    """Collect a test case from its statements.sql or job.py."""
     folder = file_path.parent
     is_script = file_path.name == SCRIPT and (folder / "input.json").exists() and not (folder / STATEMENTS).exists()
     if not (is_script or file_path.name == STATEMENTS) or parent.config.getoption("--no-rollforward"):
@@ -48,22 +48,22 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Col
 
 
 class CaseFile(pytest.File):
-    """The statements of a case."""
+    """The collector for one case's statements.sql or job.py."""
 
     def collect(self) -> Iterator[pytest.Item]:
-        """The one test."""
+        """Yield the case's single test."""
         yield CaseItem.from_parent(self, name=self.path.parent.name)
 
 
 class CaseFailed(Exception):
-    """The case's error."""
+    """A case failed. The message says how."""
 
 
 class CaseItem(pytest.Item):
-    """One case."""
+    """The pytest item that runs one case."""
 
     def runtest(self) -> None:
-        """Run it; all cases of the process share a Spark session."""
+        """Run the case. All cases in a process share one Spark session."""
         from ops.testing import session, start_script
         from pipelines.testing.case import read_folder, script_files
         from pipelines.testing.run import run_case
@@ -78,7 +78,7 @@ class CaseItem(pytest.Item):
             raise CaseFailed(outcome.error)
 
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: object = None) -> str:
-        """The difference alone; a traceback says nothing of a case."""
+        """Report a failed case's message without a traceback, which would show only this plugin's code."""
         if isinstance(excinfo.value, CaseFailed):
             return str(excinfo.value)
         return str(super().repr_failure(excinfo))

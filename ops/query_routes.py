@@ -83,7 +83,7 @@ def _lines(result: Result) -> Iterator[str]:
             text = "".join(dump({"row": dict(zip(result.columns, row, strict=True))}) + "\n" for row in chunk)
             if text or time.monotonic() > sent_at + _KEEPALIVE_S:
                 text, sent_at = text or "\n", time.monotonic()
-            # Even with nothing to send: only between two chunks can the server end the query of a client that left.
+            # Yield even when empty: the server can cancel a disconnected client's query only between chunks.
             yield text
     except RollforwardError as error:
         yield dump({"error": {"kind": type(error).__name__, "message": str(error)}}) + "\n"

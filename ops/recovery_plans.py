@@ -1,7 +1,7 @@
-"""The recovery plan of every task, made from outside: nothing is owned, fenced, stopped or written.
+"""Computes every task's recovery plan read-only, without owning, fencing or stopping the task.
 
-The position is read without `init_transactions`, so a transaction that is open right now counts as not committed; a
-task's server, which does own its id, may find one batch more.
+Commit records are read without `init_transactions`, so an open transaction counts as uncommitted. The task's store
+server, which does initialize its producer, may find one more committed batch.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from statestore.runtime.clock import Moment
 from statestore.server.folders import stored_version
 from statestore.snapshots.service import Snapshots
 
-# In the place of a way, where there is none.
+# The value of `way` if no strategy can recover the task.
 UNRECOVERABLE = "unrecoverable"
 
 
 def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> list[dict[str, Any]]:
-    """One plan per task, with `local_batch`; where there is no way, `way` is `unrecoverable` and `reason` says why.
+    """One plan per task, with its `local_batch`. If no strategy works, `way` is `unrecoverable` and `reason` says why.
 
-    With remote store servers, `server` is the one that a new driver would give the task.
+    With remote store servers, `server` is the one to which a new driver would assign the task.
     """
     if settings.agent:
         return list(client.ask_configured(settings, PLAN, row.name, tell, request_timeout_s=settings.request_timeout_s))
@@ -86,7 +86,7 @@ def _plan(
     position = log.position(spec.number)
     try:
         found = gather(spec, reader, admin, position, checkpoint, problem, asked)
-        # What the driver has left open tells where to look, and is not waited for.
+        # Read uncommitted, so as not to wait for the driver's open transaction. The value only says where to look.
         done = log.driver_log(uncommitted=True).done
         found = with_done(found, spec, reader, done, transactions=transactions)
         if snapshots is None:
@@ -109,7 +109,7 @@ def _require_positions(spec: TaskSpec, log: BatchesLog, found: Found) -> None:
     if not has_later(spec, found):
         return
     standing = log.standing(spec.number)
-    # Of a task that has gone on meanwhile what is later than the facts may be its newest.
+    # If the task has committed in the meantime, data after the commit record read earlier is no evidence of loss.
     if standing.position == found.position:
         require_positions(spec, found, standing)
 

@@ -66,7 +66,7 @@ def commands(group: Any = None, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def cli_page() -> str:
-    """docs/cli.md."""
+    """The text of docs/cli.md."""
     found = dict(sorted(commands(), key=lambda named: named[0]))
     index = [
         f"| [`{name}`](#{name.replace(' ', '-')}) | {_prose(_paragraphs(command.help)[0])} |"

@@ -27,7 +27,10 @@ class RemoteStore:
 
 
 class RemoteStores:
-    """`addresses` are the configured servers that answer; `unreachable` says why each of the others does not."""
+    """A client for the remote store servers.
+
+    `addresses` are those that answer; `unreachable` maps the others to the error.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.addresses: list[str] = []
@@ -62,18 +65,24 @@ class RemoteStores:
         return max(filter(None, (self.at(address, spec) for address in self.addresses)), key=rank, default=None)
 
     def placement(self) -> Iterator[str]:
-        """The server that a new driver gives each task, in the order of the tasks. Empty without remote servers."""
+        """Yield the server to which a new driver assigns each task, in task order.
+
+        Yields empty strings without remote servers.
+        """
         for turn, address in enumerate(cycle(self._configured or [""])):
             is_moved = address in self.unreachable and bool(self.addresses)
             yield self.addresses[turn % len(self.addresses)] if is_moved else address
 
     def verify(self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool) -> Verified | None:
-        """`StoreCheck.run`, on that server."""
+        """Run `StoreCheck.run` on a remote server."""
         fields = _ask(address, "verify-folder", spec, how=asdict(how), has_committed=has_committed)["verified"]
         return None if fields is None else verified_of(fields)
 
     def delete(self, specs: Iterable[TaskSpec]) -> dict[str, str]:
-        """Delete the folders of a dropped pipeline's tasks. Gives the servers on which some may be left, with the reason."""
+        """Delete the folders of a dropped pipeline's tasks.
+
+        Returns the servers that may still have some, each with the reason.
+        """
         left, specs = dict(self.unreachable), list(specs)
         for address in self.addresses:
             try:
@@ -85,7 +94,7 @@ class RemoteStores:
 
 
 def verified_of(fields: dict[str, Any]) -> Verified:
-    """The inverse of `asdict`."""
+    """Rebuild a `Verified` from the result of `asdict`."""
     return Verified(**{**fields, "mismatches": tuple(Mismatch(**each) for each in fields["mismatches"])})
 
 

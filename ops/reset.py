@@ -1,4 +1,4 @@
-"""Resetting and bootstrapping pipelines, for the command line and Dagster: what has to be true of the running processes first."""
+"""Resets and bootstraps whole pipelines for the command line and Dagster, after checking that they are stopped."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def reset_all(
     only_new: bool = False,
     tell: Progress = lambda _step, _detail: None,
 ) -> list[WasReset]:
-    """Reset a stopped pipeline's queries, one after the other; a dry run only looks, which may be done while it runs.
+    """Reset a stopped pipeline's queries. A dry run changes nothing, and is allowed while it runs.
 
-    Killed between two queries the first is reset and the second is not: run it again.
+    Queries are reset one at a time. If this is interrupted between two, run it again.
     """
     if not dry_run:
         require_stopped(settings, registry, pipeline)
     found = chosen(registry.pipeline(pipeline), query, None)
     if not dry_run:
-        # All are looked at first, so that one that is refused changes nothing of the others.
+        # Dry-run all queries first, so that none is changed if one is rejected.
         reset_all(registry, settings, pipeline, query, target, dry_run=True, only_new=only_new)
 
     def done(one: DeployedQuery) -> WasReset:
@@ -66,10 +66,10 @@ def bootstrap_all(
     dry_run: bool,
     tell: Progress = lambda _step, _detail: None,
 ) -> list[WasReset]:
-    """Let the queries of a pipeline that never ran begin with all history: the archive's first records, then Kafka's.
+    """Set the queries of a pipeline that has never run to start at the oldest archived records.
 
-    Nothing else is needed for the hand-over: batches go on from offset to offset, wherever their records are. Raises
-    `InvalidInput` for a pipeline that has computed something.
+    The switch from the archive to Kafka needs no extra step, because both use the same offsets. Raises `InvalidInput`
+    if the pipeline has already processed records.
     """
     target = Target(HISTORY)
     return reset_all(registry, settings, pipeline, None, target, dry_run=dry_run, only_new=True, tell=tell)

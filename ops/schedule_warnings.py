@@ -1,5 +1,7 @@
-"""Warnings about a backfill schedule that is valid but will not do all it promises. Topic settings may change later,
-so none of them rejects the schedule."""
+"""Warns about a valid backfill schedule whose backfills may fail or be incomplete.
+
+These are not errors, because topic settings can change later.
+"""
 
 from __future__ import annotations
 

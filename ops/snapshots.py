@@ -1,4 +1,7 @@
-"""Snapshots of a deployed pipeline, from outside of its servers: taken by asking them, listed and collected directly."""
+"""Manages a deployed pipeline's snapshots.
+
+Store servers take them; listing and garbage collection use the storage directly.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from statestore.snapshots.service import Snapshots
 
 
 def config_of(settings: Settings) -> SnapshotConfig:
-    """Where and how. Raises `InvalidConfig` when snapshots are turned off."""
+    """The snapshot configuration. Raises `InvalidConfig` if snapshots are turned off."""
     config = settings.snapshot_config()
     if config is None:
         raise InvalidConfig(
@@ -64,10 +67,10 @@ def take_all(registry: Registry, pipeline: str, tell: Progress) -> list[dict[str
 
     def of_server(server: dict[str, Any]) -> list[dict[str, Any]]:
         with StoreClient(server["socket"], pipeline=pipeline) as client:
-            figures = {task["task"]: task for task in client.act("figures")["tasks"]}
+            metrics = {task["task"]: task for task in client.act("figures")["tasks"]}
             taken = []
             for task in server["tasks"]:
-                if figures.get(task, {}).get("batch", -1) < 0:
+                if metrics.get(task, {}).get("batch", -1) < 0:
                     continue
                 tell(task, "copying and uploading")
                 taken.append(client.snapshot(task))
@@ -78,7 +81,10 @@ def take_all(registry: Registry, pipeline: str, tell: Progress) -> list[dict[str
 
 
 def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]]:
-    """Every snapshot, by task, the oldest first; `new_bytes` is what no older one of the task has."""
+    """All snapshots by task, oldest first.
+
+    `new_bytes` is the size of the files that no older snapshot of the task has.
+    """
     found = []
     for task, repository in repositories(row, settings).items():
         seen: set[str] = set()
@@ -108,11 +114,11 @@ def _described(task: str, repository: Repository, manifest: Manifest, seen: set[
 def collect_dropped(
     registry: Registry, pipeline: str, settings: Settings, tell: Progress, *, dry_run: bool
 ) -> list[Collected]:
-    """Collect what dropped queries of this name have left, or only say what would go.
+    """Garbage-collect the snapshots of dropped pipelines with this name. A dry run only reports what would be deleted.
 
-    Dropped is a query whose batches topic is not in Kafka any more under the id that its snapshots lie below, and that is
-    not deployed here with it. The same name deployed again has another id. Kafka is asked after the listing, so whoever
-    is in the listing and lives is found there.
+    Snapshots are stored under the id of their query's batches topic, and a redeployed pipeline has new ids. A query
+    counts as dropped if that id is neither in Kafka nor in the deployed definition. Kafka is queried after the storage
+    is listed, so a live query in the listing is always found.
     """
     config, admin = config_of(settings), Admin(settings.kafka_config())
     admin.check()
@@ -132,7 +138,7 @@ def collect_dropped(
 
 
 def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, dry_run: bool) -> list[Collected]:
-    """Collect every task's snapshots, or only say what would go."""
+    """Garbage-collect every task's snapshots. A dry run only reports what would be deleted."""
     config = config_of(settings)
     collected = []
     for task, repository in repositories(row, settings).items():

@@ -73,7 +73,10 @@ def registry_of(request: Request, settings: Settings) -> Registry:
 
 
 def _stream(schema: pa.Schema, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
-    """An error breaks the chunked response, so a client never takes a part for the whole."""
+    """Encode the batches as an Arrow IPC stream.
+
+    An error aborts the response, so a client cannot mistake it for complete.
+    """
     import pyarrow as pa
 
     sink = io.BytesIO()

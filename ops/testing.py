@@ -1,4 +1,4 @@
-"""The session of a test run on this machine."""
+"""Spark sessions for `rollforward test` and the pytest plugin."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def session() -> SparkSession:
-    """The one Spark session, started at the first call. Needs a Java and nothing else."""
+    """The shared Spark session, started on first use. It needs only Java."""
     return small_session(_java_home())
 
 
@@ -35,5 +35,5 @@ def _connector() -> list[Path]:
 
 @cache
 def _java_home() -> Path:
-    """Looked for once: that starts a Java each time, which takes longer than a case."""
+    """The Java home. Cached, because finding it starts a JVM, which takes longer than a test case."""
     return settings_now().java_home or find_java(cache_folder()).home

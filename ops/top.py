@@ -1,6 +1,6 @@
-"""What `rollforward top` shows: every pipeline with its queries and tasks, as the registry and the drivers' figures say.
+"""The data for `rollforward top`: pipelines, queries and tasks, from the registry and the drivers' metrics.
 
-A driver that does not answer its scrape is shown by what the registry has. Nothing is asked of Kafka.
+If a driver's metrics cannot be scraped, the registry's values are shown. Kafka is not queried.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pipelines.registry import BatchRow, DriverRow, Registry
 from statestore.errors import RollforwardError
 
 SCRAPE_S = 2.0
-# Rates are over the batches of the last so many seconds.
+# Rates are averaged over this many seconds.
 RATE_S = 30.0
 Samples = Mapping[str, Mapping[tuple[tuple[str, str], ...], float]]
 
@@ -62,7 +62,7 @@ class QueryLine:
 
 @dataclass(frozen=True)
 class PipelineLine:
-    """One pipeline; `trouble` says why a recovery is due, or that the figures are missing."""
+    """One pipeline. `trouble` says why it needs a recovery, or why its metrics are missing."""
 
     pipeline: str
     desired: str
@@ -75,7 +75,7 @@ class PipelineLine:
 
 
 def look(registry: Registry, only: Sequence[str] = ()) -> list[PipelineLine]:
-    """Every pipeline, or those named, by name. Raises `InvalidInput` for a name that is not deployed."""
+    """The view of the named pipelines, or of all. Raises `InvalidInput` for a name that is not deployed."""
     return [_pipeline(registry, name) for name in only or registry.pipeline_names()]
 
 
@@ -149,7 +149,7 @@ def _tasks(samples: Samples, query: str) -> list[TaskLine]:
 
 
 def scrape(url: str | None) -> tuple[str, str]:
-    """The metrics page of a driver on this machine, and why there is none."""
+    """Fetch a local driver's metrics page. Returns the text and an error message, one of which is empty."""
     if url is None:
         return "", "no metrics: they are turned off, or the driver runs on another machine"
     try:
@@ -160,7 +160,7 @@ def scrape(url: str | None) -> tuple[str, str]:
 
 
 def _scraped(registry: Registry, driver: DriverRow | None, url: str | None) -> tuple[Samples, str]:
-    """A driver's figures by name and labels, and why there are none."""
+    """A driver's metric samples by name and labels, and an error message if there are none."""
     try:
         if driver is not None and url is None and (agent := client.agent_of(driver)):
             page, trouble = client.ask(registry, agent, METRICS, driver.pipeline)
@@ -185,5 +185,4 @@ def _one(samples: Samples, name: str) -> float:
 
 
 def to_json(lines: Sequence[PipelineLine]) -> list[dict[str, Any]]:
-    """Plain values."""
     return [asdict(line) for line in lines]

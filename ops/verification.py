@@ -1,4 +1,4 @@
-"""Verifying a pipeline's stores from outside: nothing is owned, stopped or written."""
+"""Verifies a pipeline's stores read-only, without owning or stopping their tasks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Skipped:
 
 @dataclass(frozen=True)
 class Verification:
-    """The outcome for a set of tasks. A task that has neither committed nor got a local store is in neither list."""
+    """The outcome for a set of tasks. A task with no commit and no local store is in neither list."""
 
     verified: list[Verified]
     skipped: list[Skipped]
@@ -137,7 +137,7 @@ def _missing(spec: TaskSpec, remote: RemoteStores) -> Skipped:
 
 
 def _work_folder(spec: TaskSpec) -> Path:
-    """A folder beside the store that no other verification has, in this process or another; what killed ones left goes."""
+    """A unique work folder next to the store. Also deletes the folders that killed verifications left."""
     prefix = f"{spec.folder.name}.verify-"
     remove_left(spec.folder.parent, prefix)
     return spec.folder.with_name(f"{prefix}{next(_numbers)}-{os.getpid()}")

@@ -25,7 +25,10 @@ DEPLOYED, REPLACED, UPDATED, UNCHANGED = "deployed", "replaced", "updated", "unc
 def apply_entry(
     folder: Path, name: str, entry: Entry, settings: Settings, registry: Registry, *, replace: bool, tell: Progress
 ) -> str:
-    """Make the pipeline what the entry says, and return what that took. Raises as `rollforward deploy` does."""
+    """Bring the pipeline in line with its manifest entry. Returns `DEPLOYED`, `REPLACED`, `UPDATED` or `UNCHANGED`.
+
+    Raises the errors of `rollforward deploy`.
+    """
     before = registry.find(name)
     if entry.is_script:
         done = deploy_script(_request(folder, name, entry, replace), settings, registry, tell)

@@ -58,12 +58,12 @@ class Entry(_Table):
         return self.file.lower().endswith(".py")
 
     def backfill_schedule(self) -> BackfillSchedule | None:
-        """Raises `InvalidInput`."""
+        """The validated backfill schedule, or None. Raises `InvalidInput`."""
         given = self.backfill
         return None if given is None else parse_schedule(given.cron, given.lookback, given.timezone, given.queries)
 
     def start_schedule(self) -> dict[str, str] | None:
-        """As the metastore keeps it. Raises `InvalidInput`."""
+        """The validated start schedule in the metastore's format, or None. Raises `InvalidInput`."""
         if self.schedule is None:
             return None
         checked = parse_schedule(self.schedule.cron, "1h", self.schedule.timezone)

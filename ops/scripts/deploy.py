@@ -59,7 +59,7 @@ def deploy_script(
     if before is not None and request.replaces:
         body = current_body(settings, registry, pipeline)
         changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
-    # First: a driver may start as soon as the pipeline is registered.
+    # Save these first, because a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
     job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces), settings)
@@ -70,7 +70,7 @@ def deploy_script(
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:
-    """About what this shell has, and the driver will lack."""
+    """Notices about environment variables that are set in this shell but will not reach the driver."""
     # PySpark's own default.
     has_options = os.environ.get(_SUBMIT_ARGS, "").strip() not in ("", "pyspark-shell")
     if has_options and _SUBMIT_ARGS not in found.variables:
