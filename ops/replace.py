@@ -13,15 +13,14 @@ from typing import Any
 
 from ops import control
 from ops.environment import Progress
-from pipelines.formats import schemas
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.replacement import sql_changes
+from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.replacement import QueryChange
 from pipelines.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.settings import Settings
-from pipelines.sql.planner.inference import with_inferred_columns
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 
@@ -35,11 +34,10 @@ def current_body(settings: Settings, registry: Registry, pipeline: str) -> dict[
 
 def sql_file_changes(settings: Settings, registry: Registry, pipeline: str, sql: str) -> list[QueryChange]:
     """What these statements would do to each query. Raises `InvalidInput` if the pipeline is a script."""
-    schemas.connect(settings)
     body = current_body(settings, registry, pipeline)
     if "script" in body:
         raise InvalidInput("SQL cannot replace a PySpark script", pipeline=pipeline, hint="deploy under another name")
-    return sql_changes(pipeline, body, with_inferred_columns(sql), settings.tasks)[1]
+    return sql_changes(pipeline, body, completed(sql, settings, body, replaces=True), settings.tasks)[1]
 
 
 def is_switching(registry: Registry, row: PipelineDefinition) -> bool:

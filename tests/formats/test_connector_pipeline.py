@@ -7,6 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from confluent_kafka import Producer
 
+from ops.replace import sql_file_changes
 from pipelines import names
 from pipelines.formats import schemas
 from pipelines.metastore import validate
@@ -92,6 +93,8 @@ def test_inferred_sources_are_read_and_keep_their_columns(served, unique):
         ]
         assert [{"CITY": "Ulm", "TIER": "basic"}] == results(served, f"{unique}-tiers")
         assert [] == read_topic(served.bootstrap_servers, names.dead_letter_topic(unique))
+        changes = sql_file_changes(served, pipeline.registry, unique, sql)
+        assert {"paid": "unchanged", "tiers": "changed"} == {each.query: each.change for each in changes}
         assert deploy(sql, unique, served, pipeline.registry, replaces=True)[1]
     finally:
         pipeline.close()
