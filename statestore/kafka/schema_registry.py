@@ -1,4 +1,7 @@
-"""A Schema Registry through confluent-kafka's client, with this project's errors. No error repeats a credential."""
+"""Wraps confluent-kafka's Schema Registry client and translates its errors.
+
+Error messages never include credentials.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class Schema:
     references: tuple[tuple[str, Schema], ...] = ()
 
     def imported(self) -> dict[str, Schema]:
-        """Every schema that it needs, each after those that it needs itself."""
+        """All schemas that this one references, directly or indirectly, with dependencies first."""
         found: dict[str, Schema] = {}
         for name, schema in self.references:
             found |= schema.imported() | {name: schema}
@@ -45,7 +48,10 @@ class _NotFound(Exception):
 
 
 class SchemaRegistry:
-    """`config` has the client's settings. A call is retried for `patience_s`, and then raises `Unavailable`."""
+    """A Schema Registry client with the settings in `config`.
+
+    Temporary failures are retried for `patience_s` seconds, and then raise `Unavailable`.
+    """
 
     def __init__(self, url: str, config: Mapping[str, str], patience_s: float) -> None:
         self._config: dict[str, Any] = {"timeout": min(_REQUEST_S, patience_s), "max.retries": 0, "url": url}
@@ -80,7 +86,7 @@ class SchemaRegistry:
         return None if found is None else self._resolved(found.schema)
 
     def latest_id(self, subject: str) -> int | None:
-        """The id of that schema."""
+        """The id of the subject's newest schema; None if there is no such subject."""
         found = self._latest_version(subject)
         return None if found is None else int(found.schema_id)
 
@@ -95,7 +101,10 @@ class SchemaRegistry:
             return None
 
     def register(self, subject: str, schema: Schema) -> int:
-        """The schema's id under this subject; it is added if it is new. References go under their own names."""
+        """Register the schema under the subject if it is new, and return its id.
+
+        Each reference's subject is its name.
+        """
         return int(self._registered(subject, schema).schema_id)
 
     def _registered(self, subject: str, schema: Schema) -> Any:
@@ -166,12 +175,12 @@ class SchemaRegistry:
             hint = "check schema_registry_url, and the credentials in schema_registry"
             raise InvalidConfig("the Schema Registry refuses the request", status=status, hint=hint, **fields) from None
         except Exception as error:
-            # Also an answer that is not JSON: as a ValueError it would turn a good record into a dead letter.
+            # This includes a response that is not JSON: as a ValueError it would turn a good record into a dead letter.
             raise Unavailable("the Schema Registry does not answer", error=type(error).__name__, **fields) from None
 
 
 def _typed(name: str, value: str) -> str | int:
-    """Settings come as text, and the client wants numbers for these."""
+    """Convert a numeric setting from its string to the integer that the client expects."""
     numeric = name == "timeout" or name.startswith(("cache.", "max.retries", "retries."))
     return int(value) if numeric and value.isdecimal() else value
 

@@ -1,22 +1,22 @@
-"""The batches topic of a query: who owns it, what is planned, what is done, and where each task stands.
+"""The batches topic of a stage: which driver owns it, which batch is planned and done, and what each task has
+committed.
 
-One compacted topic of N + 1 partitions for N tasks, JSON values, a few keys each:
+It is a compacted topic with N + 1 partitions for N tasks, JSON values, and a few keys per partition:
 
-    partition n   position          the newest batch that task n committed, with its stores' changelog offsets
+    partition n   position          task n's commit record: its newest batch, with its stores' changelog offsets
     partition N   driver            a driver started; the record's offset is that driver's epoch
                   plan-<hash>       the text of a plan, kept as long as a batch may have to run under it
                   planned           the newest planned batch: number, plan hash, source ranges, time
                   done              the newest finished batch, the clock's progress, the internal topic's end offsets
-                  origin            of a clone: whose version it was given, and whether all of it is there
+                  origin            for a clone: the pipeline that it was copied from, and whether the copy is complete
 
-The driver has a partition of its own because a `read_committed` reader waits for the transactions open on a partition:
-shared with a task, a server killed in a commit would hide the newest driver until its transaction times out.
+The driver has its own partition because a `read_committed` reader waits for a partition's open transactions. On a
+shared one, a server killed in mid-commit would hide the newest driver until its transaction timed out. The driver
+writes its keys in its own transactions. A task's server writes the commit record in the batch's transaction, so it
+exists exactly when the batch's output does.
 
-The driver writes its keys in transactions of its own; each position is written by the task's server inside the
-transaction that commits the batch, so it is there exactly when the batch's records are.
-
-Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 3 added triggers. Records of
-older versions are read with defaults.
+Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 3 added triggers. Records
+of older versions are read with defaults.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ DONE = b"done"
 POSITION = b"position"
 PLAN_PREFIX = b"plan-"
 ORIGIN = b"origin"
-# Offsets of one transaction on a partition of positions: its record, and the marker of its end.
+# Each commit uses two offsets of the task's partition: the commit record and the transaction marker.
 OFFSETS_A_COMMIT = 2
-# States of an origin: while the version is not there yet, and since it is.
+# The states of a clone's origin record: the copy is in progress, or complete.
 COPYING, COPIED = "copying", "copied"
 # A mark that is present if the stage gets more input before the batch's trigger is complete.
 PARTIAL = "partial"
@@ -58,7 +58,7 @@ def split_slot(slot: int) -> tuple[int, int]:
 
 
 def slot_label(slot: int) -> str:
-    """A slot for people: the partition, preceded by the input number and a colon unless it is the first input."""
+    """A slot as text: the partition, preceded by the input number and a colon unless it is the first input."""
     number, partition = split_slot(slot)
     return f"{number}:{partition}" if number else str(partition)
 
@@ -71,7 +71,10 @@ def slot_of_label(label: str) -> int:
 
 @dataclass(frozen=True)
 class Range:
-    """Source offsets of one partition in a batch: `start` included, `end` not. `input` is as in `Refused`."""
+    """One partition's source offsets in a batch, from `start` up to `end`, exclusive.
+
+    `input` is the position of the topic among the stage's inputs.
+    """
 
     topic: str
     topic_id: str
@@ -87,18 +90,18 @@ class Range:
 
     @property
     def offsets(self) -> int:
-        """How many there are."""
+        """The number of offsets in the range."""
         return self.end - self.start
 
 
 def count_offsets(ranges: Sequence[Range]) -> int:
-    """How many offsets all of them have."""
+    """The total number of offsets in the ranges."""
     return sum(r.offsets for r in ranges)
 
 
 @dataclass(frozen=True)
 class Refused:
-    """One source record of a batch that goes to the dead letters, because the query cannot be computed with it.
+    """A poison record: a source record that makes the batch fail, and goes to the dead-letter topic instead.
 
     `input` is the position of its topic among the stage's inputs.
     """
@@ -116,9 +119,9 @@ class Refused:
 
 @dataclass(frozen=True)
 class Recompute:
-    """A period of a query's result that a batch computes again, from `from_ms`, included, to `to_ms`, not included.
+    """A backfill: the time range of a query's result that a batch recomputes, from `from_ms` up to `to_ms`, exclusive.
 
-    `ranges` are the source's offsets that it is computed from, up to where the batch before it ended.
+    `ranges` are the source offsets that it reads. They end at or before the end of the previous batch.
     """
 
     request: str
@@ -129,24 +132,24 @@ class Recompute:
 
 @dataclass(frozen=True)
 class Planned:
-    """A batch with its input, fixed once a task may have committed it. `plan` is the hash of the plan that it runs under.
+    """A batch's entry in the batch log. It is fixed once any task may have committed the batch.
 
-    `lost` are source records that were deleted before they were read, and that an operator has given up. `refused` are
-    in the plan because a batch that runs again must leave out the same records. A batch with `recompute` takes no input:
-    its `ranges` are empty, and say where the stream stands. `restarts` counts drivers that began it again:
-    what ended one may end the next. `floor` is the newest batch up to this one that wrote results which no records behind
-    an older one write again: a reset, a period before this batch that was computed again, or a batch whose `lost` names
-    records that were read. The query cannot be brought back to what was before it. Positions of batches before `cut` may
-    lie among such records, whose offsets others have now: nothing may read on from there.
-
-    `processing_ms` and `marks` are the batch's time. `text_routing`: version 1 planned the batch, so its dead letters go to
-    the task that their text hashes to.
-
-    `replay` is a range of the pipeline's replay topic, None until the stage has read that. If it is not empty, the batch takes
-    those corrected dead letters and no other input, and `refused` names offsets of that range.
-
-    `trigger_ends` are the source offsets at which the batch's trigger ends, by slot as text. Only the first stage of a query
-    with triggers has them.
+    - `plan`: the hash of the query plan that it runs under.
+    - `lost`: source ranges that Kafka has lost, and that the user chose to skip.
+    - `refused`: poison records. They are recorded so that a retry excludes the same ones.
+    - `recompute`: a backfill. The batch then takes no new input: its `ranges` are empty and only give the read
+      positions.
+    - `restarts`: how many drivers have restarted the batch, which may be what crashed them.
+    - `floor`: the oldest batch that the query can be rewound to. It is the newest batch whose results reprocessing
+      would not reproduce: a reset, an earlier backfill or replay, or a batch after a source was truncated.
+    - `cut`: batches before this one may have ended in a truncated range, whose offsets now hold other records. Reading
+      must not resume from them.
+    - `processing_ms`, `marks`: the batch's processing time, and its watermarks and trigger marks.
+    - `text_routing`: format version 1 planned the batch, so its dead letters go to the task that their text hashes to.
+    - `replay`: a range of the pipeline's replay topic, or None until the stage has read that topic. If it is not empty,
+      the batch takes those corrected dead letters and no other input, and `refused` names offsets of that range.
+    - `trigger_ends`: the source offsets at which the batch's trigger ends, keyed by slot as a string. Only the first
+      stage of a query with triggers has them.
     """
 
     batch: int
@@ -178,12 +181,12 @@ class Planned:
 
     @property
     def replay_behind(self) -> Range | None:
-        """The `replay` of a batch that follows and takes none."""
+        """The `replay` value for the next batch if it replays nothing: an empty range at the end of this one."""
         return None if self.replay is None else replace(self.replay, start=self.replay.end)
 
     @property
     def floor_behind(self) -> int:
-        """The `floor` of the batches that follow. A period that is given up is no batch of its kind any more."""
+        """The `floor` of later batches: this batch if it is a replay or a backfill that was not cancelled."""
         return self.floor if self.recompute is None and not self.is_replay else self.batch
 
 
@@ -202,7 +205,7 @@ class Done:
 
 @dataclass(frozen=True)
 class Order:
-    """How far a task's stream time has come, in ms, -1 before its first record, and how many came too late so far."""
+    """A task's stream time in ms, or -1 before its first record, and the number of late records that it has dropped."""
 
     stream_time_ms: int = -1
     dropped: int = 0
@@ -210,11 +213,13 @@ class Order:
 
 @dataclass(frozen=True)
 class Position:
-    """The newest batch that a task has committed. `stores` gives each changelog's next offset after it.
+    """A task's commit record, for the newest batch that it has committed.
 
-    `ends` says where the input stood: the slot (as text) and the offset after the batch's last record of it.
-    `order` is there for tasks that take their records one after the other. `digest` is the store's after the batch; None
-    where the version that it was made from had none. `notes` are the named integers that the task's operators keep.
+    - `stores`: each changelog's next offset after the batch.
+    - `ends`: the batch's source end offsets, keyed by slot as a string.
+    - `order`: stream time and late count, for tasks that process records in order.
+    - `digest`: the store's checksum after the batch; None if the previous state had none.
+    - `notes`: the named integers that the task's operators keep.
     """
 
     batch: int
@@ -227,15 +232,18 @@ class Position:
     notes: dict[str, int] | None = None
 
     def checkpoint(self, tasks: int, at_ms: int) -> Checkpoint:
-        """What a store that stands here says of itself; `tasks` is how many the query has, `at_ms` its `written_at_ms`."""
+        """The checkpoint of a store at this commit.
+
+        `tasks` is the stage's task count, and `at_ms` its `written_at_ms`.
+        """
         return Checkpoint(self.batch, self.stores, at_ms, plan=self.plan, tasks=tasks, digest=self.digest)
 
 
 @dataclass(frozen=True)
 class Standing:
-    """The epoch of the newest driver that started, the newest batch that is done, and where one task stands.
+    """The newest driver's epoch, the newest finished batch, and one task's commit record.
 
-    Both numbers are -1 where there is none.
+    Each number is -1 if there is none.
     """
 
     newest_epoch: int
@@ -245,9 +253,10 @@ class Standing:
 
 @dataclass(frozen=True)
 class Recorded:
-    """A position with its record's offset and CreateTime in ms.
+    """A commit record with its offset and CreateTime in ms.
 
-    `follows` is whether nothing was committed between it and the one recorded before it, or before it at all.
+    `follows` is true if no commit record is missing between this one and the previous one, or the start of the
+    partition.
     """
 
     position: Position
@@ -258,9 +267,10 @@ class Recorded:
 
 @dataclass(frozen=True)
 class DriverLog:
-    """What the driver's partition says. `epoch` is -1 and the rest empty before the first driver.
+    """The contents of the driver's partition. Before the first driver, `epoch` is -1 and the rest is empty.
 
-    `origin` is empty but for a clone: `state`, `pipeline`, `batch`, `keys`. `finished` is the whole record of batch `done`.
+    `origin` is set only for a clone: `state`, `pipeline`, `batch`, `keys`. `finished` is the whole record of batch
+    `done`.
     """
 
     epoch: int
@@ -272,13 +282,16 @@ class DriverLog:
 
 
 def encode(value: object) -> bytes:
-    """A dataclass of this file as a record's value; what is None is left out, as it was before there was any."""
+    """Encode one of this module's dataclasses as a record value.
+
+    Fields that are None are omitted, as in older records.
+    """
     fields = {name: found for name, found in asdict(value).items() if found is not None}  # type: ignore[call-overload]
     return json.dumps({"version": VERSION, **fields}, separators=(",", ":")).encode()
 
 
 def encode_fields(**fields: object) -> bytes:
-    """Plain fields as a record's value."""
+    """Encode the fields as a JSON record value, with the format version."""
     return json.dumps({"version": VERSION, **fields}, separators=(",", ":")).encode()
 
 
@@ -339,11 +352,11 @@ class BatchesLog:
         return _epoch(self._newest(self.driver_partition))
 
     def position(self, task: int, *, uncommitted: bool = False) -> Position | None:
-        """Where the task stands; None if it never committed. Call after `init_transactions` of the task's id."""
+        """The task's commit record, or None if it never committed. Call after `init_transactions` of the task's id."""
         return self._position_in(self._newest(task, uncommitted=uncommitted))
 
     def standing(self, task: int) -> Standing:
-        """`newest_epoch`, what is done, and `position` with one reading."""
+        """The newest epoch, the newest finished batch and the task's commit record, fetched in one read."""
         newest = self._reader.newest(self.topic, [self.driver_partition, task])
         driver = newest[self.driver_partition]
         return Standing(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
@@ -363,30 +376,31 @@ class BatchesLog:
         return Position(**fields, stores=stores, order=None if order is None else Order(**order))
 
     def is_marked(self, key: bytes) -> bool | None:
-        """Whether the driver's partition has a record of this key, in open transactions too; None if it is empty.
+        """Whether the driver's partition has a record with this key; None if the partition is empty.
 
-        It waits for nobody: what an owner that was killed has left open is looked at as well.
+        It reads uncommitted records too, so it never waits for a transaction that a killed writer left open.
         """
         keys = self._newest(self.driver_partition, uncommitted=True)
         return key in keys if keys else None
 
     def positions(self, task: int, *, start: int = 0) -> list[Recorded]:
-        """Every position of the task from offset `start` that compaction has left, oldest first; the last is the newest.
+        """The task's commit records from offset `start` that compaction has kept, oldest first.
 
-        A transaction takes two offsets, its record's and its end's. What lies between two positions besides was given up
-        if its record is still there, with the end behind it; anything else may have been a position.
+        Each transaction takes two offsets, for its record and its marker. A gap between two commit records is harmless
+        if it consists of aborted records that are still in the log, and their markers. Any other gap may have held a
+        commit record.
         """
         first = max(start, self._reader.begin_and_end(self.topic, task)[0])
         records = self._all(task, first)
-        given_up: set[int] | None = None
+        aborted: set[int] | None = None
         found, end = list[Recorded](), 0
         for r in records:
             if r.key != POSITION or not r.value:
                 continue
-            if end < r.offset and given_up is None:
+            if end < r.offset and aborted is None:
                 present = {record.offset for record in self._all(task, first, uncommitted=True)}
-                given_up = present | {offset + 1 for offset in present}
-            follows = end == r.offset or (given_up or set[int]()).issuperset(range(end, r.offset))
+                aborted = present | {offset + 1 for offset in present}
+            follows = end == r.offset or (aborted or set[int]()).issuperset(range(end, r.offset))
             found.append(Recorded(self._position(r), r.offset, r.timestamp_ms, follows))
             end = r.offset + OFFSETS_A_COMMIT
         return found
@@ -402,9 +416,9 @@ class BatchesLog:
         return next((done for done in found if done.batch == batch), None)
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
-        """What drivers have recorded. Call after `init_transactions` of the driver's id.
+        """The latest records of the driver's partition. Call after `init_transactions` of the driver's id.
 
-        With `uncommitted` also what an owner has left open or given up: for those who only look and must not wait.
+        With `uncommitted`, open and aborted transactions are included, for observers that must not block.
         """
         newest = self._newest(self.driver_partition, uncommitted=uncommitted)
         finished = _done(newest[DONE], self.topic) if DONE in newest else Done()
