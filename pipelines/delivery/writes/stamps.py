@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,7 +48,7 @@ Stamps = Mapping[int, Stamp]
 
 def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
     """The random stamps that a query on Spark has given its batch. Spark repeats the time in a replay, but not those."""
-    with _optional():
+    try:
         java: Any = frame.sparkSession._jvm
         queries = frame.sparkSession._jsparkSession.sharedState().activeStreamingQueries()
         query = queries.get(java.java.util.UUID.fromString(query_id))
@@ -63,12 +62,14 @@ def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
             for column, stamp in found.items()
             if _SEED.search(stamp.text)
         }
-    return {}
+    except (Py4JError, PySparkException) as error:
+        _log_failure(error)
+        return {}
 
 
 def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[int, Stamp]]:
     """The frame with its stamps' inputs as additional columns, and the stamps by position. `given` are the batch's."""
-    with _optional():
+    try:
         lineage, plan = _Lineage(frame, given), frame._jdf.queryExecution().analyzed()
         widened, found = lineage.visit(plan, may_widen=True)
         output = _items(plan.output()) if found else []
@@ -79,7 +80,9 @@ def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[
         columns = _columns(widened)
         selected = lineage.project([*output, *(columns[each] for each in inputs)], widened)
         return DataFrame(lineage.dataset(selected), frame.sparkSession), stamps
-    return frame, {}
+    except (Py4JError, PySparkException) as error:
+        _log_failure(error)
+        return frame, {}
 
 
 def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
@@ -96,13 +99,9 @@ def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
     return found | {f"column {column}" for column in used & given.keys()}
 
 
-@contextmanager
-def _optional() -> Iterator[None]:
+def _log_failure(error: Exception) -> None:
     """The analysis uses Spark's private API, and must not fail a write that works without it."""
-    try:
-        yield
-    except (Py4JError, PySparkException) as error:
-        log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
+    log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
 
 
 class _Lineage:
