@@ -37,8 +37,9 @@ class PipelineStatus:
     newest_batches: dict[str, int]
     metrics_url: str | None = None
     spark_url: str | None = None
-    # Of a script: where each query runs, where its state is, and what its sink guarantees.
-    queries: tuple[dict[str, str], ...] = ()
+    # Of a script: where each query runs, where its state is, what its sink guarantees, and how many writes
+    # replays have repeated in doubt.
+    queries: tuple[dict[str, Any], ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Plain values."""
@@ -71,9 +72,13 @@ def status(registry: Registry, name: str) -> PipelineStatus:
     row = registry.pipeline(name)
     driver = counting(registry.driver(name), row.deployed_at)
     found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
-    shown = ("engine", "state", "sink", "guarantee")
-    queries = () if row.script is None else row.script["queries"]
-    return replace(found, queries=tuple({"query": q["name"], **{field: q[field] for field in shown}} for q in queries))
+    return replace(found, queries=() if row.script is None else tuple(map(_query_status, row.script["queries"])))
+
+
+def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
+    shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
+    repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
+    return {"query": query["name"], **shown, "repeated_writes": repeated}
 
 
 def statuses(

@@ -155,7 +155,7 @@ def status(json: Json = False) -> None:
         )
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
-            table(("pipeline", "query", "runs on", "state", "sink", "guarantee"), queries)
+            table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "repeated writes"), queries)
     elif stack.bootstrap_servers or settings.bootstrap_servers:
         say("\nNo pipeline is deployed: rollforward deploy FILE --pipeline NAME")
 

@@ -188,7 +188,7 @@ def _target(pipeline: Deployed, result: Result, target: Target) -> dg.AssetSpec:
         ),
         group_name=pipeline.name,
         kinds={"deltalake" if target.kind == "delta" else key_part(target.kind)[:50]},
-        metadata={"target": target.name, "guarantee": target.guarantee},
+        metadata={"target": target.name, "guarantee": target.guarantee, "repeated writes": target.repeated},
     )
 
 

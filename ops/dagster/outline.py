@@ -58,6 +58,8 @@ class Target:
     name: str
     guarantee: str
     reason: str
+    # How often a replay made the write again in doubt.
+    repeated: int = 0
 
 
 class Rows(Enum):

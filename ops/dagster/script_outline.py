@@ -28,6 +28,9 @@ def _result(pipeline: str, query: QueryRecord, stages: Sequence[Stage], program:
         if stage.state_schema
     )
     writes = {f"writes {kind} {target}": f"{level}: {reason}" for kind, target, level, reason in query.writes}
+    repeated = {(kind, target): count for kind, target, count in query.repeated_writes}
+    if repeated:
+        writes["repeated writes"] = str(sum(repeated.values()))
     return Result(
         name=query.name,
         is_table=query.output_mode != "append",
@@ -49,6 +52,6 @@ def _result(pipeline: str, query: QueryRecord, stages: Sequence[Stage], program:
             **writes,
         },
         sink=query.sink,
-        targets=tuple(Target(*write) for write in query.writes),
+        targets=tuple(Target(*write, repeated.get(write[:2], 0)) for write in query.writes),
         stages={stage.name: stage.tasks for stage in stages},
     )

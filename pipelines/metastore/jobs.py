@@ -54,9 +54,13 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
-    # Of a known query, only the list of its writes may change.
-    writes = {query["name"]: query["writes"] for query in job.script["queries"] if statement.kind != DEPLOY_JOB}
-    kept = [{**query, "writes": writes.get(query["name"], query["writes"])} for query in body["script"]["queries"]]
+    # Of a known query, only what is reported about its writes may change.
+    reported = {
+        query["name"]: {field: query[field] for field in ("writes", "repeated_writes") if query.get(field)}
+        for query in job.script["queries"]
+        if statement.kind != DEPLOY_JOB
+    }
+    kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     if not added and not changes and kept == body["script"]["queries"]:
         return Accepted(())
     names = tuple(query["name"] for query in added)

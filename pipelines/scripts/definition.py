@@ -42,6 +42,7 @@ class QueryRecord:
     stages: the names of its stages, in order. None for a query on Spark.
     is_bounded: its trigger is `once` or `availableNow`.
     writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
+    repeated_writes: kind, target and count of the writes that replays made again in doubt.
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
     """
@@ -61,6 +62,7 @@ class QueryRecord:
     stages: tuple[str, ...] = ()
     is_bounded: bool = False
     writes: tuple[tuple[str, str, str, str], ...] = ()
+    repeated_writes: tuple[tuple[str, str, int], ...] = ()
     latest_offsets: tuple[tuple[str, tuple[int, ...]], ...] | None = None
 
     @property

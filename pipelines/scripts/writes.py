@@ -1,9 +1,10 @@
-"""Records in the metastore which writes a `foreachBatch` function makes, and what each of them guarantees."""
+"""Records in the metastore which writes a `foreachBatch` function makes, their guarantees, and how often they were repeated."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from pipelines.driver.reporter import Reports
 from pipelines.metastore.embedded import execute
@@ -22,16 +23,27 @@ class WriteReports:
         self._pipeline, self._script, self._settings = pipeline, script, settings
         self._writes = {query.name: {write[:2]: write for write in query.writes} for query in script.queries}
         self._counts = {name: len(writes) for name, writes in self._writes.items()}
+        self._repeats = {
+            query.name: {(kind, target): count for kind, target, count in query.repeated_writes}
+            for query in script.queries
+        }
         self._reports = Reports(pipeline)
 
-    def report(self, query: str, seen: Mapping[str, str]) -> None:
-        """`seen` has the write's kind, target, guarantee and reason."""
+    def report(self, query: str, seen: Mapping[str, Any]) -> None:
+        """`seen` has the fields of a `SeenWrite`."""
         write = (seen["kind"], seen["target"], seen["guarantee"], seen["reason"])
         writes = self._writes.setdefault(query, {})
-        if writes.get(write[:2]) == write or self._counts.get(query, 0) >= _REPORTS_MAX:
-            return
-        writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
-        script = {**self._script.to_json(), "queries": [{"name": query, "writes": list(map(list, writes.values()))}]}
+        if seen.get("is_repeat"):
+            repeats = self._repeats.setdefault(query, {})
+            key = write[:2] if write[:2] in repeats or len(repeats) < _REPORTS_MAX else (write[0], "other targets")
+            repeats[key] = repeats.get(key, 0) + 1
+            self._put(query, repeated_writes=[[*key, count] for key, count in repeats.items()])
+        elif writes.get(write[:2]) != write and self._counts.get(query, 0) < _REPORTS_MAX:
+            writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
+            self._put(query, writes=list(map(list, writes.values())))
+
+    def _put(self, query: str, **fields: object) -> None:
+        script = {**self._script.to_json(), "queries": [{"name": query, **fields}]}
         self._reports.put(partial(execute, add_query(self._pipeline, Job(script, ())), self._settings))
 
     def close(self, timeout_s: float) -> None:
