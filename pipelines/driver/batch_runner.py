@@ -106,6 +106,8 @@ class Stager:
         if not hasattr(self._claimed, "done"):
             # The stages of a query share a thread, and so a job group.
             context.setJobGroup(self._stage.query, f"batches of {self._stage.query}")
+            # Jobs are cancelled by tag, because Spark logs a warning when it cancels a group that has none.
+            context.addJobTag(self._stage.query)
             self._claimed.done = True
         with LINE.place(context, long=long):
             yield self._session
@@ -113,7 +115,7 @@ class Stager:
     def cancel(self) -> None:
         """Cancel the query's running Spark jobs. Their batches fail and are tried again."""
         if self._session is not None:
-            self._session.sparkContext.cancelJobGroup(self._stage.query)
+            self._session.sparkContext.cancelJobsWithTag(self._stage.query)
 
     def cancel_at(self, address: str) -> None:
         """The same, if a job waits for the store server at this address."""

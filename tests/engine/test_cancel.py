@@ -1,0 +1,28 @@
+"""Cancelling a query's Spark jobs."""
+
+import pytest
+
+from pipelines.spark.background import beside
+from tests.support.chains import idle_chain
+from tests.support.waiting import await_
+
+SQL = """
+CREATE STREAM sales (shop STRING) WITH (kafka_topic='sales', value_format='json');
+CREATE TABLE totals AS SELECT shop, COUNT(*) AS n FROM sales GROUP BY shop EMIT CHANGES;
+"""
+
+
+@pytest.mark.full
+def test_a_cancel_ends_the_querys_running_job(settings, spark):
+    chain = idle_chain(settings, SQL)
+    stager = chain.stages[0].stager
+    stager._session = spark
+
+    def run():
+        with stager._own_session() as session:
+            session.range(1, numPartitions=1).selectExpr("reflect('java.lang.Thread', 'sleep', 20000L)").collect()
+
+    job = beside("job", run)
+    await_("the job", lambda: spark.sparkContext.statusTracker().getActiveJobsIds() or job.done(), 60)
+    chain.cancel_job()
+    assert "SPARK_JOB_CANCELLED" in str(job.exception(60))
