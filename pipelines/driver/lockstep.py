@@ -145,7 +145,7 @@ class Lockstep:
                 hint="if a reset, rewind or clone was interrupted, run it again",
             )
         reach("chain.between-stages")
-        ends, trigger = dict(enumerate(before.done.ends)), following_marks(before)
+        ends, trigger = dict(enumerate(before.done.ends)), {} if self._triggers is None else following_marks(before)
         if driver.stager.is_sink and PARTIAL in trigger:
             # A sink gets all rows of a trigger at once. Until then they wait in the internal topic.
             ends = {slot: driver.intake.ends.get(slot, 0) for slot in ends}

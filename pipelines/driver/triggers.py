@@ -48,12 +48,9 @@ class Triggers:
             return {int(slot): min(end, available.get(int(slot), 0)) for slot, end in first.newest.trigger_ends.items()}
         if self.is_open and PARTIAL not in first.done.progress:
             return first.intake.ends
-        if (
-            first.newest is None
-            and isinstance(first.stage.definition, dict)
-            and FIRST_TRIGGER in first.stage.definition
-        ):
-            fixed, starts = first.stage.definition[FIRST_TRIGGER], first.intake.ends
+        definition = first.stage.definition
+        if first.newest is None and isinstance(definition, dict) and FIRST_TRIGGER in definition:
+            fixed, starts = definition[FIRST_TRIGGER], first.intake.ends
             return {
                 slot: max(at, min(fixed.get(str(slot), at), available.get(slot, at))) for slot, at in starts.items()
             }
@@ -77,7 +74,7 @@ def following_marks(before: StageDriver) -> dict[str, int]:
     """The trigger's marks for the stage after `before`, which has just finished a batch."""
     marks = {} if before.newest is None else before.newest.marks
     found = {name: marks[name] for name in (TRIGGER, PLANNED_MS) if name in marks}
-    return found | {PARTIAL: 1} if found and is_unfinished(before.done.progress) else found
+    return found | {PARTIAL: 1} if is_unfinished(before.done.progress) else found
 
 
 class TriggerSchedule:

@@ -1,18 +1,26 @@
 """Triggers of the real driver, with batches of at most three records and programs that need no JVM."""
 
+from contextlib import closing
 from dataclasses import asdict, replace
 
 import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewPartitions
 
+from ops.past import rewind_all
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
+from pipelines.deploy import deployed_queries
 from pipelines.driver.triggers import TriggerSchedule
+from pipelines.engine.runners import ProgramRunner
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import SCRIPT, StageInput
+from pipelines.registry import Registry
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit, TriggerLimits
+from statestore.errors import InvalidInput
 from statestore.log.batch_log import slot_of
 from tests.delivery.test_batch_ids import Recorder
-from tests.support.chains import ChainWorld, two_stages
+from tests.support.chains import ChainWorld, services_of, two_stages
 from tests.support.programs import word_count, word_stage
 from tests.support.waiting import await_
 
@@ -87,6 +95,46 @@ def test_a_trigger_reads_a_partition_that_was_added_since_the_last_one(world):
     world.send("o")
     assert chain.await_available(60)
     assert "no" == "".join(words for _, words in batches())
+
+
+def test_batch_ids_continue_from_a_log_without_triggers(world):
+    batches = delivered(world)
+    with_triggers, (deployed, runner) = world.stages, world.stages[0]
+    world.stages = [(replace(deployed, plan=replace(deployed.stage, kind="test")), runner), with_triggers[1]]
+    world.send("a b c d")
+    world.run_killed("delivery.before-write", 1)
+    world.stages = with_triggers
+    world.send("e f g h i")
+    world.run()
+    assert [(0, 3), (1, 1), (2, 5)] == [(batch_id, len(words)) for batch_id, words in batches()]
+
+
+def test_a_rewind_discards_no_row_that_waits_for_the_sink(world):
+    (first, program), _ = two_stages(world.name, world.sources, world.output)
+    first = replace(first, kind=SCRIPT)
+    last, sink, query = delivery_stage(first), Recorder(), {"name": "q", "topic": "", "topics": world.sources}
+    script = {"file": "job.py", "code": "0" * 64, "packages": [], "queries": [query]}
+    execute(deploy_job(world.name, Job(script, (first, last))), world.settings)
+    runners = [ProgramRunner(first, program), DeliveryRunner(last, sink)]
+    runners[1].is_local = True
+    with closing(Registry(world.settings.metastore)) as registry:
+        world.stages = list(zip(deployed_queries(registry.pipeline(world.name)), runners, strict=True))
+
+        def rewind(batch):
+            world.services.servers.close()
+            world.services = services_of(world.settings, world.name)
+            options = {"batch": batch, "at_ms": None, "dry_run": False, "tell": lambda *_: None}
+            rewind_all(registry, world.settings, world.name, None, **options)
+
+        world.send("a")
+        world.run()
+        world.send("b c d e f g h i")
+        world.run_killed("trigger.continued", 1)
+        with pytest.raises(InvalidInput, match="middle of a trigger"):
+            rewind(1)
+        rewind(0)
+        world.run()
+    assert [(0, "a"), (4, "bcdefghi")] == [call[1:] for call in sink.calls]
 
 
 def limited(*limits, clock=lambda: 0.0):
