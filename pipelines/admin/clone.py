@@ -1,15 +1,15 @@
-"""A copy of a pipeline at a batch of its past, with topics, ids and groups of its own. The original is only read.
+"""Copies a pipeline as of an earlier batch into a new one with its own topics, ids and groups. The original is only
+read.
 
-    0 look     the version of every query can be had: one that is refused leaves no half copy
-    1 deploy   the same statements under the new name: its topics are made. The definition says whose copy it is, and no
-               query of such a one starts before its log says that it is whole
-    2 own      its driver's and tasks' ids; the log says what is being copied
-    3 copy     the version is built from the original's snapshots, and one transaction makes it the clone's: stores,
-               positions, the batch as done, the input's offsets, and the mark that it is whole
+    0 check    every query's state at that batch can be rebuilt, so that a rejected clone leaves no partial copy
+    1 deploy   the same SQL under the new name. The definition names its origin, and a query with an origin does not
+               start until its batch log marks the copy as complete
+    2 own      fence the clone's driver and task ids, and record in its batch log what is being copied
+    3 copy     rebuild the state from the original's snapshots, and commit it in one transaction: the stores, the
+               tasks' commit records, the "done" record, the source offsets and the completion mark
 
-A stateless query has no store: its input's offsets are all that is copied.
-
-Killed before a query's transaction commits, nothing of it is there: `clone` again goes on, `drop` takes it away.
+A stateless query has no store, so only its source offsets are copied. If the command is killed before a query's
+transaction commits, nothing of that query is copied: run `clone` again to resume, or `drop` to remove the clone.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ Progress = Callable[[str, str], None]
 
 @dataclass(frozen=True)
 class Cloned:
-    """A query of the clone: whose version it has, and how many keys. `copied_now` is False if an earlier run did it."""
+    """One query of a clone: the batch that it was copied at, and its number of keys.
+
+    `copied_now` is False if an earlier run copied it.
+    """
 
     query: str
     batch: int
@@ -55,7 +58,6 @@ class Cloned:
     copied_now: bool
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
@@ -69,19 +71,22 @@ def clone(
     at_ms: int | None,
     tell: Progress = lambda _step, _detail: None,
 ) -> list[Cloned]:
-    """Make or finish the clone `name`, stopped. Raises `InvalidInput` or `OutOfReach` where that is not possible."""
+    """Create or complete the clone `name`, without starting it.
+
+    Raises `InvalidInput` or `OutOfReach` if that is impossible.
+    """
     if not row.sql:
         hint = "deploy the script under another name, with other output topics"
         raise InvalidInput("a PySpark script cannot be cloned: it names its own sinks", pipeline=row.name, hint=hint)
     firsts, chains, originals = chosen(row, None, batch), deployed_chains(row), deployed_queries(row)
     if name == row.name:
         raise InvalidInput("a clone needs a different name from its original", pipeline=name)
-    _require_apart(originals)
+    _require_independent(originals)
     for original in originals:
         require_travel(original, settings, store=False)
         require_unchanged(original, Admin(settings.kafka_config()))
     if registry.find(name) is None:
-        # What an earlier run has copied needs no version any more.
+        # Check only for a new clone: queries that an earlier run has copied no longer need their past state.
         for stages in chains.values():
             _look(stages, settings, batch, at_ms, tell)
     # A stateless query has a task for each partition of its source, whatever the settings say.
@@ -115,17 +120,22 @@ def _wanted(
 def _look(
     stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress
 ) -> None:
-    """0. Raises what would refuse the query's copy; builds and changes nothing."""
+    """Step 0: raise any error that would prevent the query's copy, without building or changing anything."""
     batch, at_ms = _wanted(stages, settings, batch, at_ms)
     for original in stages:
         with past_version(original, settings, batch=batch, at_ms=at_ms, store=False, tell=tell) as version:
-            _going_on(version, settings, original)
+            _starting_point(version, settings, original)
             if not original.stage.stateless:
                 version.check()
 
 
-def _going_on(version: PastVersion, settings: Settings, copy: DeployedQuery) -> tuple[tuple[Range, ...], StageState]:
-    """Where the copy's input goes on, and its state besides the stores. Raises where that cannot be told."""
+def _starting_point(
+    version: PastVersion, settings: Settings, copy: DeployedQuery
+) -> tuple[tuple[Range, ...], StageState]:
+    """The offsets at which the copy continues, and its state outside the stores.
+
+    Raises if they cannot be determined.
+    """
     now, admin = version.cut.driver.planned, Admin(settings.kafka_config())
     if now is None or version.cut.batch < 0:
         raise InvalidInput("no batch had been committed at that point", query=copy.stage.query)
@@ -136,7 +146,7 @@ def _going_on(version: PastVersion, settings: Settings, copy: DeployedQuery) -> 
 
 @dataclass(frozen=True)
 class _Copying:
-    """One stage of the original on its way to the clone's `copy`."""
+    """Copies one stage of the `original` to the clone's stage `copy`."""
 
     original: DeployedQuery
     copy: DeployedQuery
@@ -146,12 +156,12 @@ class _Copying:
     tell: Progress
 
     def run(self) -> Cloned:
-        """Make the copy, or find it made."""
+        """Copy the stage, unless an earlier run already has."""
         log = log_of(self.copy, self.settings)
-        # A copy that somebody has tried to start has a log without a mark as well.
+        # The clone's own batch log also lacks the mark if someone has tried to start it.
         is_ours = self.copy.origin == self.original.pipeline
         if log.is_marked(ORIGIN) is False and not is_ours:
-            # Before its id is taken: whoever runs under it would be fenced.
+            # Reject before taking the transactional id, which would fence the other pipeline's driver.
             raise self._taken()
         with closing(rewrite_of(self.copy, self.settings)) as rewrite:
             rewrite.take()
@@ -171,7 +181,7 @@ class _Copying:
 
     def _write(self, rewrite: Rewrite, version: PastVersion) -> Cloned:
         stage, batch = self.copy.stage, version.cut.batch
-        ranges, state = _going_on(version, self.settings, self.copy)
+        ranges, state = _starting_point(version, self.settings, self.copy)
         keys = sum(not is_local(key) for content in content_of(version, stage.tasks).values() for key, _ in content)
         origin = {"pipeline": self.original.pipeline, "batch": batch, "keys": keys}
         self.tell(stage.query, "taking ownership of its tasks")
@@ -192,8 +202,11 @@ class _Copying:
         return Cloned(stage.query, batch, keys, copied_now=True)
 
 
-def _require_apart(stages: Sequence[DeployedQuery]) -> None:
-    """A clone's result topics begin empty: a query that reads one would miss what came before."""
+def _require_independent(stages: Sequence[DeployedQuery]) -> None:
+    """Reject a pipeline that has an external sink, or a query that reads another's result.
+
+    A clone's result topics start empty, so such a query would miss the earlier results.
+    """
     plans = [deployed.stage for deployed in stages]
     if external := [stage.query for stage in plans if not stage.output.topic]:
         raise InvalidInput(
@@ -212,7 +225,10 @@ def _require_apart(stages: Sequence[DeployedQuery]) -> None:
 
 
 def _require_alike(original: DeployedQuery, copy: DeployedQuery) -> None:
-    """The statements of a pipeline are kept, but what they were resolved with may have changed since."""
+    """Reject a clone whose plan differs from the original's.
+
+    The SQL is the same, but it may resolve differently now.
+    """
     if original.sql is not None and copy.sql is not None:
         different = _differences(original.sql, copy.sql)
     else:

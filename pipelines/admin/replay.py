@@ -1,10 +1,11 @@
 """Replays corrected dead letters, each to the query that rejected it (`pipelines/sources/replays.py`).
 
-    1 own      the pipeline's replay id: an earlier or concurrent command can commit nothing more
-    2 choose   the letters that have not been replayed, and that the query can take without counting anything twice
-    3 write    one transaction to the replay topic
+    1 own      initialize the pipeline's replay producer, which fences earlier and concurrent replay commands
+    2 choose   select the letters that have not been replayed, and that the query can process without double counting
+    3 write    produce them to the replay topic in one transaction
 
-Killed before the commit, nothing is replayed. Run again after it, the command finds its letters in the topic.
+If the command is killed before the commit, nothing is replayed. A rerun after the commit finds its letters in the
+replay topic, and skips them.
 """
 
 from __future__ import annotations
@@ -50,17 +51,17 @@ _NEWER_LETTER = "a newer dead letter exists for the same record"
 _NOT_REACHED = "the query was reset or rewound, and will read the record again"
 _CUT = "the letter was truncated: put the whole value into the file"
 _NEWER_ROW = "the table has a newer record with this key"
-# Reading past more records takes longer than starting another read.
+# Across a larger gap between offsets, a new read is faster than reading on.
 _GAP_MAX = 20_000
 _NO_HEADERS = "the query reads headers, and Kafka has deleted the source record"
-# How the reasons begin with which a record is rejected before any operator sees it.
+# Prefixes of the reasons for which a record is rejected before it reaches any operator.
 _UNREAD = ("value does not fit the columns", "key does not fit column", "timestamp column", "record has no time")
 _PLACE = ("source_topic", "source_partition", "source_offset")
 
 
 @dataclass
 class Replayed:
-    """The letters that were replayed, counted by query, and the offsets of the others by the reason."""
+    """The number of replayed letters by query, and the offsets of the skipped ones by reason."""
 
     queries: Counter[str] = field(default_factory=Counter)
     skipped: dict[str, list[int]] = field(default_factory=dict)
@@ -208,7 +209,7 @@ def _inputs(stage: Stage, topic: str) -> list[int]:
 
 
 def _only_reader(firsts: Iterable[DeployedQuery], topic: str) -> str | None:
-    """A letter of release 0.1.0 does not name its query."""
+    """The only query that reads the topic, or None. Needed because letters of release 0.1.0 do not name their query."""
     readers = [first.stage.query for first in firsts if _inputs(first.stage, topic)]
     return readers[0] if len(readers) == 1 else None
 
@@ -259,7 +260,7 @@ def _spans(offsets: list[int]) -> list[tuple[int, int]]:
 
 
 def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> list[_Chosen]:
-    """Letters keep no headers, and a table's old row must not replace a newer one. The source topics tell of both."""
+    """Read the source topics to restore the letters' headers, and to skip table rows whose key has a newer record."""
     groups: dict[tuple[str, str, int], list[_Chosen]] = {}
     for each in chosen:
         place = each.letter["source_topic"], each.letter["source_partition"]

@@ -1,12 +1,12 @@
-"""Resetting a query: its stores are emptied and its input begins at given offsets or a time.
+"""Resets a query: empties its stores, and restarts its input at given offsets or a given time.
 
-    1 look     the offsets that are meant, all of them present; refused where results would reach a reader twice
-    2 own      the query's ids: older drivers and servers can commit nothing more
-    3 write    one transaction: deletions of every key in the changelogs, tombstones of the keys in the result topic, the
-               tasks' positions at a new batch before any stream time, that batch as planned and done, the input's offsets
+    1 check    resolve the target offsets, which must exist; reject if a downstream query would read results twice
+    2 own      take the query's transactional ids, which fences older drivers and store servers
+    3 write    commit one transaction: a tombstone for every key in the changelogs and the result topic, the tasks'
+               commit records for a new batch with no stream time, its "planned" and "done" records, and the offsets
 
-Killed before the transaction has committed nothing has changed, and the same reset can be run again; after it everything
-has. Batch numbers only grow, and nothing in Kafka is unmade. For a query of several stages see `stages.py`.
+The reset is atomic: if it is killed before the commit, nothing has changed and it can be run again. Batch numbers only
+increase, and Kafka is only appended to. For a query with several stages, see `stages.py`.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ EARLIEST, LATEST, HISTORY = "earliest", "latest", "history"
 
 @dataclass(frozen=True)
 class Target:
-    """Where the input shall begin: `earliest` or `latest` in Kafka, `history` for the first record of the archive, a time
-    in ms, or offsets by slot; partitions that are not named at the earliest."""
+    """Where the input restarts: at an `edge`, at the time `at_ms`, or at `offsets`, which are keyed by slot.
+
+    `edge` is `earliest` or `latest` in Kafka, or `history` for the first archived record. Partitions that `offsets`
+    does not list start at their earliest offset.
+    """
 
     edge: str | None = None
     at_ms: int | None = None
@@ -46,9 +49,10 @@ class Target:
 
 @dataclass(frozen=True)
 class WasReset:
-    """A query's reset. `offsets` are where its input begins, by `slot_label`; `as_batch` is None for a dry run.
+    """The result of a query's reset. `offsets` are its new start offsets by `slot_label`, and `as_batch` is None for a
+    dry run.
 
-    `again` counts the offsets that it reads a second time, `skipped` those that it does not read at all.
+    `again` counts the offsets that it will read a second time, and `skipped` those that it will never read.
     """
 
     query: str
@@ -59,7 +63,6 @@ class WasReset:
     keys_deleted: int | None
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
@@ -73,9 +76,9 @@ def reset(
     only_new: bool = False,
     tell: Progress = lambda _step, _detail: None,
 ) -> WasReset:
-    """Reset a stopped pipeline's query, or only look; `only_new` refuses one that has taken records.
+    """Reset a stopped pipeline's query, or only check that. With `only_new`, reject a query that has processed records.
 
-    Raises `InvalidInput` where that is not possible.
+    Raises `InvalidInput` if the reset is not possible.
     """
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query
@@ -117,7 +120,7 @@ def reset(
 def _target_ranges(
     first: DeployedQuery, target: Target, admin: Admin, archive: ObjectsConfig | None
 ) -> tuple[Range, ...]:
-    """Empty ranges at the offsets that are meant, in all inputs."""
+    """Empty offset ranges at the target offsets, for all inputs."""
     inputs, ranges = first.stage.inputs, []
     for slot in target.offsets or ():
         if not 0 <= split_slot(slot)[0] < len(inputs):
@@ -134,7 +137,7 @@ def _target_ranges(
 def _require_possible(
     deployed: DeployedQuery, before: Planned | None, ranges: tuple[Range, ...], *, only_new: bool
 ) -> None:
-    """Refuses what a dry run shall refuse as well. A query that was reset or bootstrapped and never ran since is new, too."""
+    """The checks shared by a reset and its dry run. A query that was bootstrapped but has not run yet counts as new."""
     present = {r.topic_id for r in ranges}
     for r in () if before is None else before.ranges:
         if not any(is_same_id(r.topic_id, each) for each in present):
@@ -159,7 +162,10 @@ def _source(name: str, admin: Admin) -> Topic:
 
 
 def target_offsets(topic: Topic, target: Target, admin: Admin, archive: ObjectsConfig | None) -> dict[int, int]:
-    """The offsets that are meant, by partition. Raises `InvalidInput` for those that neither topic nor archive have."""
+    """The target offset of each partition.
+
+    Raises `InvalidInput` for one that is in neither the topic nor the archive.
+    """
     begins = admin.begins(topic.name, partitions=topic.partitions)
     ends = admin.stable_ends(topic.name, partitions=topic.partitions)
     if target.at_ms is not None:
@@ -185,7 +191,7 @@ def target_offsets(topic: Topic, target: Target, admin: Admin, archive: ObjectsC
 
 
 def _first_archived(topic: Topic, begins: dict[int, int], archive: ObjectsConfig | None) -> dict[int, int]:
-    """The archive's first offsets, of the partitions where it reaches to what Kafka has."""
+    """The first archived offset of each partition whose archive continues into Kafka without a gap."""
     spans = archived_spans(archive, topic)
     return {p: min(first, begins[p]) for p, (first, end) in spans.items() if end >= begins[p]}
 
@@ -193,7 +199,7 @@ def _first_archived(topic: Topic, begins: dict[int, int], archive: ObjectsConfig
 def _result(
     query: str, batch: int | None, before: Planned | None, ranges: tuple[Range, ...], deleted: int | None
 ) -> WasReset:
-    stood = {} if before is None else {r.slot: r.end for r in before.ranges}
-    moved = [r.start - stood.get(r.slot, 0) for r in ranges]
+    previous = {} if before is None else {r.slot: r.end for r in before.ranges}
+    moved = [r.start - previous.get(r.slot, 0) for r in ranges]
     again, skipped = -sum(m for m in moved if m < 0), sum(m for m in moved if m > 0)
     return WasReset(query, batch, {slot_label(r.slot): r.start for r in ranges}, again, skipped, deleted)

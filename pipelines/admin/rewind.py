@@ -1,17 +1,16 @@
-"""Bringing a query back to a batch of the past, so that it runs forward from there again.
+"""Rewinds a query to an earlier batch, so that it reprocesses its input from there.
 
-Nothing in Kafka is unmade. A new batch is committed whose version is the old one: the changelog gets the difference,
-the positions the new batch, the consumer group the offsets at which the input stood then. So a store never stands
-behind Kafka's truth, and batch numbers only grow.
+Kafka is only appended to. The rewind commits a new batch whose state equals the old one's: it writes the difference to
+the changelog, new commit records for the tasks, and the old source offsets. So the stores stay consistent with Kafka,
+and batch numbers only increase.
 
-The result topic is left as it is. Every key that differs was changed by records behind those offsets, which the query
-reads again, so its newest result there is written again as well. Until it has, the topic is ahead of the store.
-Therefore a query is not brought back when another one reads its results, when records to be read again are gone,
-when they could come to the store in another way than before (`require_rewritable`), or when results came since that
-no record behind the batch writes again (`_require_results_again`).
+The result topic is not changed. Every key that differs was updated by records after those offsets. The query reads them
+again, so it rewrites the key's latest result; until then the topic is ahead of the store. A rewind is therefore
+rejected if another query reads the results, if the source records are gone, if a replay could process them differently
+(`require_rewritable`), or if a replay would not reproduce some later results (`_require_results_again`).
 
-A script's query is rewound without that promise about its results: as after restoring an older Spark checkpoint, the
-results since the batch stay where they are and are written again.
+A script's query has no such guarantee. As after restoring an older Spark checkpoint, its results since the batch remain
+and are written again.
 """
 
 from __future__ import annotations
@@ -39,9 +38,10 @@ Done = TypeVar("Done")
 
 @dataclass(frozen=True)
 class Rewound:
-    """`batch` is the one whose version the query has now, under the number `as_batch`; None where it was only looked at.
+    """The result of a rewind. The state of `batch` was committed as the new batch `as_batch`, which is None for a dry
+    run.
 
-    `offsets_again` are the source's offsets between then and what was read since. `puts` and `deletes` are keys.
+    `offsets_again` is the number of source offsets to reprocess. `puts` and `deletes` count keys.
     """
 
     query: str
@@ -52,16 +52,18 @@ class Rewound:
     deletes: int = 0
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
 def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> list[DeployedQuery]:
-    """The first stage of the queries meant: one by name, or all. A batch number needs one. Raises `InvalidInput`."""
+    """The first stage of the named query, or of all queries. Raises `InvalidInput`.
+
+    Batch numbers are per query, so with a `batch` exactly one query must be selected.
+    """
     chains = deployed_chains(row)
     if not chains:
         raise InvalidInput("pipeline has no query that keeps its state in Rollforward's stores", pipeline=row.name)
-    # A SQL sink follows its query's results, those of a reset or a rewind too. It is meant only by its name.
+    # A SQL sink follows its query's results through a reset or rewind, so it is selected only by name.
     firsts = {name: stages[0] for name, stages in chains.items()}
     found = [first for name, first in firsts.items() if query == name or (not query and first.stage.kind != SQL_SINK)]
     known = ", ".join(chains)
@@ -77,7 +79,7 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
 
 
 def one_by_one(queries: Sequence[DeployedQuery], work: Callable[[DeployedQuery], Done]) -> list[Done]:
-    """What the work gives for each query. Its error for a later one names in `queries_done` those that it is done for."""
+    """Run `work` on each query in turn. An error lists the queries already completed in its field `queries_done`."""
     done: list[Done] = []
     for query in queries:
         try:
@@ -101,7 +103,7 @@ def rewind(
     dry_run: bool = False,
     tell: Progress = lambda _step, _detail: None,
 ) -> Rewound:
-    """Bring a stopped pipeline's query back. Raises `InvalidInput` or `OutOfReach` where that is not possible."""
+    """Rewind a stopped pipeline's query. Raises `InvalidInput` or `OutOfReach` if that is not possible."""
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query
     for each in stages:
@@ -136,7 +138,7 @@ def rewind(
                 if not version.deployed.stage.stateless:
                     version.check()
             return Rewound(name, batch, None, again)
-        # All of it is built before the tasks are owned: what cannot be had changes nothing.
+        # Build all state before fencing the tasks, so that a failure here changes nothing.
         contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
         planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.floor_behind, cut=now.cut)
         tell(name, "taking ownership of its tasks")
@@ -149,10 +151,10 @@ def rewind(
 
 
 def require_rewritable(query: Query, *, source_partitions: int) -> None:
-    """Raises `InvalidInput` unless every result that differs is sure to be written again by the records read again.
+    """Raise `InvalidInput` unless a replay is certain to rewrite every result that differs.
 
-    What was one batch may be parts of several the next time. Records of one partition come in the same order all the
-    same; which of two partitions' comes first can depend on the batch.
+    A replay may split the input into different batches. The order within a partition stays the same, but the
+    interleaving of partitions can depend on the batch boundaries.
     """
     why = ""
     if query.changelog:
@@ -173,11 +175,13 @@ def _not_rewritable(query: str, why: str) -> InvalidInput:
 
 
 def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Range, ...]) -> None:
-    """Raises `InvalidInput` where the result topic has results that no record behind the batch writes again."""
-    why, stands = "", {r.slot: r.end for r in now.ranges}
+    """Raise `InvalidInput` if the result topic has results that replaying the records after the batch would not
+    rewrite.
+    """
+    why, current_ends = "", {r.slot: r.end for r in now.ranges}
     if version.cut.batch < now.floor_behind:
         why = f"batch {now.floor_behind} was a reset or a backfill, or took corrected dead letters, and replay would not reproduce its results"
-    elif any(r.end > stands.get(r.slot, 0) for r in ranges):
+    elif any(r.end > current_ends.get(r.slot, 0) for r in ranges):
         why = "the query was rewound earlier and has not caught up with that batch yet"
     if why:
         raise InvalidInput(
@@ -203,13 +207,13 @@ def _require_delivered(last: PastVersion, state: StageState) -> None:
 
 
 def _partitions(topic: str, admin: Admin) -> int:
-    """How many there are; a topic that is gone has none, and is told when its offsets are looked at."""
+    """The topic's partition count, or 0 if it is missing. `ranges_of` reports a missing topic later."""
     found = admin.describe([topic]).get(topic)
     return 0 if found is None else found.partitions
 
 
 def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str) -> None:
-    """Raises `InvalidInput` if another query reads this one's results, which would come to it a second time."""
+    """Raise `InvalidInput` if another query reads this one's results, since it would receive them twice."""
     readers = [
         f"{row.name}.{other.stage.query}"
         for row in registry.pipelines()
@@ -227,7 +231,11 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
 
 
 def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, ...]:
-    """Where the input goes on: all of it must still be there, and be what it was. Raises `InvalidInput` or `Unrecoverable`."""
+    """Empty offset ranges at which the input resumes after the past batch.
+
+    Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
+    recreated.
+    """
     inputs = enumerate(version.deployed.stage.inputs)
     return tuple(r for number, source in inputs for r in _input_ranges(version, now, admin, number, source.topic))
 
@@ -260,5 +268,5 @@ def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int,
             wanted=ends.get(partition, 0),
             first=begin,
         )
-    # A partition that came later begins at 0, as it did.
+    # A partition that was added after the batch starts at offset 0.
     return tuple(Range(source, found.topic_id, p, ends[p], ends[p], number) for p in sorted(begins))

@@ -38,7 +38,7 @@ def log_of(deployed: DeployedQuery, settings: Settings) -> BatchesLog:
 
 
 def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
-    """What makes another version of the stage the committed one."""
+    """A `Rewrite` of the stage, which commits other state in place of the current one."""
     snapshots = settings.snapshot_config()
     return Rewrite(
         settings.kafka_config(),
@@ -61,7 +61,9 @@ def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
 
 @dataclass(frozen=True)
 class StageState:
-    """What a stage had after a past batch besides its stores: by task, stream times and notes; and its clock's progress."""
+    """A stage's state outside its stores after a past batch: each task's stream time and notes, and the clock's
+    progress.
+    """
 
     orders: dict[int, Order] | None = None
     notes: dict[int, dict[str, int]] = field(default_factory=dict)
@@ -69,10 +71,10 @@ class StageState:
 
     @classmethod
     def of(cls, version: PastVersion, settings: Settings) -> StageState:
-        """Raises `OutOfReach` if it is no longer known."""
+        """The state at a past version. Raises `OutOfReach` if it is no longer known."""
         deployed, cut = version.deployed, version.cut
         if deployed.stage.stateless:
-            # No store is built that would tell.
+            # Check explicitly, because no store is built that would detect an unknown batch.
             cut.require_known()
         if deployed.sql is not None:
             orders = cut.orders() if deployed.sql.in_record_order else None
@@ -101,14 +103,17 @@ class StageState:
 
 
 def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
-    """Each task's entries, by number. A stateless stage has none, whatever its number of `tasks`."""
+    """Each task's store entries, by task number. A stateless stage gets `tasks` empty iterators."""
     if version.deployed.stage.stateless:
         return {number: iter(()) for number in range(tasks)}
     return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
 
 
 class QueryRewrite:
-    """Takes the transactional ids of all stages' drivers. `before` is each stage's newest planned batch."""
+    """Coordinates the rewrites of all stages of a query.
+
+    After `take`, `before` holds each stage's newest planned batch.
+    """
 
     def __init__(self, stages: Sequence[DeployedQuery], settings: Settings) -> None:
         self.before: list[Planned | None] = []
@@ -116,7 +121,7 @@ class QueryRewrite:
         self._rewrites: list[Rewrite] = []
 
     def take(self) -> None:
-        """Do it before anything is looked up in the stages' logs."""
+        """Take the transactional ids of all stages' drivers. Call this before reading the stages' batch logs."""
         for deployed in self._stages:
             self._rewrites.append(rewrite_of(deployed, self._settings))
             self._rewrites[-1].take()
@@ -138,7 +143,7 @@ class QueryRewrite:
         return 1 + max(-1 if planned is None else planned.batch for planned in self.before)
 
     def last_first(self, first: Planned) -> Iterator[tuple[int, Rewrite, Planned]]:
-        """Each stage's position in the query, its rewrite and its new batch, in the order in which to commit them."""
+        """Yield each stage's index, rewrite and new batch, in commit order: the last stage first."""
         admin = Admin(self._settings.kafka_config())
         for number in range(len(self._stages) - 1, 0, -1):
             deployed = self._stages[number]
@@ -146,7 +151,7 @@ class QueryRewrite:
             yield number, self._rewrites[number], replace(first, plan=deployed.stage.fingerprint, ranges=ranges)
             reach("rewrite.between-stages")
         before = self.before[0]
-        # Corrected dead letters that the query has taken are not taken again.
+        # Keep the position in the replay topic, so that corrected dead letters are not processed twice.
         yield 0, self._rewrites[0], replace(first, replay=None if before is None else before.replay_behind)
 
     def close(self) -> None:
