@@ -1,1 +1,1 @@
-"""Statements one by one: a session, what executes it, and what it answers."""
+"""Runs SQL statements one at a time: sessions, their executor, and the results."""

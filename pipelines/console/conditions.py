@@ -35,7 +35,7 @@ _OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     ">": operator.gt,
     ">=": operator.ge,
 }
-_TURNED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "=": "=", "<>": "<>"}
+_MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "=": "=", "<>": "<>"}
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LIMITS = {"int": 2**31, "bigint": 2**63}
 # More keys than this are found faster by one scan.
@@ -46,7 +46,10 @@ Bounds = tuple[bytes | None, bytes | None]
 
 @dataclass(frozen=True)
 class Condition:
-    """`column` passes `test`. `values` are those that may pass if there are few; else `low` and `high` bound them."""
+    """A predicate `test` on one column.
+
+    `values` lists the only values that can pass, if known; `low` and `high` bound them.
+    """
 
     column: str
     test: Test
@@ -69,7 +72,10 @@ def key_bytes(query: Query, conditions: Sequence[Condition]) -> list[bytes] | No
 
 
 def key_ranges(query: Query, conditions: Sequence[Condition]) -> list[Bounds]:
-    """Ranges of key bytes that hold every entry that may pass; negative numbers are behind all others in bytes."""
+    """Ranges of key bytes that cover every entry that can pass.
+
+    In byte order, negative numbers sort after all others.
+    """
     key = query.group_by[0]
     own = [c for c in conditions if c.column == key.name]
     if len(query.group_by) > 1 or query.key_format != "kafka" or key.type == "double" or not own:
@@ -87,7 +93,10 @@ def key_ranges(query: Query, conditions: Sequence[Condition]) -> list[Bounds]:
 
 
 def condition_of(node: Node, alias: str, known: dict[str, PlanColumn]) -> Condition | None:
-    """None for anything but a column compared with literals of its type. That is left to the expression compiler."""
+    """The condition if the node compares a column with literals of its type.
+
+    Otherwise None, for the expression compiler.
+    """
     try:
         condition = _condition(node, alias, known)
     except Refusal:
@@ -123,7 +132,7 @@ def _condition(node: Node, alias: str, known: dict[str, PlanColumn]) -> Conditio
     match node:
         case Binary(operator=sign, left=left, right=right) if sign in _OPERATORS:
             if not isinstance(unwrapped(left), Column):
-                left, right, sign = right, left, _TURNED[sign]
+                left, right, sign = right, left, _MIRRORED[sign]
             column = column_name(left, alias)
             return _comparison(column, sign, operand(right, column))
         case Between(negated=False):
@@ -158,9 +167,9 @@ def _comparison(column: str, sign: str, value: Any) -> Condition:
 
 
 def _literal(node: Node, column: str, type_: str) -> Any:
-    """The literal that a column of the type is compared with.
+    """The value of a literal that is compared with a column of this type.
 
-    The bounds of a window may be written as a time, in UTC if unsaid.
+    A window bound may be written as a time, which is UTC unless it has a zone.
     """
     value = literal(node)
     if value is None:
@@ -180,9 +189,9 @@ def _literal(node: Node, column: str, type_: str) -> Any:
 
 
 def _comparable(value: Plain, type_: str, at: int) -> Plain:
-    """A number as values of the type are compared with it: doubles with the double next to it, all others exactly.
+    """Convert a number for comparison with a column: to the nearest double for DOUBLE, and exactly for other types.
 
-    One that is written with an exponent is a double, and is for a DECIMAL the number that its digits say.
+    A literal with an exponent is a double. For a DECIMAL column it is converted to the number that its digits spell.
     """
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         return value
@@ -206,7 +215,10 @@ def _is_comparable(condition: Condition, type_: str) -> bool:
 
 
 def _fitting(key: GroupKey, values: Iterable[Plain]) -> Iterator[Any]:
-    """The values as the key's type has them, without those that no key can equal."""
+    """The values converted to the key's type.
+
+    Those that cannot be converted are dropped, since no key can equal them.
+    """
     type_ = parse_type(key.type)
     for value in values:
         try:

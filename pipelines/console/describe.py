@@ -18,7 +18,7 @@ from statestore.kafka.admin import Admin
 
 
 def show(statement: Show, catalogue: SnapshotCatalogue, desired: dict[str, str], settings: Settings) -> Result:
-    """The answer to SHOW. `desired` says of each pipeline whether it is to run."""
+    """The result of SHOW. `desired` maps each pipeline to its desired state."""
     match statement.what:
         case "STREAMS" | "TABLES" as what:
             return _relations(catalogue, what.removesuffix("S"), extended=statement.extended)
@@ -81,7 +81,7 @@ def _columns(relation: Relation) -> list[str]:
 
 
 def describe_relation(relation: Relation, readers: list[str], *, extended: bool) -> Result:
-    """Its columns; extended also where it comes from and who uses it."""
+    """The result of DESCRIBE: the columns and, if `extended`, also the topic, formats, writer and readers."""
     rows = [("column", text) for text in _columns(relation)]
     if extended:
         rows += [
@@ -97,7 +97,7 @@ def describe_relation(relation: Relation, readers: list[str], *, extended: bool)
 
 
 def describe_function(name: Name) -> Result:
-    """What is known about a function."""
+    """The result of DESCRIBE FUNCTION."""
     known = [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS]
     if name.text not in known and name.text in udf.registered():
         declared = udf.load(name.text)

@@ -1,6 +1,6 @@
-"""Executes statements on the metastore, on the stores of running queries, and on Kafka.
+"""Executes statements against the metastore, the stores of running queries, and Kafka.
 
-What defines or drops is one command of the metastore's log; everything else only looks, or writes one record.
+A statement that defines or drops something is one metastore command. Other statements only read, or produce one record.
 """
 
 from __future__ import annotations
@@ -51,14 +51,15 @@ from statestore.kafka.producer import ABORT_S, TransactionalProducer
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# How long INSERT statements share one look at their topic.
+# How long consecutive INSERT statements reuse the conventions detected in their topic.
 _CONVENTIONS_S = 10.0
 
 
 class MetastoreExecutor:
-    """One statement at a time. `spark` gives a session where EXPLAIN or an expression needs one.
+    """Executes one statement at a time. `spark` is called for a session only if EXPLAIN or an expression needs one.
 
-    `end` waits until the driver of a pipeline that is no longer to run has ended, and removes its local state.
+    `end` is called for a pipeline that is marked as stopped. It waits for the driver to exit, and removes the local
+    state once the pipeline is dropped.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class MetastoreExecutor:
             return (*catalogue.names(), *(query_id for query_id, _, _ in catalogue.queries()))
 
     def execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:
-        """Execute one statement. Raises `SqlError` for it, `RollforwardError` for what is outside."""
+        """Execute one statement. Raises `SqlError` if it is invalid, and `RollforwardError` for other failures."""
         with _located(parsed):
             return self._execute(parsed, properties)
 
@@ -124,7 +125,7 @@ class MetastoreExecutor:
             return self.look(statement, properties, catalogue)
 
     def look(self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
-        """Answer a statement that changes nothing."""
+        """Execute a read-only statement."""
         match statement:
             case t.Show():
                 desired = {row.name: row.desired for row in self._registry.pipelines()}
@@ -157,7 +158,7 @@ class MetastoreExecutor:
         return Result("\nWarning: ".join([result.message, *warnings]))
 
     def _changed(self, text: str, pipeline: str, what: str) -> Result:
-        """One command of the metastore."""
+        """Send the statement to the metastore, and describe the outcome."""
         before = self._registry.find(pipeline) if pipeline else None
         outcome = execute(sql_statement(text, pipeline), self._settings)
         if not outcome.changed:
@@ -176,7 +177,7 @@ class MetastoreExecutor:
     def _drop(self, statement: t.Drop, parsed: Parsed) -> Result:
         refresh(self._settings)
         with self._catalogue() as catalogue:
-            # Refused before its query is stopped; whether it goes is decided again in the log's order.
+            # Validate before stopping the query. The metastore validates the drop again when it is logged.
             relation = droppable(statement, catalogue)
         pipeline = relation.query.lower() if relation is not None else ""
         if pipeline:
@@ -191,7 +192,7 @@ class MetastoreExecutor:
 
     def _control(self, statement: t.Control) -> Result:
         refresh(self._settings)
-        # ALL is every pipeline as a whole, those of several queries as well.
+        # ALL covers whole pipelines, including those with several queries.
         wanted = self._registry.pipeline_names() if statement.query is None else [self._whole(statement.query)]
         for pipeline in wanted:
             if statement.action != "TERMINATE":
@@ -205,7 +206,10 @@ class MetastoreExecutor:
         return Result(f"{done}: {', '.join(wanted).upper() or 'there was no query'}")
 
     def _whole(self, query_id: str) -> str:
-        """The pipeline that the query is all of. One of several cannot run, stop or go without the others."""
+        """The pipeline that consists of just this query.
+
+        Rejects one of several queries, which start and stop only together.
+        """
         pipeline = self._query(query_id).pipeline
         if pipeline.upper() != query_id:
             raise invalid_input(
@@ -218,7 +222,7 @@ class MetastoreExecutor:
         return pipeline
 
     def _stop(self, pipeline: str) -> None:
-        """No longer wanted, and its driver has ended."""
+        """Mark the pipeline as stopped, and wait for its driver to exit."""
         want(pipeline, STOPPED, self._settings, self._registry)
         self._end(pipeline)
 
@@ -242,7 +246,8 @@ class MetastoreExecutor:
             producer.flush()
             producer.commit()
         finally:
-            # Nobody else has its id: what is left open would keep the topic's readers until it times out.
+            # No other producer reuses this id, so an open transaction would block the topic's readers until it timed
+            # out.
             producer.close(abort_within_s=ABORT_S)
         return Result(f"wrote one record to topic {topic}")
 
@@ -254,10 +259,10 @@ class MetastoreExecutor:
             last = self._inserted = relation, found, time.monotonic() + _CONVENTIONS_S
         return last[1]
 
-    # Looking.
+    # Read-only statements.
 
     def _query(self, query_id: str) -> DeployedQuery:
-        """The query of an id. Raises `InvalidInput` with those that exist."""
+        """The query with this id. Raises `InvalidInput`, which lists the existing ids."""
         for row in self._registry.pipelines():
             queries = [deployed for deployed in deployed_queries(row) if deployed.stage.kind != SQL_SINK]
             for deployed in queries:
@@ -285,7 +290,7 @@ class MetastoreExecutor:
         return Result(columns=("property", "value"), rows=[*explain_rows(query, pipeline), ("spark plan", text)])
 
     def _planned(self, statement: t.Statement, catalogue: SnapshotCatalogue) -> tuple[Plan | Flow, str]:
-        """The plan of a statement that was not executed, and the pipeline that it would be."""
+        """Plan a statement without executing it. Returns the plan, and the name that its pipeline would have."""
         tasks = self._settings.tasks
         statement = with_types(statement, catalogue.types())
         match statement:
@@ -313,7 +318,7 @@ class MetastoreExecutor:
 def read_only(
     parsed: Parsed, given: dict[str, str], settings: Settings, registry: Registry, spark: Callable[[], SparkSession]
 ) -> Result:
-    """Answer a statement that only reads, from the definitions that the registry has now. `given` are as for SET."""
+    """Execute a read-only statement against the registry's current definitions. `given` are properties, as for SET."""
     statement, properties = parsed.statement, dict[str, str]()
     with _located(parsed), registry.engine.connect() as connection:
         if not isinstance(statement, t.Query | t.Print | t.Show | t.Describe):

@@ -1,4 +1,4 @@
-"""EXPLAIN: what a query reads, keeps and writes, who computes each of its steps, and Spark's plan of one batch."""
+"""EXPLAIN: what a query reads, stores and writes, where each step runs, and Spark's plan for one batch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pipelines.plan.stage import by_row_stage, stage_of
 
 
 def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
-    """Facts of the plan: name and value."""
+    """A query's plan as (property, value) rows."""
     tasks = f"{query.tasks} ({query.name}-0 …)" if query.tasks else "one for each source partition"
     rows = [
         ("query", query.name),
@@ -40,7 +40,7 @@ def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
 
 
 def explain_flow(flow: Flow, pipeline: str) -> list[tuple[str, str]]:
-    """Facts of a flow's plan, and of each stage."""
+    """A flow's plan and its stages as (property, value) rows."""
     query = flow.query
     rows = [("query", query.name)]
     rows += [("reads", f"topic {read.source.topic} as {read.source.name}") for read in flow.reads]

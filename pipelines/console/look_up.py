@@ -23,7 +23,10 @@ _TABLES_MAX = 256
 
 @dataclass(frozen=True)
 class _Table:
-    """What reads a table of the pipeline whose stages are `deployed`."""
+    """A cached reader of one table.
+
+    `deployed` is the pipeline's list of stages, which is compared to detect a redeploy.
+    """
 
     deployed: object
     query: Query
@@ -32,14 +35,17 @@ class _Table:
 
 
 class LookUps:
-    """Keeps each table's plan and connections until its pipeline is deployed anew. For any number of threads."""
+    """Looks up keys in tables. Caches each table's plan and connections until its pipeline changes. Thread-safe."""
 
     def __init__(self, settings: Settings, registry: Registry, spark: Spark) -> None:
         self._settings, self._registry, self._spark = settings, registry, spark
         self._tables: dict[tuple[str, str], _Table] = {}
 
     def rows(self, pipeline: str, table: str, key: str, isolation: Isolation) -> list[dict[str, Any]]:
-        """`key` is as for `typed_key`. Raises `InvalidInput` if the pipeline has no such aggregation."""
+        """The rows of a key, given as text for `typed_key`.
+
+        Raises `InvalidInput` if the pipeline has no such aggregation.
+        """
         definition, name = self._registry.pipeline(pipeline), table.lower()
         found = self._tables.get((pipeline, name))
         if found is None or found.deployed != definition.queries:

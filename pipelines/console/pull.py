@@ -107,7 +107,7 @@ def plan_pull(select: Select, relation: Relation, query: Query | None = None) ->
     used = used.union(*(columns_of(each) for each in (where, *(value.text for value in values)) if each is not None))
     types = {name: each.type for name, each in known.items()} | {name: kind.spark for name, kind in ROW_COLUMNS.items()}
     schema = pa.schema([(name, arrow_type(kind)) for name, kind in types.items() if name in used])
-    # A store does not know where its results are in their topic.
+    # A store does not have its results' partitions and offsets, so such a query reads the topic.
     stored = None if used & set(PLACES) else query
     return Pull(stored, schema, _names(items, rows.alias), outputs, conditions, where, select.limit)
 
@@ -137,7 +137,10 @@ def _columns(source: Source) -> dict[str, Column]:
 
 
 def _names(items: list[Item], alias: str) -> tuple[str, ...]:
-    """Rows are shown as objects, so two items may share a name only if they are the same column."""
+    """The result's column names.
+
+    Rows are JSON objects, so two items may share a name only if they are the same column.
+    """
     names: list[str] = []
     shown: dict[str, object] = {}
     unnamed = (f"KSQL_COL_{number}" for number in range(len(items)))

@@ -41,7 +41,7 @@ _BATCH_RECORDS = 10_000
 
 
 def limited(chunks: Iterator[Chunk], limit: int | None) -> Iterator[Chunk]:
-    """Ends with the last wanted row, without waiting for another."""
+    """Yield chunks up to `limit` rows, and stop right after the last one instead of waiting for more."""
     while (limit is None or limit > 0) and (chunk := next(chunks, None)) is not None:
         yield chunk[:limit]
         limit = None if limit is None else limit - len(chunk)
@@ -72,8 +72,11 @@ class StatefulPush:
         self.names = (*keys, *bounds_of(result), *(column.name for column in shown[len(keys) :]))
 
     def follow(self, kafka: KafkaConfig, *, from_beginning: bool) -> Iterator[Chunk]:
-        """Changed rows without end. An empty chunk marks a pause. Raises `InvalidInput` at once for a missing topic."""
-        # A table's end is looked up last, so that it has every row that was written before a stream's.
+        """Yield changed rows forever, with an empty chunk whenever idle.
+
+        Raises `InvalidInput` at once for a missing topic.
+        """
+        # Get the tables' end offsets last, so that they include every row written before the streams' records.
         tails = [
             (
                 source,
@@ -150,7 +153,7 @@ def _each(records: Records) -> Iterator[tuple[Any, ...]]:
 
 
 def _shown(raw: bytes | None) -> str | None:
-    """Text as it is; anything else in hexadecimal."""
+    """The bytes as a string if they are printable UTF-8, otherwise in hexadecimal."""
     if raw is None:
         return None
     text = raw.decode(errors="replace")

@@ -1,4 +1,4 @@
-"""What a statement answers."""
+"""The result of a statement, and the interface of executors."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pipelines.sql import Parsed
 
 @dataclass(frozen=True)
 class Result:
-    """A message, a table, a text, or some of them. `rows` may be read once, and are made while they are read.
+    """A statement's result: any of a message, a table and a text. `rows` is lazy, and may be iterable only once.
 
-    `text` is for people alone (a plan of Spark); everything else is for machines too. A push query also has
-    `chunks`: the same rows as they arrive, with an empty chunk whenever it waits.
+    `text`, such as a Spark plan, is only for display; the other fields also appear in JSON output. A push query also
+    has `chunks`: the same rows as they arrive, with an empty chunk whenever it is idle.
     """
 
     message: str = ""
@@ -35,12 +35,12 @@ class Result:
 
 
 class Executor(Protocol):
-    """Executes statements against definitions. Who keeps them is its own affair."""
+    """Executes statements. Each implementation decides where the definitions are stored."""
 
     def execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:
-        """Execute one statement; `properties` are those that the session has set.
+        """Execute one statement with the session's `properties`.
 
-        Raises `SqlError` for the statement, and `RollforwardError` for what is outside.
+        Raises `SqlError` if it is invalid, and `RollforwardError` for other failures.
         """
 
     def names(self) -> tuple[str, ...]:

@@ -110,7 +110,7 @@ class Selects:
 
 
 def _with_aliases(select: t.Select, catalogue: Catalogue) -> t.Select:
-    """The query in which a source without an alias goes by its own name, without that of its pipeline."""
+    """The query with an alias for each source that has none: the source's name without its pipeline prefix."""
 
     def named(source: t.From) -> t.From:
         if source.query is not None:

@@ -1,4 +1,4 @@
-"""A session: the statements about itself (variables, properties) and, for all others, the executor."""
+"""A SQL session. It handles variables and properties itself, and passes all other statements to an executor."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["PROPERTIES", "Session"]
 
 
 class Session:
-    """Properties and variables of one person. A script runs until its first error."""
+    """One user's properties and variables. A script stops at its first error."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor

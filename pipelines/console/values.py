@@ -1,4 +1,4 @@
-"""INSERT INTO … VALUES: literals to the key, value and time of one record, as the source's columns say."""
+"""INSERT INTO … VALUES: converts literals to the key, value and timestamp of one record, using the target's columns."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ Plain = str | int | float | bool | Decimal | None
 
 
 def literal(node: Node) -> Plain:
-    """The value of a literal: a string, a number (whole: int, with point: Decimal, with exponent: float), …"""
+    """The Python value of a literal.
+
+    A number is an int, a Decimal if it has a point, or a float if it has an exponent.
+    """
     bare = unwrapped(node)
     match bare:
         case Text():
@@ -62,7 +65,7 @@ def _number(node: Node) -> int | float | Decimal:
 
 
 def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
-    """The stream or table that the record goes to. Refuses a table that a query fills."""
+    """The stream or table to insert into. Rejects a table that a query maintains, and a windowed source."""
     relation = require(catalogue, statement.name)
     require_writable(relation, statement.name.at)
     if relation.query and relation.kind == TABLE:
@@ -85,7 +88,7 @@ def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
 def record_of(
     statement: InsertValues, relation: Relation, conventions: Conventions | None = None
 ) -> tuple[bytes | None, bytes | None, int]:
-    """Key, value and time in ms of the record. Refuses unknown columns and values that are not of a column's type."""
+    """The record's key, value and timestamp in ms. Rejects unknown columns and values of the wrong type."""
     columns = {column.name: column for column in relation.source.columns}
     names = [name.text for name in statement.columns] if statement.columns else list(columns)
     if len(names) != len(statement.values):
@@ -125,8 +128,11 @@ def record_of(
 
 
 def coerced(node: Node, column: Column) -> Any:
-    """The literal as the column's type takes it: whole numbers also as decimals and doubles, decimals as doubles, text
-    as times and, in base64, as bytes. A list, a map or a struct is of such values."""
+    """Convert a literal to the column's type, recursively for arrays, maps and structs.
+
+    Integers widen to decimals and doubles, and decimals to doubles. Strings are parsed as times, or as base64 for
+    bytes.
+    """
     return _value(node, parse_type(column.type), column)
 
 
@@ -187,7 +193,10 @@ def _scalar(value: Plain, type_: SqlType, column: Column, wrong: Refusal) -> Any
 
 
 def _read(text: str, kind: str) -> int | str:
-    """A time of its text, or bytes in base64. Raises ValueError, and KeyError for any other kind."""
+    """Parse a string as a timestamp, date or time, or validate it as base64.
+
+    Raises ValueError, or KeyError for other types.
+    """
     match kind:
         case "timestamp":
             moment = datetime.fromisoformat(text)

@@ -1,7 +1,7 @@
-"""The key and value of a single record, in the formats of a source.
+"""Serializes the key and value of a single record in a source's formats.
 
-`given` has values by column name as JSON would: times are numbers, and bytes are base64. Both functions raise
-ValueError for a value that the format or the topic's schema cannot hold.
+`given` maps column names to JSON-style values: times are numbers, and bytes are base64. Both functions raise ValueError
+for a value that the format or the topic's schema cannot hold.
 """
 
 from __future__ import annotations
