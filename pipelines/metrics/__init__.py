@@ -1,1 +1,1 @@
-"""A driver's figures for Prometheus: which ones there are, where they come from, how they are asked for."""
+"""A driver's Prometheus metrics: their definitions, their collection and the HTTP endpoint."""

@@ -1,6 +1,6 @@
-"""Every figure that a driver gives Prometheus: its name with its unit, its labels, what it says. The one place for them.
+"""The name, labels and description of every Prometheus metric that a driver exports.
 
-`docs/metrics.md` is made from here: `python -m pipelines.metrics.catalogue > docs/metrics.md`.
+`docs/metrics.md` is generated from this: `python -m pipelines.metrics.catalogue > docs/metrics.md`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ LONG_BUCKETS_S = (0.1, 0.5, 1.0, 5.0, 15.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 
 @dataclass(frozen=True)
 class Metric:
-    """One figure. Each has the label `pipeline` before its own `labels`; a counter's name ends with `_total`."""
+    """A metric's definition.
+
+    The label `pipeline` is added before its own `labels`. A counter's name ends with `_total`.
+    """
 
     name: str
     kind: Kind
@@ -149,7 +152,7 @@ seconds, so a scrape never waits for a store server or Kafka.
 
 
 def document() -> str:
-    """`docs/metrics.md`."""
+    """The text of `docs/metrics.md`."""
     lines = [_HEAD]
     for title, metrics in PARTS.items():
         lines += [f"## {title}", "", "| Name | Type | Labels | Description |", "|---|---|---|---|"]

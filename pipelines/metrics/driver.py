@@ -1,7 +1,7 @@
-"""One driver's figures: events are counted as they happen, the rest is gathered by a thread every few seconds.
+"""Collects a driver's metrics. Events are counted as they happen, and a background thread polls the rest.
 
-They inform and decide nothing. Nothing here may hold up or end the stream: what cannot be gathered is missing, and the
-time of the last gathering tells that the rest is old.
+No decision depends on metrics, and collecting them must never block or fail the stream. A value that cannot be
+collected is missing or stale, which the timestamp of the last collection shows.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ STATES = ("starting", "recovering", "running", "stopping", "stopped", "failed", 
 
 
 class DriverMetrics:
-    """Figures of the pipeline `name`. `drivers` and `state` are asked anew at every gathering."""
+    """The metrics of the pipeline `name`. `drivers` and `state` are read again at every collection."""
 
     def __init__(
         self,
@@ -49,19 +49,19 @@ class DriverMetrics:
         self._drivers = drivers
         self._state = state
         self._states_folder = settings.states
-        # A second figure for each counter, which says when it began, serves nobody here.
+        # Omit the `_created` series that the client would add for each counter.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
-        self._metrics = {metric.name: _made(metric, self.registry) for metric in METRICS}
-        self._told: dict[Metric, set[tuple[str, ...]]] = {}
+        self._metrics = {metric.name: _create_metric(metric, self.registry) for metric in METRICS}
+        self._exported: dict[Metric, set[tuple[str, ...]]] = {}
         self._losses: defaultdict[str, SnapshotLoss] = defaultdict(SnapshotLoss)
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._gather_often, daemon=True, name="metrics")
+        self._thread = threading.Thread(target=self._gather_loop, daemon=True, name="metrics")
         self._endpoint = Endpoint(name, settings, self.registry) if settings.metrics else None
         self._set(names.DRIVER_STARTED, time.time())
 
     def start(self) -> int | None:
-        """Serve and gather from here on; gives the port, None when metrics are turned off or no port can be had."""
+        """Start serving and collecting. Returns the port, or None if metrics are off or the port cannot be bound."""
         if self._endpoint is None:
             return None
         port = self._endpoint.open()
@@ -69,7 +69,7 @@ class DriverMetrics:
         return port
 
     def close(self, *, planned: bool) -> None:
-        """Serve no more. After a planned stop nobody is to miss the endpoint."""
+        """Stop serving. After a `planned` stop the scrape target is removed, so that it is not reported as down."""
         self._ended.set()
         if self._endpoint is not None:
             self._endpoint.close(forget=planned)
@@ -77,7 +77,7 @@ class DriverMetrics:
     # Events.
 
     def batch_done(self, done: BatchDone) -> None:
-        """A batch was finished."""
+        """Record a finished batch."""
         query = done.query
         self._counter(names.RECORDS, query).inc(done.records)
         self._counter(names.DEAD_LETTERS, query).inc(done.dead_letters)
@@ -92,26 +92,26 @@ class DriverMetrics:
         self._losses[query].batch(done.records, began_ms=now_ms - int(done.seconds * 1000), ended_ms=now_ms)
 
     def task_opened(self, opened: dict[str, Any]) -> None:
-        """A task was opened. `opened` is the recovery plan with what it took."""
+        """Record a task's recovery. `opened` is its recovery plan, with the time and records that it took."""
         query, way = str(opened["task"]).rpartition("-")[0], str(opened["way"])
         self._counter(names.RECOVERIES, query, way).inc()
         self._histogram(names.RECOVERY_SECONDS, query, way).observe(float(opened["seconds"]))
         self._counter(names.RECOVERY_RECORDS, query).inc(int(opened["records"]))
 
-    # What is gathered.
+    # Polled metrics.
 
-    def _gather_often(self) -> None:
+    def _gather_loop(self) -> None:
         while True:
             try:
                 self.gather()
             except Exception as error:
-                # The thread must outlive whatever one gathering meets.
+                # No error may end this thread.
                 log.warning("cannot collect metrics", pipeline=self._name, error=str(error)[:300])
             if self._ended.wait(GATHER_EVERY_S):
                 return
 
     def gather(self) -> None:
-        """Bring together what is not told by itself."""
+        """Poll the metrics that no event updates."""
         state = self._state()
         for known in STATES:
             self._set(names.DRIVER_STATE, float(known == state), known)
@@ -129,7 +129,7 @@ class DriverMetrics:
         query = driver.name
         self._set(names.EPOCH, driver.epoch, query)
         self._set(names.RECOMPUTE_RUNNING, float(driver.is_recomputing), query)
-        # A query that never got to a batch must show from when on it had the chance.
+        # Create the series with the value 0, so that a query which has never committed is visible too.
         self._gauge(names.LAST_COMMIT, query)
         try:
             lags = driver.lags()
@@ -174,18 +174,21 @@ class DriverMetrics:
             if value is not None:
                 self._set(metric, float(value), *labels)
 
-    # The client's objects.
+    # Access to prometheus_client's objects.
 
     def _set(self, metric: Metric, value: float, *labels: str) -> None:
         self._gauge(metric, *labels).set(value)
 
     def _replace(self, metric: Metric, values: dict[tuple[str, ...], float]) -> None:
-        """All that it says of servers or tasks, at no moment less: those that are gone are forgotten last."""
+        """Replace all series of a metric.
+
+        Obsolete ones are removed last, so that a concurrent scrape never misses a current one.
+        """
         for labels, value in values.items():
             self._set(metric, value, *labels)
-        for labels in self._told.get(metric, set()) - values.keys():
+        for labels in self._exported.get(metric, set()) - values.keys():
             self._metrics[metric.name].remove(self._name, *labels)
-        self._told[metric] = set(values)
+        self._exported[metric] = set(values)
 
     def _gauge(self, metric: Metric, *labels: str) -> Gauge:
         found: Gauge = self._metrics[metric.name].labels(self._name, *labels)
@@ -200,7 +203,7 @@ class DriverMetrics:
         return found
 
 
-def _made(metric: Metric, registry: CollectorRegistry) -> Any:
+def _create_metric(metric: Metric, registry: CollectorRegistry) -> Any:
     labels = ("pipeline", *metric.labels)
     match metric.kind:
         case "gauge":

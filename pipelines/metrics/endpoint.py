@@ -1,12 +1,12 @@
-"""The address at which a driver is scraped, and the file by which Prometheus finds it.
+"""A driver's metrics endpoint, and the service discovery file through which Prometheus finds it.
 
     <home>/metrics/<pipeline>.json     [{"targets": ["127.0.0.1:<port>"], "labels": {"pipeline": …, "service": …}}]
 
 Prometheus adds these labels to every series of the target, including `up`.
 
-Written atomically when the endpoint answers. A driver that dies leaves it, so that its death shows as a target that is
-down; the next driver writes its own over it, and a planned stop deletes it. Loopback only: whoever wants the figures
-elsewhere puts a proxy with TLS in front.
+The file is written atomically once the endpoint listens. A planned stop deletes it. A crash leaves it, so that the
+target shows as down until the next driver overwrites it. The endpoint listens only on loopback; remote access needs a
+TLS proxy.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HOST = "127.0.0.1"
 
 
 def targets_folder(home: Path) -> Path:
-    """Where the drivers of a home say at which port each is scraped."""
+    """The folder of the drivers' service discovery files."""
     return home / "metrics"
 
 
@@ -44,7 +44,10 @@ class Endpoint:
         self._content = ""
 
     def open(self) -> int | None:
-        """Listen; gives the port. None, never an error, if the port is taken: the stream goes on without."""
+        """Start listening, and return the port.
+
+        If the port is taken, log that and return None: the stream runs without metrics.
+        """
         try:
             self._server = start_http_server(self._asked, HOST, self._registry)
         except OSError as error:
@@ -54,13 +57,13 @@ class Endpoint:
         labels = {"pipeline": self._pipeline, "service": self._service}
         self._content = json.dumps([{"targets": [f"{HOST}:{port}"], "labels": labels}])
         self._file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        beside = self._file.with_suffix(f".{os.getpid()}.tmp")
-        beside.write_text(self._content, encoding="utf-8")
-        beside.replace(self._file)
+        temporary = self._file.with_suffix(f".{os.getpid()}.tmp")
+        temporary.write_text(self._content, encoding="utf-8")
+        temporary.replace(self._file)
         return port
 
     def close(self, *, forget: bool) -> None:
-        """Stop listening; with `forget` nobody is to look here again, unless a newer driver has said so."""
+        """Stop listening. With `forget`, also delete the discovery file, unless a newer driver has overwritten it."""
         if self._server is None:
             return
         server, thread = self._server

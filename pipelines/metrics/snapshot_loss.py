@@ -1,7 +1,7 @@
-"""How much slower batches are while a task of theirs is being snapshotted.
+"""Measures how much throughput a query loses while one of its tasks is being snapshotted.
 
-What is compared are input records a second of batch time, of the newest batches of both sorts. A pipeline that waits for
-its input shows no loss, whatever a snapshot takes; one that has as much as it can do does.
+It compares input records per second of batch time between recent batches that overlap a snapshot and those that do not.
+Only a saturated pipeline shows a loss; one that waits for input shows none, however long a snapshot takes.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-# Some minutes of batches, so that the batches between are of about the same time as those beside a snapshot.
+# A few minutes of batches, so that both groups are from about the same period.
 _BATCHES_MAX = 600
 _SPANS_MAX = 100
-# Of each sort: fewer say nothing.
+# The minimum number of batches in each group for a meaningful ratio.
 _BATCHES_MIN = 3
 
 
@@ -32,25 +32,28 @@ class SnapshotLoss:
         self._spans: deque[tuple[int, int]] = deque(maxlen=_SPANS_MAX)
 
     def batch(self, records: int, *, began_ms: int, ended_ms: int) -> None:
-        """A batch was finished. One without records is of no speed."""
+        """Record a finished batch. An empty one has no throughput, and is ignored."""
         if records and ended_ms > began_ms:
             self._batches.append(_Batch(records, began_ms, ended_ms))
 
     def snapshot(self, *, began_ms: int, ended_ms: int) -> None:
-        """A snapshot was taken; told again, it is the same one."""
+        """Record a snapshot. Repeated reports of the same one are ignored."""
         if (began_ms, ended_ms) not in self._spans:
             self._spans.append((began_ms, ended_ms))
 
     def ratio(self) -> float | None:
-        """The part of its speed that the query loses, below 0 where it was faster; None while too little is known."""
+        """The fraction of throughput lost during snapshots, negative if it was higher.
+
+        None until there are enough batches.
+        """
         batches = list(self._batches)
-        during = [batch for batch in batches if self._is_beside(batch)]
-        between = [batch for batch in batches if not self._is_beside(batch)]
+        during = [batch for batch in batches if self._overlaps_snapshot(batch)]
+        between = [batch for batch in batches if not self._overlaps_snapshot(batch)]
         if min(len(during), len(between)) < _BATCHES_MIN:
             return None
         return 1 - _per_ms(during) / _per_ms(between)
 
-    def _is_beside(self, batch: _Batch) -> bool:
+    def _overlaps_snapshot(self, batch: _Batch) -> bool:
         return any(began < batch.ended_ms and batch.began_ms < ended for began, ended in self._spans)
 
 
