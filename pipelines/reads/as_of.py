@@ -1,7 +1,7 @@
-"""Reading a store as it was at a batch or a time of the past, beside the running pipeline.
+"""Point-in-time reads: a store as of an earlier batch or time, while the pipeline keeps running.
 
-The version is built in a folder of its own, from snapshots and the changelog, and deleted afterwards. Nothing is owned,
-fenced or locked; the live stores are not touched. Folders of readers that were killed go with the next reader.
+The state is rebuilt from snapshots and the changelog in a temporary folder. Nothing is fenced or locked, and the live
+stores are not touched. Each reader deletes the folders that killed readers have left.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PIN_LIFE_S = 3_600.0
 
 
 class PastVersion:
-    """The stores of one query at one batch, task by task, built when they are first asked for."""
+    """A query's stores as of one batch. Each task's store is rebuilt on first use."""
 
     def __init__(self, deployed: DeployedQuery, settings: Settings, folder: Path, cut: Cut, tell: Progress) -> None:
         self.deployed = deployed
@@ -47,7 +47,7 @@ class PastVersion:
         self._open: dict[str, TaskDatabase] = {}
 
     def task(self, spec: TaskSpec) -> TaskDatabase:
-        """The task's store. Raises `OutOfReach` with the nearest batches that can be had."""
+        """The task's rebuilt store. Raises `OutOfReach`, which names the nearest batches that are available."""
         if spec.name not in self._open:
             past = self.cut.tasks[spec.number]
 
@@ -64,16 +64,19 @@ class PastVersion:
         return self._open[spec.name]
 
     def entries(self, spec: TaskSpec) -> Iterator[Entry]:
-        """All that the task's store had, in the order of its keys; of a windowed one also windows out of retention."""
+        """All entries of the task's store, in key order.
+
+        For a windowed store, this includes windows past their retention.
+        """
         return Placement(spec.store).scan(self.task(spec).database)
 
     def stream_time_ms(self, spec: TaskSpec) -> int:
-        """How far the task's records had come; -1 where that is of no importance to what could be read."""
+        """The task's stream time at that batch, or -1 if it does not affect what can be read."""
         order = self.cut.order(spec.number)
         return -1 if order is None else order.stream_time_ms
 
     def check(self) -> None:
-        """Raises `OutOfReach` unless every task's version can be had, without building any."""
+        """Raise `OutOfReach` unless every task's store can be rebuilt. Builds nothing."""
         for past in self.cut.tasks:
             try:
                 past.check(self.cut.batch)
@@ -81,7 +84,7 @@ class PastVersion:
                 raise self.cut.out_of_reach(error) from error
 
     def close(self) -> None:
-        """Release the folders."""
+        """Close the rebuilt stores."""
         for database in self._open.values():
             database.close()
         self._open.clear()
@@ -97,9 +100,10 @@ def past_version(
     store: bool = True,
     tell: Progress = lambda _step, _detail: None,
 ) -> Iterator[PastVersion]:
-    """The query's stores at a batch, at a time, or at the newest finished batch; gone when the block ends.
+    """Yield the query's stores as of a batch, a time, or the newest finished batch. They are deleted when the block
+    ends.
 
-    A stateless query has only the place of its input, for whoever does not want a `store`.
+    A stateless query has only source offsets, and is accepted only with `store=False`.
     """
     require_travel(deployed, settings, store=store)
     kafka = settings.kafka_config()
@@ -123,7 +127,7 @@ def past_version(
 
 
 def common_batch(stages: Sequence[DeployedQuery], settings: Settings, *, batch: int | None, at_ms: int | None) -> int:
-    """The batch that is given, or else the newest that all stages of a query had finished at the time, or have now."""
+    """The given batch, or else the newest batch that all stages had finished at `at_ms`, which defaults to now."""
     if batch is not None:
         return batch
     batches = []
@@ -134,7 +138,9 @@ def common_batch(stages: Sequence[DeployedQuery], settings: Settings, *, batch: 
 
 
 def require_travel(deployed: DeployedQuery, settings: Settings, *, store: bool = True) -> None:
-    """Raises `InvalidInput` for a query whose past is not kept exactly, or that has no store where one is asked for."""
+    """Raise `InvalidInput` if point-in-time reads are impossible: transactions are off, or a stateless query's `store`
+    is wanted.
+    """
     why = ""
     if store and deployed.stage.stateless:
         why = "a stateless query has no store"
@@ -153,12 +159,12 @@ def _own_folder(settings: Settings) -> Iterator[Path]:
 
 
 class PastReader(StoreReader):
-    """Reads a version of the past as the present one is read."""
+    """A `StoreReader` over a past version."""
 
     def __init__(self, version: PastVersion, settings: Settings) -> None:
         super().__init__(version.deployed, settings, None)
         self._version = version
 
     def _entries(self, spec: TaskSpec, isolation: Isolation, **bounds: str | None) -> Iterator[pa.RecordBatch]:
-        """Whatever the isolation: the past is committed."""
+        """The isolation level is ignored, because past state is always committed."""
         yield from entries_of(self._version.task(spec), spec.store, self._version.stream_time_ms(spec), **bounds)

@@ -1,14 +1,13 @@
-"""A whole store as it is between two batches, while its driver goes on.
+"""Reads all tasks of a store as of the same batch, without pausing the driver.
 
-The tasks of a query commit a batch one by one: a reader that looks at one after the other may meet the first behind
-batch n and the second before it. What no single task's reader can see wrong is wrong in their sum then, such as money
-under way from an account of one task to an account of another. So this view is taken like a value under a sequence
-lock: the batches topic says which batch is planned and which is done; a view counts if, before all reading, the newest
-planned batch was done, and if after all reading it still is the newest planned one. Nobody waits for the reader.
+A query's tasks commit a batch one by one, so a reader could see one task after batch n and another before it. Each task
+is consistent by itself, but their sum is not: money moved between accounts in two tasks could be missing. So the read
+works like a seqlock over the batches topic. It is valid if the newest planned batch was done before the read, and is
+still the newest planned one afterwards. Otherwise it is retried.
 
-A batch is the unit: two records are in one view or in none if they are in one batch. Batches end at the last stable
-offset of each partition, so records that one producer writes to one partition in one transaction are, as long as the
-bounds of a batch (`max_records_per_batch`, `target_batch_s`) do not cut between them.
+A view has all records of a batch or none. Batches end at each partition's last stable offset, so records that a
+producer writes to one partition in one transaction are in the same batch, unless a batch limit
+(`max_records_per_batch`, `target_batch_s`) splits them.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ _PAUSE_S = 0.02
 
 @dataclass(frozen=True)
 class View:
-    """Every entry of a store behind `batch` and before the next one; batch -1 is the empty store before the first.
+    """All entries of a store after `batch` and before the next one. Batch -1 is the empty store before the first.
 
-    `ends` is where the input stood then: source partition and the offset after the newest record that was taken.
+    `ends` maps each source partition to the offset after the last record processed.
     """
 
     batch: int
@@ -47,8 +46,8 @@ class ConsistentReader:
         self._reader = StoreReader(deployed, settings, registry)
         self._log = BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.query.tasks)
 
-    def _resting(self) -> tuple[int, dict[int, int]] | None:
-        """The newest planned batch if it is done, and where it ends; None while one is under way."""
+    def _idle_batch(self) -> tuple[int, dict[int, int]] | None:
+        """The newest planned batch and its end offsets if it is done, or None while it is in progress."""
         log = self._log.driver_log()
         if log.planned is None:
             return -1, {}
@@ -61,13 +60,13 @@ class ConsistentReader:
         return [-1 if position is None else position.batch for position in positions]
 
     def read(self, *, timeout_s: float) -> View:
-        """The store between two batches. Raises `Unavailable` if no such moment came in time, or a server is gone."""
+        """Read the store between two batches. Raises `Unavailable` on timeout, or if a server is down."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            before = self._resting()
+            before = self._idle_batch()
             if before is not None:
                 rows = tuple(self._reader.scan_committed(self._committed()))
-                if self._resting() == before:
+                if self._idle_batch() == before:
                     batch, ends = before
                     return View(batch, rows, ends)
             time.sleep(_PAUSE_S)

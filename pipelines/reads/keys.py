@@ -1,10 +1,10 @@
-"""Keys that are looked up: from what a person writes to the bytes under which the engine wrote the entry.
+"""Converts a lookup key from user input to the bytes under which the engine stored the entry.
 
-    text, literals ─► values in the types of GROUP BY ─► the engine's own key bytes ─► get
-                                                      └► bytes cannot be told ───────► scan, values compared
+    text, literals ─► values of the GROUP BY types ─► the engine's key bytes ─► get
+                                                   └► bytes are ambiguous ────► scan, and compare values
 
-A wrong byte is a wrong answer twice: it names no entry, and it picks another task. So nothing is written here; what
-writes keys in the engine does it, or nobody.
+Wrong bytes would both miss the entry and select the wrong task. So this module has no encoder of its own: it uses the
+engine's, or falls back to a scan.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from pipelines.plan import GroupKey, Query
 from pipelines.sql.types import parse_type
 from statestore.errors import InvalidInput
 
-# A value of each of the group keys, as `engine.values.fitted` gives it.
+# One value per GROUP BY column, as `engine.values.fitted` returns it.
 Key = tuple[Any, ...]
-# Kinds whose values have one text each. A DOUBLE has as many digits as its JVM thinks it needs.
+# Types whose values have exactly one text form. The digits of a DOUBLE depend on the JVM that wrote it.
 _ONE_TEXT = frozenset(("boolean", "int", "bigint", "string", "decimal", "timestamp", "date", "time"))
 _UNREADABLE = (ValueError, ArithmeticError, RecursionError, csv.Error)
 
 
 def typed_key(query: Query, text: str) -> Key:
-    """The key that a person types: the value itself, or for several group keys a JSON list or object of them.
+    """Parse a key typed by a user: the value itself, or a JSON list or object for several key columns.
 
-    In the KAFKA format the text is the value. In others a lone STRING may also be a JSON string, or stand in a list or
-    object as several would; any other text is the string itself. Raises `InvalidInput` for what is no such key.
+    In the KAFKA format the text is the value. In other formats a single STRING may also be given as a JSON string, list
+    or object; any other text is taken literally. Raises `InvalidInput` for an invalid key.
     """
     return tuple(_typed(key, part) for key, part in zip(query.group_by, _parts(query, text), strict=True))
 
@@ -55,7 +55,7 @@ def _parts(query: Query, text: str) -> list[Any]:
 
 
 def _lone(key: GroupKey, given: Any, text: str) -> Any:
-    """The one part; `given` is what the text says as JSON."""
+    """The value of a single-column key. `given` is the text parsed as JSON."""
     type_ = parse_type(key.type)
     if type_.is_nested:
         return given
@@ -96,9 +96,9 @@ def _typed(key: GroupKey, part: Any) -> Any:
 
 
 def stored_keys(query: Query, keys: Sequence[Key]) -> list[bytes] | None:
-    """The bytes under which entries of these keys may be; None if they cannot be told, and only a scan finds them.
+    """The key bytes under which these keys can be stored. None if they cannot be derived, so that a scan is needed.
 
-    There may be more of them than keys: as 8 bytes, 0.0 and -0.0 are two, and one number.
+    A key can have several encodings: the doubles 0.0 and -0.0 are equal but have different bytes.
     """
     if query.key_format == "kafka" and query.group_by[0].type == "double":
         return [kafka_format.encode(each, "double") for (value,) in keys for each in _bit_patterns(value)]
@@ -113,17 +113,20 @@ def stored_keys(query: Query, keys: Sequence[Key]) -> list[bytes] | None:
 
 
 def _bit_patterns(value: float) -> tuple[float, ...]:
-    # Java writes every NaN as one.
+    # Java writes all NaNs with the same bit pattern.
     return (0.0, -0.0) if value == 0 else (math.nan if math.isnan(value) else value,)
 
 
 def same_key(one: Key, other: Key) -> bool:
-    """Whether two keys are of one group. NaN is NaN."""
+    """Whether two keys belong to the same group. NaN equals NaN."""
     return all(a == b or (a != a and b != b) for a, b in zip(one, other, strict=True))
 
 
 def range_bound(query: Query, text: str) -> bytes:
-    """An end of a range of key bytes, from what a person types. Raises `InvalidInput`, too where a key has no one text."""
+    """The key bytes of a range bound typed by a user.
+
+    Raises `InvalidInput`, also if the key's type has no unique encoding.
+    """
     found = stored_keys(query, [typed_key(query, text)])
     if found is None:
         types = ", ".join(parse_type(key.type).sql for key in query.group_by)

@@ -74,7 +74,7 @@ def result_tables(row: PipelineDefinition, definitions: Definitions) -> dict[str
 
 
 def find_table(row: PipelineDefinition, definitions: Definitions, name: str) -> ResultTable:
-    """Raises `InvalidInput` if the pipeline has no such table."""
+    """The pipeline's table of this name. Raises `InvalidInput` if there is none."""
     tables = result_tables(row, definitions)
     if name.lower() not in tables:
         raise InvalidInput(
@@ -102,13 +102,16 @@ class _Newest:
             self._compacted = sum(map(len, self._kept))
 
     def _last_in_each_partition(self) -> pa.Table:
-        """With deletions, since another partition may have an older record of the key."""
+        """The last record of each key in each partition.
+
+        Tombstones are kept, since another partition may have an older record.
+        """
         table = pa.Table.from_batches(self._kept)
         numbered = table.select(["row", "partition"]).append_column("at", pa.arange(0, len(table)))
         return table.take(numbered.group_by(["row", "partition"]).aggregate([("at", "max")])["at_max"].sort())
 
     def records(self) -> Iterator[Records]:
-        """Without deleted keys, by partition."""
+        """Yield the newest record of each key, by partition. Deleted keys are left out."""
         if not any(map(len, self._kept)):
             return
         table = self._last_in_each_partition()
@@ -124,7 +127,10 @@ class _Newest:
 
 
 def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Records]:
-    """The newest record of each key of a table that others write, without deleted keys and records that have none."""
+    """The newest record of each key in a table's topic that other producers write.
+
+    Deleted keys and null keys are left out.
+    """
     newest = _Newest(source)
     for block in blocks:
         newest.add(block)
@@ -132,7 +138,7 @@ def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Record
 
 
 class TableRead:
-    """One read of a table. `batch` is the committed batch that its rows are of, -1 before the first."""
+    """One read of a table. Its rows are as of the committed `batch`, which is -1 before the first."""
 
     def __init__(self, table: ResultTable, kafka: KafkaConfig, *, timeout_s: float) -> None:
         """Read the topic. Raises `Unavailable` if a batch stays partly committed for `timeout_s`."""
@@ -142,7 +148,8 @@ class TableRead:
         if found is None:
             raise Unavailable("result topic does not exist", topic=topic)
         self._newest, self._ends = _Newest(table.source), dict.fromkeys(range(found.partitions), 0)
-        # The cut comes last: during a long read, compaction could remove a record before it in favour of one after it.
+        # Choose the end offsets last. During a long read, compaction could replace a record before them by one after
+        # them.
         self._read_to(self._admin.stable_ends(topic, partitions=found.partitions))
         self.batch, ends = self._between_batches(timeout_s)
         self._read_to(ends)
@@ -157,7 +164,9 @@ class TableRead:
         self._ends = ends
 
     def _between_batches(self, timeout_s: float) -> tuple[int, dict[int, int]]:
-        """A finished batch and the topic's ends after it: no task has committed a later one, before or after asking."""
+        """The newest finished batch and the topic's end offsets, read at a moment when no task has committed a later
+        batch.
+        """
         stage, topic, count = self._table.writer.stage, self._table.source.topic, len(self._ends)
         log = BatchesLog(Reader(self._kafka), self._table.writer.batches_topic, tasks=stage.tasks)
         deadline = time.monotonic() + timeout_s
@@ -178,7 +187,10 @@ class TableRead:
         return self._newest.records()
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """The rows. Raises `DataCorrupted` for a record that does not decode, as one from another producer."""
+        """Yield the decoded rows.
+
+        Raises `DataCorrupted` for a record that does not decode, such as one from another producer.
+        """
         decode, schema = decoder(self._table.source, (), lambda *_: None), self._table.schema
         for rows in decode(self.records()):
             errors = rows.column("__error").drop_null()

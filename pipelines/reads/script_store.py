@@ -1,7 +1,7 @@
-"""Reads the state of a script's aggregate: each group with the current values of its aggregate functions.
+"""Reads the state of a script's aggregation: each group with the current values of its aggregate functions.
 
-The stage's definition says what the stored buffers are. Counts, sums, averages and extremes are read off them here. For
-any other function Spark is started, because only Spark knows its buffer.
+The stage's definition describes the stored aggregation buffers. Counts, sums, averages and extremes are computed from
+them directly. Any other function starts Spark, because only Spark can interpret its buffer.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ from statestore.layouts.named import prefix_end, store_prefix
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# Gives a task's stored entries: that of the `key`, or those from `lower` to `upper`. Keys are in hexadecimal.
+# Returns a task's stored entries: the one of `key`, or those from `lower` to `upper`. Keys are in hexadecimal.
 Entries = Callable[..., Iterator[pa.RecordBatch]]
 # Functions whose result is the first field of their buffer.
 _FIRST_FIELD = {"count", "sum", "min", "max", "first", "last", "any_value", "max_by", "min_by"}
 
 
 class AggregateReader:
-    """`aggregate` is an `aggregate_of`. `session` is called only for functions that Spark must evaluate."""
+    """Reads the aggregation that `aggregate_of` describes.
+
+    `session` is called only for functions that Spark must evaluate.
+    """
 
     def __init__(
         self, aggregate: Mapping[str, Any], tasks: int, entries: Entries, session: Callable[[], SparkSession]
@@ -57,7 +60,10 @@ class AggregateReader:
         return self._scanned({})
 
     def find(self, text: str) -> Iterator[Row]:
-        """The groups with this key. It leaves out windows, so a key with a window is found by reading all groups."""
+        """The groups with this key.
+
+        The key is given without its window, so a windowed aggregation needs a full scan.
+        """
         wanted = self._typed(text)
         if len(wanted) < self._buffers.keys or self._buffers.time is not None:
             yield from self._scanned(wanted)

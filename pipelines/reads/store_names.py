@@ -18,7 +18,11 @@ def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
 
 
 def script_stores(registry: Registry) -> dict[tuple[str, str], DeployedQuery]:
-    """By pipeline and name. A query's last aggregate has the query's name; an earlier one has its stage's, with `-s1` for the first."""
+    """The stages of scripts that have an aggregation, by pipeline and store name.
+
+    A query's last aggregation has the query's name. An earlier one has its stage's name, or `<query>-s1` in the first
+    stage.
+    """
     found: dict[tuple[str, str], DeployedQuery] = {}
     for deployed in (each for row in registry.pipelines() for each in deployed_queries(row) if aggregate_of(each)):
         place = (deployed.pipeline, deployed.stage.query)

@@ -1,7 +1,7 @@
-"""Reading a store from outside: by key, by range, or all of it, at either isolation level, as rows.
+"""Reads a store from outside the pipeline, as rows: by key, by range or in full, at either isolation level.
 
-While a driver runs, its servers answer. Without one the local stores are opened read-only, and only if they stand at
-the committed position; otherwise the reader is told to recover first.
+While a driver runs, its store servers answer. Otherwise the local stores are opened read-only. They must then be at the
+last committed batch, or the read fails with a hint to restore them first.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ class Row:
     passes_having: bool | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         having = {} if self.passes_having is None else {"passes_having": self.passes_having}
         return {"key": self.key, "value": self.value, "time_ms": self.time_ms, **having}
 
@@ -77,12 +76,12 @@ def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tupl
 
 
 class StoredEntries:
-    """Reads the present entries of tasks, from their servers or else from their folders."""
+    """Reads tasks' current entries from their store servers, or else from their local folders."""
 
     def __init__(self, settings: Settings, registry: Registry | None) -> None:
         self._settings = settings
         self._registry = registry
-        # By task name, the socket and connection of the last look-up of a key.
+        # The socket and connection of each task's last key lookup, by task name.
         self._kept: dict[str, tuple[str, StoreClient]] = {}
 
     def entries(
@@ -156,9 +155,9 @@ class StoreReader:
         self._aggregation = Aggregation.of(self._query.aggregates, self._query.layouts)
 
     def find(self, key: Key, isolation: Isolation) -> Iterator[Row]:
-        """The entry of a key's values, if there is one; with windows, one for each that is kept.
+        """The entry with these key values, if any. A windowed store has one for each retained window.
 
-        Reads the whole store for a key whose bytes cannot be told from its values.
+        Scans the whole store if the key's bytes cannot be derived from its values.
         """
         stored = stored_keys(self._query, [key])
         if stored is None:
@@ -171,7 +170,7 @@ class StoreReader:
             yield from self.get(each, isolation)
 
     def get(self, key: bytes, isolation: Isolation) -> Iterator[Row]:
-        """The entry of one key, if there is one; with windows, one for each that is kept."""
+        """The entry with these key bytes, if any. A windowed store has one for each retained window."""
         spec = self._specs[task_of(key, self._query.tasks)]
         if self._query.window is not None:
             yield from self._between(spec, key, key, isolation)
@@ -185,7 +184,7 @@ class StoreReader:
             yield from self._between(spec, lower, upper, isolation)
 
     def scan_task(self, number: int, isolation: Isolation) -> Iterator[Row]:
-        """All entries of one task, as of one of its versions."""
+        """All entries of one task, from a single consistent version of its store."""
         yield from self._between(self._specs[number], None, None, isolation)
 
     def scan_committed(self, batches: Sequence[int]) -> Iterator[Row]:
@@ -203,7 +202,7 @@ class StoreReader:
             yield from self._rows(self._of_keys(chunk, lower, upper))
 
     def _of_keys(self, chunk: pa.RecordBatch, lower: bytes | None, upper: bytes | None) -> pa.RecordBatch:
-        """Without the entries of other keys that lie between the stored keys of a window's range."""
+        """Drop entries whose key is outside the bounds. The byte range of a windowed scan can include other keys."""
         if self._query.window is None:
             return chunk
         keys = [window.unpack(stored)[0] for stored in chunk.column(0).to_pylist()]
@@ -213,7 +212,7 @@ class StoreReader:
         return self._stored.entries(spec, isolation, **bounds)
 
     def _rows(self, chunk: pa.RecordBatch) -> Iterator[Row]:
-        # A table's rows and the elements of sets are no results.
+        # Skip internal entries, such as a source table's rows and the elements of sets.
         chunk = chunk.filter(pc.invert(are_local(chunk.column(0))))
         times, states = self._aggregation.decode(chunk.column(1))
         values = map(python_values, self._aggregation.results(states).values())
@@ -231,7 +230,10 @@ def entries_of(
     lower: str | None = None,
     upper: str | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """The entry of a stored key, or those between two, both included, in retention by then; keys in hexadecimal."""
+    """The entry of `key`, or those from `lower` to `upper` inclusive that are within retention at `stream_time_ms`.
+
+    Keys are stored bytes in hexadecimal.
+    """
     placement = Placement(store)
     if key is not None:
         wanted = bytes.fromhex(key)
@@ -243,7 +245,7 @@ def entries_of(
 
 
 def column_of(aggregate: Aggregate, query: Query) -> str:
-    """The result column that is this aggregate, or the call itself where it is only part of an expression."""
+    """The name of the result column that is exactly this aggregate, or else the text of its call."""
     for output in query.outputs:
         if output.expression == f"`{aggregate.name}`":
             return output.name

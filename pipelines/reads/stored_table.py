@@ -1,4 +1,4 @@
-"""From the entries of an aggregation's store to its table: HAVING, and the columns that are computed from aggregates."""
+"""Turns the entries of an aggregation's store into its table, by evaluating HAVING and the computed columns."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _CHUNK_ROWS = 5_000
 
 
 class StoredTable:
-    """Computes only the columns in `wanted`, by default all, so that one which needs Spark costs nothing unless asked for."""
+    """Computes a table's rows from store entries.
+
+    Only the `wanted` columns are computed, so that Spark starts only if needed.
+    """
 
     def __init__(self, query: Query, spark: Spark, wanted: Iterable[str] | None = None) -> None:
         self._query = query

@@ -54,7 +54,10 @@ class TopicTail:
                 yield from self._reader.read(self._topic, number, start=start, end=end, headers=self._headers)
 
     def partitions_to_end(self) -> list[Iterator[Records]]:
-        """Advance to the current end. Gives the records of each partition that has new ones, to be read side by side."""
+        """Advance to the current end.
+
+        Returns one iterator per partition with new records, so that they can be merged.
+        """
 
         def blocks(number: int, first: int, end: int) -> Iterator[Records]:
             for start in range(first, end, BLOCK_RECORDS):
@@ -68,7 +71,7 @@ class TopicTail:
         return [blocks(number, starts[number], end) for number, end in self._next.items() if starts[number] < end]
 
     def follow(self) -> Iterator[Records | None]:
-        """Records without end. None marks a pause, in which the caller can check that it is still wanted."""
+        """Yield records forever. None is yielded whenever idle, so that the caller can check for cancellation."""
         while True:
             yield from self.to_end()
             yield None
