@@ -1,7 +1,7 @@
-"""Work in a thread of its own: a step of a start before anybody needs it, or what somebody waits for.
+"""Runs work in background threads: warm-up steps, and calls whose result is awaited through a future.
 
-What registers itself for both sides of a fork is imported here: between the two of one, in another thread, it would make
-Python complain.
+Modules that register fork handlers are imported here, up front. If a thread imported one while another thread forks,
+only its after-fork handler would run, and Python would report an error.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ Done = TypeVar("Done")
 
 
 def early(name: str, step: Callable[[], object]) -> threading.Thread:
-    """Take `step` in a thread of its own, which is given.
+    """Run a warm-up `step` in a daemon thread, and return the thread.
 
-    Whatever it fails of is told and nothing more: who needs the step takes it again, or meets the same.
+    A failure is only logged: code that needs the step runs it again, and gets the error then.
     """
 
     def run() -> None:
@@ -39,18 +39,21 @@ def early(name: str, step: Callable[[], object]) -> threading.Thread:
 
 
 def beside(name: str, work: Callable[[], Done], into: Future[Done] | None = None) -> Future[Done]:
-    """What comes of `work`, done in a thread that keeps no process alive. What `into` has been told before that stays."""
+    """Run `work` in a daemon thread, and return a future of its result.
+
+    If `into` is already resolved, it keeps its outcome.
+    """
     future: Future[Done] = Future() if into is None else into
 
     def run() -> None:
-        tell: Callable[[Any], None] = future.set_result
+        resolve: Callable[[Any], None] = future.set_result
         try:
             outcome: object = work()
         except BaseException as error:
-            # Whatever it is, it is raised to who waits, who would wait for ever for what a thread ended of.
-            tell, outcome = future.set_exception, error
+            # Pass on every exception, or the caller would wait forever for a dead thread.
+            resolve, outcome = future.set_exception, error
         with suppress(InvalidStateError):
-            tell(outcome)
+            resolve(outcome)
 
     threading.Thread(target=run, daemon=True, name=name).start()
     return future

@@ -31,7 +31,7 @@ _WORK_PREFIX = ".training-"
 
 
 def archive_path(settings: Settings, folder: Path) -> Path:
-    """Where the archive for these settings lies in `folder`, made or not."""
+    """The path in `folder` of the archive for these settings, whether or not it exists."""
     release = (settings.java_home / "release") if settings.java_home is not None else None
     java = release.read_text() if release is not None and release.exists() else str(settings.java_home)
     spark = find_spec("pyspark")

@@ -1,13 +1,12 @@
-"""The line that jobs of all queries stand in for Spark's slots.
+"""Schedules the Spark jobs of all queries in FIFO order, using the pools of the fair scheduler.
 
-Spark shares its slots fairly among pools, and gives a free one to the pool with the fewest tasks at work; among pools with
-none, which is all that wait where queries are more than slots, to the first by its name. With a pool a query the last
-by name would wait as long as the others have jobs. So every job goes into the next pool of a round: who came first has the
-first name. A new round, whose jobs would be before all of the last one, begins when the last one's are done: for the
-length of a batch, once in some hundred. Pools are used again, since Spark never lets go of one and sorts them all for
-every task.
+Spark gives a free slot to the pool with the fewest running tasks, and breaks ties by pool name. With one pool per query
+and more queries than slots, the last query by name would starve. So each job gets the next pool in a numbered sequence,
+and earlier jobs sort first. Pools are reused, because Spark never frees one and sorts them all for every task. When the
+numbers wrap around, new jobs would sort before the old ones, so they wait for those to finish. That costs one batch's
+time every few hundred jobs.
 
-Jobs that may take minutes would hold up the next round. They have a pool of their own, before all others.
+Jobs that may take minutes would delay the wrap-around. They use a separate pool that sorts before all others.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from pyspark import SparkContext
 
 POOLS = 256
 _LONG = "000"
-# A job of the last round that takes longer is overtaken.
-_PATIENCE_S = 30.0
+# How long a wrap-around waits for earlier jobs before it overtakes them.
+_WRAP_TIMEOUT_S = 30.0
 
 
 def write_pools(path: Path) -> None:
@@ -36,7 +35,10 @@ def write_pools(path: Path) -> None:
 
 
 class Line:
-    """The places of one Spark. Given out from 1; a place is held until its job is over."""
+    """The job queue of one Spark context.
+
+    It assigns pool numbers from 1, and counts the jobs that are still running.
+    """
 
     def __init__(self, pools: int = POOLS) -> None:
         self._pools = pools
@@ -46,15 +48,15 @@ class Line:
 
     @contextmanager
     def place(self, context: SparkContext, *, long: bool = False) -> Iterator[None]:
-        """The job that this thread submits within stands behind those that came before."""
+        """Queue the job that this thread submits inside the block after all earlier jobs."""
         if long:
             context.setLocalProperty("spark.scheduler.pool", _LONG)
             yield
             return
         with self._changed:
             if self._given == self._pools:
-                self._changed.wait_for(lambda: not self._held or self._given < self._pools, _PATIENCE_S)
-            # Whoever is first behind the last round begins the next one.
+                self._changed.wait_for(lambda: not self._held or self._given < self._pools, _WRAP_TIMEOUT_S)
+            # The first job after the last pool wraps around to pool 1.
             self._given = self._given % self._pools + 1
             self._held += 1
             context.setLocalProperty("spark.scheduler.pool", f"{self._given:03d}")

@@ -1,6 +1,6 @@
-"""The driver's JVM: what it is told, and its launch beside the driver's own imports.
+"""Configures the driver's JVM, and launches it concurrently with the driver's imports.
 
-Java takes seconds to start, and so does Python with all that a driver imports: little is imported here.
+Both take seconds, so this module imports as little as possible.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from pipelines.spark.job_queue import write_pools
 from statestore.errors import Unavailable
 
 log = structlog.get_logger()
-# Planning runs once a batch, decoding and hashing for every record. With the JVM's own thresholds the optimising
-# compiler spends more CPU on planning code at start than the first minutes of work do; ten times higher, a start took
-# 30 to 40 per cent less CPU and the loops over records are compiled all the same.
+# Planning runs once per batch, but decoding and hashing run per record. With the default thresholds, the optimizing
+# compiler spends more CPU on planning code at startup than the first minutes of work take. With thresholds ten times
+# higher, startup took 30 to 40 percent less CPU, and the per-record loops are still compiled.
 JIT = (
     "-XX:Tier4InvocationThreshold=50000 -XX:Tier4MinInvocationThreshold=6000 "
     "-XX:Tier4CompileThreshold=150000 -XX:Tier4BackEdgeThreshold=400000"
@@ -46,12 +46,12 @@ JAVA_OPTIONS = (
 )
 # Spark parses SQL recursively. The default stack of 1 MiB overflows at about 200 levels, and a plan may have 320.
 STACK = "-Xss8m"
-# What the session that runs our jobs needs, whichever front end made them.
+# Required in every session that runs the engine's jobs, for SQL and for scripts.
 JOB_OPTIONS = {
-    # A coalesced shuffle would send a key's rows to another task than the hash says.
+    # Coalescing shuffle partitions would send a key's rows to a different task than its hash selects.
     "spark.sql.adaptive.enabled": "false",
-    # Checksums of shuffled rows guard against stages that compute something else when retried; a batch is retried
-    # whole. Spark computes them if either of the two is on.
+    # These checksums detect a retried stage that computes different rows, but a batch is always retried as a whole.
+    # Spark computes them if either option is on.
     "spark.sql.shuffle.orderIndependentChecksum.enabled": "false",
     "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch": "false",
 }
@@ -65,25 +65,28 @@ SQL_OPTIONS = {
     "spark.sql.analyzer.maxIterations": "1000",
     "spark.sql.session.timeZone": "UTC",
     "spark.sql.execution.arrow.maxRecordsPerBatch": "20000",
-    # With a limit in bytes Spark adds up the size of all vectors after every row: a fifth of all samples. Jobs of large
-    # rows set one while they run (`job.py`).
+    # With a byte limit, Spark sums the size of all vectors after every row, which took a fifth of the profile. Jobs
+    # with large rows set a limit while they run (`job.py`).
     "spark.sql.execution.arrow.maxBytesPerBatch": "2147483647",
 }
-# How long the end of a launch is waited for.
+# How long `end` waits for a launch in progress, and then for the JVM to exit.
 _END_S = 5.0
 _SOCKET_PATH_MAX = 107
-# Spark names a socket in our folder with `/.` and a UUID and `.sock`, and a few more to be safe.
+# The length of Spark's socket name (`/.`, a UUID and `.sock`), plus a margin.
 _SOCKET_NAME = 44
 _POOLS = "pools.xml"
 _MAIN = "org.apache.spark.deploy.SparkSubmit"
-# There is one JVM a process: Spark keeps it in a variable of its class.
+# A process has one JVM, which PySpark keeps in a class variable.
 _launching = threading.Lock()
 _launched: Future[None] | None = None
 _ended = False
 
 
 def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> SparkConf:
-    """Spark's configuration. Makes `work` for Spark's own files, and says in the environment what Spark reads there."""
+    """Spark's configuration.
+
+    Also creates `work` for Spark's files, and sets the environment variables that Spark reads.
+    """
     (work / "tmp").mkdir(parents=True, exist_ok=True, mode=0o700)
     if not (work / _POOLS).exists():
         write_pools(work / _POOLS)
@@ -97,10 +100,10 @@ def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_
 
 
 def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> Future[None]:
-    """Launch the JVM of this process beside the caller, if nobody has; the session that is started next uses it.
+    """Launch this process's JVM in the background, unless that was done already. The next session uses it.
 
-    What is given is done when the JVM has answered, and raises what its launch failed of: nobody is to launch another.
-    Raises `Unavailable` when the process ends.
+    The returned future completes when the JVM answers, or raises the launch's error; a failed launch is not retried.
+    Raises `Unavailable` if the process is shutting down.
     """
     global _launched
     with _launching:
@@ -113,10 +116,10 @@ def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTI
 
 
 def end() -> None:
-    """Kill the JVM of this process and Spark's workers: they keep nothing, and one that is stopped would outlive us.
+    """Kill this process's JVM and Spark's workers, and prevent further launches.
 
-    Also a JVM that has never answered: whoever launches one has a temporary folder until then, and removes it when the
-    JVM has died. None is launched afterwards.
+    They hold no state, and a suspended one would outlive this process. A JVM that is still starting is killed too, so
+    that its launcher removes its temporary folder.
     """
     global _ended
     with _launching:
@@ -126,7 +129,7 @@ def end() -> None:
     while True:
         ours = psutil.Process().children()
         jvms = [child for child in ours if _is_jvm(child)]
-        for process in [*jvms, *(worker for each in jvms for worker in _below(each))]:
+        for process in [*jvms, *(worker for each in jvms for worker in _descendants(each))]:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         if _launched is None or _launched.done() or time.monotonic() > deadline:
@@ -149,20 +152,20 @@ def _silence_lost_connections() -> None:
 
 
 def _is_jvm(process: psutil.Process) -> bool:
-    """Also of the scripts that become one."""
+    """Whether the process is Spark's JVM, or the spark-submit script that becomes it."""
     with suppress(psutil.NoSuchProcess):
         return any(part == _MAIN or part.endswith("/spark-submit") for part in process.cmdline())
     return False
 
 
-def _below(process: psutil.Process) -> list[psutil.Process]:
+def _descendants(process: psutil.Process) -> list[psutil.Process]:
     with suppress(psutil.NoSuchProcess):
         return list(process.children(recursive=True))
     return []
 
 
 def remove_files(work: Path) -> None:
-    """Remove Spark's own files of this process, whose session is over."""
+    """Remove this process's Spark files after its session has ended."""
     for folder in (work, spark_socket_folder()):
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -170,13 +173,13 @@ def remove_files(work: Path) -> None:
 def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> dict[str, str]:
     options = {
         "spark.driver.extraJavaOptions": JAVA_OPTIONS,
-        # The default options: `spark_conf` may set other extraJavaOptions without losing these.
+        # These go into defaultJavaOptions, so that `spark_conf` can set extraJavaOptions without losing them.
         "spark.driver.defaultJavaOptions": f"{JIT} {STACK} {_shared_classes(settings)}",
         "spark.driver.memory": settings.spark_driver_memory,
         "spark.driver.host": settings.spark_driver_host,
         "spark.driver.bindAddress": settings.spark_driver_host,
-        # A full collection of what little lives, a tenth of a second. The first takes memory of its own, and with half an
-        # hour between them, as by default, the process was as large as it gets after hours only.
+        # A full GC of the small live heap takes 0.1 s. The first one needs extra memory, so with the default of 30
+        # minutes the process reached its final size only after hours.
         "spark.cleaner.periodicGC.interval": "5min",
         "spark.ui.enabled": str(settings.spark_ui).lower(),
         "spark.ui.showConsoleProgress": "false",
@@ -185,13 +188,14 @@ def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OP
         "spark.task.maxFailures": "1",
         "spark.scheduler.mode": "FAIR",
         "spark.scheduler.allocation.file": f"file:{(work / _POOLS).absolute()}",
-        # Checksums of shuffle files only tell why a fetch failed.
+        # Checksums of shuffle files serve only to diagnose a failed fetch.
         "spark.shuffle.checksum.enabled": "false",
         "spark.sql.warehouse.dir": str(work / "warehouse"),
         "spark.local.dir": str(work / "tmp"),
         "spark.python.worker.reuse": "true",
         "spark.python.daemon.module": "pipelines.engine.worker_daemon",
-        # What SQL gives its workers, given to all: a daemon is shared by workers of one environment only.
+        # Spark SQL sets this for its workers. Set it for all, because only workers with the same environment share a
+        # daemon.
         "spark.executorEnv.SPARK_SIMPLIFIED_TRACEBACK": "1",
         # The daemon is started with `python -m` in the driver's working directory, which may hold another `pipelines`.
         "spark.executorEnv.PYTHONSAFEPATH": "1",
@@ -200,7 +204,8 @@ def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OP
         **(_worker_sockets() if settings.spark_master.startswith("local") else {}),
         **settings.spark_conf,
     }
-    # What Java unpacks and Spark keeps beside its own folders goes with `work`, however the JVM ends and whoever sets these.
+    # Keep Java's and Derby's temporary files in `work`, even if the user overrides the options, so that they are
+    # deleted with it however the JVM exits.
     options["spark.driver.defaultJavaOptions"] += f" -Dderby.system.home={work} -Djava.io.tmpdir={work / 'tmp'}"
     return options
 
@@ -217,13 +222,13 @@ def _worker_sockets() -> dict[str, str]:
         log.info("TMPDIR is too long for a Unix socket; Python workers use TCP, which is slower", folder=str(folder))
         return {}
     folder.mkdir(mode=0o700, exist_ok=True)
-    # Not of a driver, which ends without.
+    # For processes other than drivers, which exit without running atexit hooks.
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return {"spark.python.unix.domain.socket.enabled": "true", "spark.python.unix.domain.socket.dir": str(folder)}
 
 
 def _shared_classes(settings: Settings) -> str:
-    """Options that use the class archive; without one the JVM goes on as if none were named."""
+    """JVM options that use the class archive. If the file is missing, the JVM ignores them."""
     if settings.class_archive is None:
         return ""
     return f"-XX:SharedArchiveFile={settings.class_archive} -Xshare:auto -Xlog:cds=off -Xlog:cds+dynamic=off"

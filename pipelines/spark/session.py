@@ -1,4 +1,4 @@
-"""The Spark session of a driver. Spark is stateless here: it computes, the store servers keep and commit."""
+"""A driver's Spark session. Spark only computes; the store servers hold and commit all state."""
 
 from __future__ import annotations
 
@@ -19,26 +19,29 @@ from pipelines.spark.background import beside, early
 from pipelines.spark.jvm import spark_conf
 from statestore.errors import Unavailable
 
-# How long it may take: beside others, or on a cluster that is busy.
+# The startup timeout. It allows for concurrent starts and a busy cluster.
 _START_S = 180.0
 
 
 class SparkNotStarted(Unavailable):
-    """There is no Spark in this process and there will be none: what waits for it is the next driver's."""
+    """Spark has failed to start, and will not be retried in this process.
+
+    Work that needs it is left to the next driver.
+    """
 
 
 class SparkStart:
-    """Spark of one driver, started once, beside everything else, when it is first asked for. `start` gives its session."""
+    """Starts a driver's Spark session once, in the background, on first demand. `start` creates the session."""
 
     def __init__(self, start: Callable[[], SparkSession]) -> None:
         self._start = start
         self._session: Future[SparkSession] = Future()
         self._asking = threading.Lock()
         self._until: float | None = None
-        self._told = False
+        self._reported = False
 
     def ask(self) -> None:
-        """Begin the start, if that has not been done; returns at once."""
+        """Begin the start unless it has begun. Does not block."""
         with self._asking:
             if self._until is not None:
                 return
@@ -46,7 +49,7 @@ class SparkStart:
         beside("spark-start", self._start, self._session)
 
     def session(self) -> SparkSession:
-        """Asks for it, and waits until it is up. Raises `SparkNotStarted` if its start fails or takes too long."""
+        """Start Spark if needed, and wait for the session. Raises `SparkNotStarted` if the start fails or times out."""
         self.ask()
         assert self._until is not None
         wait([self._session], max(0.0, self._until - time.monotonic()))
@@ -62,7 +65,10 @@ class SparkStart:
         return self.session().newSession()
 
     def give_up(self) -> None:
-        """Let nobody wait for it any longer. One that is up stays; one that was not asked for will not start."""
+        """Fail everyone who waits for the start, and prevent a later one.
+
+        A session that is already up is not affected.
+        """
         with self._asking:
             if self._until is None:
                 self._until = time.monotonic()
@@ -72,27 +78,30 @@ class SparkStart:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether it has been asked for, and `news` has not told what came of it."""
-        return self._until is not None and not self._told
+        """Whether a start was requested and `news` has not reported its outcome yet."""
+        return self._until is not None and not self._reported
 
     def news(self) -> SparkSession | None:
-        """The session when it has come up, once. Raises, once, what the start has failed of, or that it takes too long."""
-        if self._until is None or self._told:
+        """Poll the start.
+
+        Its outcome is reported once, by returning the session or raising the error or timeout. Otherwise None.
+        """
+        if self._until is None or self._reported:
             return None
         if time.monotonic() > self._until:
             self.give_up()
         if not self._session.done():
             return None
-        self._told = True
+        self._reported = True
         return self._session.result()
 
 
 def start_session(
     settings: Settings, app: str, work: Path, *, on_jvm: Callable[[Any], None] = lambda _gateway: None
 ) -> SparkSession:
-    """A session in this process. `work` takes Spark's own files; they can be deleted between runs.
+    """Start a Spark session in this process. Spark's files go to `work`, which can be deleted between runs.
 
-    `on_jvm` is given the gateway to the JVM once that answers, before a session is made of it.
+    `on_jvm` is called with the Py4J gateway once the JVM answers, before the session is created.
     """
     conf = spark_conf(settings, work).setAppName(app)
     SparkContext._ensure_initialized(conf=conf)
@@ -104,9 +113,9 @@ def start_session(
 
 
 def start_workers(session: SparkSession) -> threading.Thread:
-    """Start Spark's Python daemon and a worker beside the caller: importing takes seconds, and so does planning a batch.
+    """Start Spark's Python daemon and one worker in a background thread, and return the thread.
 
-    Gives the thread.
+    Their imports take seconds, and can overlap with planning the first batch.
     """
 
     def start() -> None:
@@ -118,4 +127,4 @@ def start_workers(session: SparkSession) -> threading.Thread:
 
 
 def _do_nothing(rows: Iterable[int]) -> None:
-    """What the first task of a Python worker is."""
+    """An empty task, whose only purpose is to start a Python worker."""

@@ -1,7 +1,7 @@
 """Keeps Spark's reports of failed tasks out of the log.
 
-Spark logs a failed task with its stack trace in the executor and again in the scheduler, and masks no secret in
-it. Tasks are not retried, so the same error reaches whoever ran the job, who either handles it or logs it.
+Spark logs a failed task's stack trace in the executor and again in the scheduler, without masking secrets. Tasks are
+not retried, so the same error reaches the job's caller, which handles or logs it.
 """
 
 from __future__ import annotations
