@@ -33,7 +33,7 @@ def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
 
 
 def keep_environment() -> None:
-    """Give later children the environment as it is now, whatever a user's script sets in this process."""
+    """Save the current environment for later child processes, so that a user's script cannot change theirs."""
     _kept.update(os.environ)
 
 

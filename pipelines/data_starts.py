@@ -26,7 +26,7 @@ class DataStartRow(Base):
 
 
 class DataStarts:
-    """All rows, as of construction."""
+    """An in-memory copy of all rows, read when it is created."""
 
     def __init__(self, engine: Engine) -> None:
         with Session(engine) as session:
@@ -39,7 +39,10 @@ class DataStarts:
 
 
 def record_start(engine: Engine, pipeline: str, *, deployed_at: float, first_ms: int | None, now: float) -> None:
-    """Store the result of a check. The start only moves back, so retention never removes partitions."""
+    """Store the result of a check.
+
+    The start only moves earlier, so Kafka's retention never removes Dagster partitions.
+    """
     with writing(engine) as connection, Session(connection) as session:
         old, since = session.get(DataStartRow, pipeline), now
         if old is not None and old.deployed_at == deployed_at and old.first_ms is not None:

@@ -1,11 +1,11 @@
-"""The database of one service: the metastore's projection, and the observations of drivers, through SQLAlchemy.
+"""A service's database, which holds the metastore's projection and the drivers' reports.
 
-SQLite by default, anything SQLAlchemy reaches by URL; tested on SQLite and PostgreSQL. Losing it loses history and
-figures only: definitions are rebuilt from the command log. Tables are made and changed by the migrations in
-`pipelines/migrations`, under a lock, by whichever process comes first.
+It is SQLite by default, or any SQLAlchemy URL; SQLite and PostgreSQL are tested. Losing it loses only history and
+metrics, because definitions are rebuilt from the command log. The first process to open it runs the migrations in
+`pipelines/migrations`, under a lock.
 
-A process that lives long may lose its database and get it back: connections of a server that was restarted, or of a file
-that was deleted, are not used again, and `prepare` makes the tables of a database that has come back empty.
+A long-lived process survives a temporary loss of the database. Connections to a restarted server or a deleted file are
+discarded, and `prepare` recreates the tables if the database comes back empty.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from statestore.errors import FormatUnsupported, InvalidConfig, Unavailable
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
 NEWEST = "0008"
 _FIRST = "0001"
-# Alembic's, of which a database has one.
+# Alembic's version table. A database has only one, whichever program created it.
 _VERSION_TABLE = "alembic_version"
 _OURS = re.compile(r"\d{4}")
 # Stricter than SQLAlchemy, which ends a password at its first @ and reads the rest as host, database or query.
@@ -42,9 +42,9 @@ _SERVER_URL = re.compile(
 )
 _URL_HINT = f"write postgresql+psycopg2://user:password@host:port/database or sqlite:///file; {ENCODE_HINT}"
 _WRITES = "rollforward_writes"
-# Any number, the same for everybody who writes to a PostgreSQL database of ours.
+# An arbitrary lock id, shared by all Rollforward processes that write to a PostgreSQL database.
 _ADVISORY_LOCK = 7_305_112
-# libpq's settings: a host that is gone is given up within 25 s, not within TCP's quarter of an hour.
+# libpq settings that detect an unreachable host within 25 s, instead of TCP's default of about 15 minutes.
 _POSTGRES = {
     "connect_timeout": 10,
     "keepalives_idle": 10,
@@ -55,7 +55,7 @@ _POSTGRES = {
 
 
 class Base(DeclarativeBase):
-    """Every table of ours."""
+    """The base class of all Rollforward tables."""
 
 
 def open_database(url: str) -> Engine:
@@ -88,7 +88,10 @@ def engine_for(url: str) -> Engine:
 
 
 def _parsed(url: str) -> URL:
-    """Raises `ValueError` where a part of the login would be taken for the host, port or database, which errors show."""
+    """Parse the URL.
+
+    Raises `ValueError` if part of the login would be read as the host, port or database, which errors show.
+    """
     parsed = make_url(url)
     if parsed.get_backend_name() == "sqlite":
         malformed = has_login(parsed.database or "")
@@ -101,8 +104,8 @@ def _parsed(url: str) -> URL:
 
 def _engine(url: URL) -> Engine:
     if url.get_backend_name() != "sqlite":
-        # A connection of a server that was restarted is replaced before it is used.
-        return create_engine(url, connect_args=_patience(url), pool_pre_ping=True)
+        # The ping replaces connections to a restarted server before they are used.
+        return create_engine(url, connect_args=_connect_args(url), pool_pre_ping=True)
     engine = create_engine(url, connect_args={"timeout": 30})
     event.listen(engine, "connect", _prepare_sqlite)
     event.listen(engine, "begin", _begin_sqlite)
@@ -112,19 +115,19 @@ def _engine(url: URL) -> Engine:
 
 
 def prepare(engine: Engine) -> None:
-    """Make or change the tables where that is to be done. Raises as `open_database` does."""
+    """Create or migrate the tables if needed. Raises the errors of `open_database`."""
     url = engine.url
     if url.get_backend_name() == "sqlite" and url.database:
         Path(url.database).parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     _migrate(engine)
 
 
-def _patience(url: URL) -> dict[str, Any]:
+def _connect_args(url: URL) -> dict[str, Any]:
     return _POSTGRES if url.get_backend_name() == "postgresql" else {}
 
 
 def _watch_file(engine: Engine, path: Path) -> None:
-    """Give up connections to a file that was deleted or replaced: what they wrote nobody else would see."""
+    """Discard connections to a SQLite file that was deleted or replaced, since no other process would see their writes."""
 
     def connected(_connection: Any, record: Any) -> None:
         record.info["file"] = _identity(path)
@@ -160,7 +163,7 @@ def writing(engine: Engine) -> Iterator[Connection]:
 
 
 def unavailable(error: SQLAlchemyError) -> Unavailable:
-    """The error for people: what the database said, in one line."""
+    """Convert a database error to `Unavailable`, with the first line of its message."""
     said = str(getattr(error, "orig", None) or error).strip() or type(error).__name__
     hint = "check metastore_url, that the database is running, and that its disk is not full"
     return Unavailable("the metastore database is unavailable", error=said.splitlines()[0], hint=hint)
@@ -181,7 +184,7 @@ def _begin_sqlite(connection: Connection) -> None:
 
 
 def _version(connection: Connection) -> str | None:
-    """The migration that the database stands at; None for an empty one."""
+    """The database's migration revision, or None if it is empty."""
     tables = inspect(connection).get_table_names()
     if _VERSION_TABLE in tables:
         found = str(connection.scalar(text(f"SELECT version_num FROM {_VERSION_TABLE}")))
@@ -192,7 +195,7 @@ def _version(connection: Connection) -> str | None:
                 "the metastore database belongs to another program", table=_VERSION_TABLE, found=found, hint=hint
             )
         return found
-    # Before there were migrations the tables were made at once.
+    # A database from before migrations existed has the first revision's tables, but no version table.
     return _FIRST if "drivers" in tables else None
 
 

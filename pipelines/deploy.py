@@ -1,6 +1,6 @@
-"""What a deployed pipeline has in Kafka: its topics are created, their ids recorded, and compared at each start.
+"""Creates a pipeline's Kafka topics, records their ids, and verifies those at each start.
 
-Topics are created here and nowhere else. Everything is safe to do twice: a deploy that died in the middle is repeated.
+A pipeline's topics are created only here. Every step is idempotent, so an interrupted deploy can be repeated.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from statestore.kafka.admin import Admin, is_same_id
 from statestore.log.batch_log import slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
 
-# A query's plans and positions are read from the beginning at every start: small segments keep that short.
+# The batches topic is read from its beginning at every start. Small segments let compaction keep it short.
 BATCHES_SETTINGS = {
     "cleanup.policy": "compact",
     "segment.bytes": str(1024 * 1024),
@@ -65,7 +65,7 @@ class DeployedQuery:
 
     @property
     def query(self) -> Query:
-        """`sql`, for what works with no other stage. Raises `InvalidInput`."""
+        """Like `sql`, for features that need a single-stage SQL query. Raises `InvalidInput` for any other stage."""
         if self.sql is None:
             raise InvalidInput(
                 "this works only for a SQL query with one source and one stage",
@@ -76,16 +76,16 @@ class DeployedQuery:
 
     @property
     def batches_topic(self) -> str:
-        """Its plans and positions."""
+        """The topic with the stage's batch plans and its tasks' commit records."""
         return names.batches_topic(self.pipeline, self.stage.name)
 
     @property
     def changelog_topic(self) -> str:
-        """The changes of all its stores."""
+        """The changelog topic that all of the stage's stores share."""
         return names.changelog_topic(self.pipeline, self.stage.name)
 
     def task_specs(self, states: Path) -> list[TaskSpec]:
-        """Its tasks, by number."""
+        """The specs of the stage's tasks, in task order."""
         stage = self.stage
         mechanisms = tuple((each.name, each.mechanism) for each in stage.stores)
         store = StoreSpec(
@@ -123,12 +123,12 @@ def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
 
 
 def sql_queries(row: PipelineDefinition) -> list[DeployedQuery]:
-    """Those of `deployed_queries` that have a `query`: the ones that can be read by key and backfilled."""
+    """The single-stage SQL queries of a definition, which can be read by key and backfilled."""
     return [deployed for deployed in deployed_queries(row) if deployed.sql is not None]
 
 
 def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list[tuple[str, dict[int, int]]]:
-    """Each input's topic with the end offsets, by partition, of a batch whose `BatchRow.offsets` are given."""
+    """Split a `BatchRow.offsets` by input: each input's topic, with its end offset by partition."""
     found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
     for label, (_, end) in offsets.items():
         number, partition = split_slot(slot_of_label(label))
@@ -145,9 +145,9 @@ def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedQuery]]:
 
 
 class KafkaWorld:
-    """What definitions need in Kafka: looked for and made by the settings' clients.
+    """The metastore's `World` for a real cluster: looks up, creates and deletes the Kafka resources of definitions.
 
-    A running query is not replaced: the new one would have to go on from the old one's place and state.
+    A query may already have run, so a replacement must continue from its offsets and state instead of discarding them.
     """
 
     replaces_queries = False
@@ -173,7 +173,10 @@ class KafkaWorld:
     def require_topic(
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
     ) -> None:
-        """Make sure of the topic of a stream or table: without `partitions` it must exist. Raises `InvalidConfig`."""
+        """Ensure that a stream's or table's topic exists.
+
+        It is created only if `partitions` is given. Raises `InvalidConfig`.
+        """
         if topic in self._admin.describe([topic]):
             return
         if partitions is None:
@@ -213,9 +216,10 @@ class KafkaWorld:
         return "" if found is None else found.topic_id
 
     def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
-        """Make a stage's topics; gives its plan and their ids. Raises `InvalidInput` for another pipeline's state.
+        """Create a stage's topics, and return its plan and their ids. Raises `InvalidInput` if they hold an earlier
+        pipeline's state.
 
-        The stage's inputs must exist, so call it for the stages of a query in their order.
+        The stage's inputs must exist, so call this for a query's stages in order.
         """
         stage = stage_of(plan)
         changelog = names.changelog_topic(pipeline, stage.name)
@@ -234,7 +238,7 @@ class KafkaWorld:
             dead_letters: (1, {**DEAD_LETTER_SETTINGS, **size}),
             **self._output_topic(pipeline, stage, size),
             changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **size}),
-            # One partition a task, and one for the driver.
+            # One partition per task, and one for the driver.
             batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
         if result is not None and result.output_replicas is not None:
@@ -242,7 +246,7 @@ class KafkaWorld:
             self._admin.create_all(output, replication=result.output_replicas)
         made = self._admin.create_all(wanted, replication=self._replication)
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
-            # Another query of the pipeline made it, whose records are smaller.
+            # Another query of the pipeline, with smaller records, created the topic.
             self._admin.configure(dead_letters, size)
         ids = {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
         if stage.output.internal:
@@ -250,7 +254,7 @@ class KafkaWorld:
         return {"plan": stage.text, **ids}
 
     def _keep_tombstones(self, topic: str) -> None:
-        """A sink that is behind would miss the deletions that compaction has removed."""
+        """Raise the topic's tombstone retention. A lagging sink would miss deletions that compaction has removed."""
         if int(self._admin.configs(topic).get("delete.retention.ms", "0")) < _SINK_TOMBSTONES_MS:
             self._admin.configure(topic, {"delete.retention.ms": str(_SINK_TOMBSTONES_MS)})
 
@@ -262,8 +266,8 @@ class KafkaWorld:
         if output.internal:
             if self._holds_records(output.topic):
                 raise _left_behind(output.topic, pipeline)
-            most = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
-            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(most)})}
+            max_bytes = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
+            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(max_bytes)})}
         if not output.topic or self._admin.describe([output.topic]):
             return {}
         if (result := result_query(stage)) is not None:
@@ -275,7 +279,7 @@ class KafkaWorld:
         return topic is not None and any(self._admin.ends(name, partitions=topic.partitions).values())
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
-        """Delete the topics that still have the given ids, and the groups; gives the names of what was deleted."""
+        """Delete the groups, and the topics that still have the given ids. Returns the names of what was deleted."""
         present = self._admin.describe(sorted(topics))
         ours = [name for name, topic in present.items() if topic.topic_id == topics[name]]
         self._admin.delete(ours)
@@ -286,7 +290,9 @@ class KafkaWorld:
         return ours + left
 
     def _require_unused(self, topics: list[str], pipeline: str) -> None:
-        """Topics that are there already: a new pipeline must not take the state of one that had its name for its own."""
+        """Check that existing state topics are compacted and empty, so that no state is inherited from an earlier
+        pipeline.
+        """
         for topic in self._admin.describe(topics).values():
             _require_compacted(self._admin, topic.name)
             if self._holds_records(topic.name):
@@ -319,7 +325,7 @@ def _require_compacted(admin: Admin, topic: str) -> None:
 
 
 def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
-    """Reject a batches topic, changelog or internal topic that is missing or was created anew since the deploy."""
+    """Reject a batches topic, changelog or internal topic that is missing or was recreated since the deploy."""
     expected = {
         deployed.batches_topic: deployed.batches_topic_id,
         deployed.changelog_topic: deployed.changelog_topic_id,

@@ -1,4 +1,4 @@
-"""The home: the folder in which a service keeps on this machine whatever need not be elsewhere. It is its user's alone."""
+"""The home directory, which holds a service's local data on this machine. Only its owner can access it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from pathlib import Path
 
 
 def in_home(home: Path, name: str = "") -> Path:
-    """The home's folder of this name, or the home itself, made if need be, both for this user alone.
+    """Create the home directory and its subfolder `name` if needed, both owner-only, and return the subfolder.
 
-    One after the other: `mkdir` gives a folder that it makes above the last one the mode that everybody may read.
+    They are created separately, because `mkdir` applies the mode only to the last folder of a path.
     """
     for folder in (home, home / name):
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -1,4 +1,4 @@
-"""Every name that a pipeline has in the world outside: topics, groups, folders. One place, so they cannot differ."""
+"""The names of a pipeline's topics, consumer groups, transactional ids and folders, defined in one place."""
 
 from __future__ import annotations
 
@@ -19,44 +19,47 @@ METASTORE_PREFIX = "_rollforward_"
 
 
 def require_name(name: str, what: str) -> str:
-    """The name, if it is one: it becomes topics, groups and folders. `-` only ever separates."""
+    """Validate and return a name that is used in topics, groups and folders. `-` is reserved as their separator."""
     if not _NAME.fullmatch(name) or len(name) > 100:
         raise InvalidInput(f"invalid {what} name", name=name, hint="use at most 100 characters from a-z, 0-9 and _")
     return name
 
 
 def command_topic(service: str) -> str:
-    """The metastore's log."""
+    """The topic of the metastore's command log."""
     return f"{METASTORE_PREFIX}{service}_commands"
 
 
 def batches_topic(pipeline: str, query: str) -> str:
-    """Plans and positions of a query."""
+    """The topic with a query's batch plans and its tasks' commit records."""
     return f"{pipeline}-{query}-batches"
 
 
 def changelog_topic(pipeline: str, store: str) -> str:
-    """Changes of a store."""
+    """The changelog topic of a store."""
     return f"{pipeline}-{store}-changelog"
 
 
 def dead_letter_topic(pipeline: str) -> str:
-    """Records that could not be used."""
+    """The topic for records that could not be processed."""
     return f"{pipeline}-dead-letters"
 
 
 def replay_topic(pipeline: str) -> str:
-    """Corrected dead letters, each for the query that rejected it."""
+    """The topic for corrected dead letters, each addressed to the query that rejected it."""
     return f"{pipeline}-dead-letters-replayed"
 
 
 def replay_id(pipeline: str) -> str:
-    """Transactional id of the command that writes them."""
+    """The transactional id of the command that writes the replay topic."""
     return f"{pipeline}-dead-letters-replay"
 
 
 def own_topics(pipeline: str, queries: Iterable[str]) -> set[str]:
-    """Topics that nobody else may write: state and dead letters. A query's one store has its name."""
+    """The state and dead-letter topics that only this pipeline may write.
+
+    A query's changelog is named after the query.
+    """
     kept = {topic(pipeline, query) for query in queries for topic in (batches_topic, changelog_topic)}
     return {dead_letter_topic(pipeline), replay_topic(pipeline), *kept}
 
@@ -77,18 +80,23 @@ def task_folder(states: Path, pipeline: str, query: str, task: int) -> Path:
 
 
 def is_state_folder(folder: Path) -> bool:
-    """Whether it is a pipeline's, by the files of its tasks' owners: here, or as store servers of their own have it."""
+    """Whether the folder holds a pipeline's state, judged by its tasks' owner files in the local or the remote server
+    layout.
+    """
     owners = (*folder.glob(f"*/*{OWNER}"), *folder.glob(f"*{OWNER}"))
     return any(_OWNER.fullmatch(str(owner.relative_to(folder))) for owner in owners)
 
 
 def spark_folder(home: Path, pipeline: str) -> Path:
-    """Spark's own files of this process, when it drives the pipeline."""
+    """The folder for Spark's files while this process is the pipeline's driver."""
     return home / "spark" / f"{pipeline}-{os.getpid()}"
 
 
 def socket_folder() -> Path:
-    """Where store servers listen: short, because a unix socket's path is bounded; private to the user."""
+    """The owner-only folder of the store servers' sockets.
+
+    Its path is short, because Unix socket paths have a length limit.
+    """
     folder = Path(tempfile.gettempdir()) / f"rollforward-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     if folder.stat().st_uid != os.getuid():
@@ -100,7 +108,7 @@ def socket_folder() -> Path:
 
 
 def spark_socket_folder() -> Path:
-    """Where the JVM of this process and its Python workers meet."""
+    """The folder of the sockets between this process's JVM and its Python workers."""
     return socket_folder() / f"{SPARK_SOCKETS}{os.getpid()}"
 
 
@@ -110,5 +118,5 @@ def socket_prefix(states: Path, pipeline: str) -> str:
 
 
 def internal_topic(pipeline: str, stage: str) -> str:
-    """The rows that a stage hands to the next."""
+    """The topic through which a stage passes rows to the next one."""
     return f"{pipeline}-{stage}-rows"

@@ -1,9 +1,8 @@
-"""Processes of ours: whether one that somebody wrote down still runs, and what those that were killed have left.
+"""Checks whether a recorded process is still running, and cleans up after killed ones.
 
-A process is known by its number and its beginning. That is counted from the machine's boot: the kernel computes times of
-day from its clock, and when that is set (a machine that was paused, a late answer of its time server) every process seems
-to have begun at another moment. Processes of two boots may have the same number and the same seconds since the boot, so
-the boot's own number is in front of them.
+A process is identified by its pid and its start time. The start time is measured from boot, because the wall-clock
+start time of every process shifts when the clock is set, as after a suspend or an NTP step. Processes of two boots can
+have the same pid and time since boot, so the value also encodes a boot id.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ from pathlib import Path
 
 import psutil
 
-# The boot time, which psutil adds to creation times, is known to the second; no pid comes back that fast.
+# psutil adds the boot time, which is accurate only to a second, to start times. No pid is reused that quickly.
 _SAME_S = 1.5
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-# Above every time of day in seconds, and so small that a double keeps eighths of a second beside 16 bits of the boot.
+# The boot id's multiplier: larger than any Unix time, yet a double still resolves 1/8 s together with a 16-bit id.
 _BOOT = 2.0**33
 UNDER_AGENT = "ROLLFORWARD_UNDER_AGENT"
 
@@ -28,10 +27,10 @@ def own_agent() -> str:
 
 
 def runs(pid: int, started: float | None = None) -> bool:
-    """Whether the process is at work: one that nobody has reaped yet is not.
+    """Whether the process is running. A zombie is not.
 
-    With `started`, as `started_of` gave it, another process that got the number since does not count. Earlier builds
-    wrote seconds since the epoch, as psutil tells them.
+    With `started`, a value from `started_of`, a later process that reuses the pid does not count. Earlier releases
+    stored Unix times instead, which are also accepted.
     """
     try:
         process = psutil.Process(pid)
@@ -42,7 +41,7 @@ def runs(pid: int, started: float | None = None) -> bool:
 
 
 def started_of(pid: int) -> float:
-    """When the process began, for `runs`: a number that does not change when the clock is set. Raises NoSuchProcess."""
+    """The process's start time for `runs`, as a value that clock changes do not affect. Raises NoSuchProcess."""
     return _started(psutil.Process(pid), since_epoch=False)
 
 
@@ -53,7 +52,7 @@ def _started(process: psutil.Process, *, since_epoch: bool) -> float:
 
 
 def _boot() -> int:
-    """The machine's boot as a number of 1 to 65,536; 0 where it has no id, and creation times do not move."""
+    """The boot id as a number from 1 to 65,536. It is 0 on systems without one, where start times do not shift."""
     try:
         return 1 + int(_BOOT_ID.read_text()[:4], 16)
     except (OSError, ValueError):
@@ -61,7 +60,7 @@ def _boot() -> int:
 
 
 def remove_left(parent: Path, prefix: str = "") -> None:
-    """Remove the folders `<prefix>...-<pid>` in `parent` whose process runs no more, and what was built beside them."""
+    """Delete the folders `<prefix>...-<pid>` in `parent` whose process has exited, including variants with a `.suffix`."""
     for folder in parent.glob(f"{prefix}*"):
         pid = folder.name.rpartition("-")[2].partition(".")[0]
         if pid.isdigit() and not runs(int(pid)):

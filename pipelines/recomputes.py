@@ -1,12 +1,12 @@
-"""Requests to compute a period of a result again: rows that a person or Dagster writes and the pipeline's driver takes.
+"""Backfill requests: database rows that the command line or Dagster writes, and the pipeline's driver executes.
 
-    asked ──the driver begins──► running ──the last slice is done──► done
-      │                            ├──a slice cannot be computed; earlier ones stay──► failed
-      │                            ▼ a dry run
-      └──nobody waits for it any more──► withdrawn
+    asked ──the driver starts──► running ──the last slice is done──► done
+      │                            ├──a slice fails; earlier ones stay committed──► failed
+      │                            ▼ only a dry run
+      └──the caller cancels──► withdrawn
 
-A row only asks. What is computed is in the batches topic, as a planned batch that carries the request's id; so a row that
-is lost loses a wish, and one that is taken twice computes twice, which changes nothing the second time.
+A row is only a request. The work is recorded in the batches topic, as a planned batch with the request's id. So a lost
+row loses only the request, and a request that runs twice changes nothing the second time.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _TAKEN = "taken"
 
 
 class RecomputeRow(Base):
-    """One request. The period is from `from_ms`, included, to `to_ms`, not included; times in seconds since 1970.
+    """One request, for the range from `from_ms` (inclusive) to `to_ms` (exclusive). The `_at` times are Unix seconds.
 
-    `report` sums the comparisons of the finished slices, which end at `done_until_ms`. While the request is open it
-    also counts the attempts at the current slice. Dagster's partitions show it up to `published_until_ms`.
+    `report` sums the comparison counts of the finished slices, which end at `done_until_ms`. While the request is open,
+    it also counts the attempts at the current slice. Dagster's partitions are filled up to `published_until_ms`.
     """
 
     __tablename__ = "recomputes"
@@ -56,12 +56,12 @@ class RecomputeRow(Base):
 
     @property
     def counts(self) -> dict[str, int]:
-        """The comparison of the finished slices."""
+        """The comparison counts of the finished slices."""
         return {name: count for name, count in self.report.items() if name != _TAKEN}
 
     @property
     def taken(self) -> int:
-        """How many drivers have begun with it and not stopped in order, while it is not settled."""
+        """How many drivers have started the current slice and not stopped cleanly."""
         return int(self.report.get(_TAKEN, 0))
 
 
@@ -69,7 +69,7 @@ _DONE_UNTIL = func.coalesce(RecomputeRow.done_until_ms, RecomputeRow.from_ms)
 
 
 class Recomputes:
-    """Access to the rows. Every call is one short transaction."""
+    """Reads and updates backfill requests, in short transactions."""
 
     def __init__(self, engine: Engine) -> None:
         self._sessions = sessionmaker(engine, expire_on_commit=False)
@@ -85,11 +85,11 @@ class Recomputes:
         deployed_at: float = 0.0,
         published: bool = False,
     ) -> str:
-        """Write a request; gives its id.
+        """Add a request, and return its id.
 
-        `deployed_at`, in seconds since 1970, is that of the pipeline that is meant: one that is deployed under its name
-        later refuses the request. The clock of whoever deployed it may be ahead. `published` says that the caller is a
-        Dagster run, which fills the partitions itself.
+        `deployed_at` is the pipeline's deployment time in Unix seconds. A pipeline rejects requests older than its
+        deployment, so the request is never stamped earlier, even if the deploying machine's clock was ahead.
+        `published` means that the caller is a Dagster run, which fills the partitions itself.
         """
         row = RecomputeRow(
             id=uuid.uuid4().hex,
@@ -106,31 +106,31 @@ class Recomputes:
             return row.id
 
     def get(self, request: str) -> RecomputeRow | None:
-        """One request."""
+        """The request with this id, or None."""
         with self._begin() as session:
             return session.get(RecomputeRow, request)
 
     def next(self, pipeline: str, query: str) -> RecomputeRow | None:
-        """The oldest request of a query that is not settled, also one that an earlier driver began."""
+        """The query's oldest open request, including one that an earlier driver started."""
         open_ = select(RecomputeRow).where(*_open(pipeline), RecomputeRow.query == query)
         with self._begin() as session:
             return session.scalars(open_.order_by(RecomputeRow.asked_at).limit(1)).first()
 
     def waiting(self, pipeline: str) -> frozenset[str]:
-        """The queries of a pipeline that have a request which is not settled."""
+        """The pipeline's queries that have an open request."""
         with self._begin() as session:
             return frozenset(session.scalars(select(RecomputeRow.query).where(*_open(pipeline)).distinct()))
 
     def take(self, row: RecomputeRow) -> bool:
-        """The driver begins with it; False if it was withdrawn meanwhile."""
+        """Mark the request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
         return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
 
     def put_back(self, row: RecomputeRow) -> None:
-        """The driver that took this row stops in order: it does not count as one that has begun with it."""
+        """Undo the attempt counted by `take`, because the driver is stopping cleanly."""
         self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
 
     def withdraw(self, request: str) -> bool:
-        """Nobody waits for it any more; False if a driver has begun to put the period right, and goes on with that."""
+        """Cancel the request. Returns False if it is too late: once started, only a dry run can be cancelled."""
         row = self.get(request)
         before = (ASKED, RUNNING) if row is not None and row.dry_run else (ASKED,)
         return self._move(request, before, state=WITHDRAWN, finished_at=time.time())
@@ -158,11 +158,11 @@ class Recomputes:
             return list(session.scalars(wanted))
 
     def published(self, request: str, until_ms: int) -> None:
-        """Dagster's partitions show the request up to this time."""
+        """Record that Dagster's partitions are filled up to this time."""
         self._move(request, (RUNNING, DONE, FAILED), published_until_ms=until_ms)
 
     def failed(self, request: str, error: str) -> None:
-        """The next slice cannot be computed. Finished slices stay committed."""
+        """Mark the request as failed. Its finished slices stay committed."""
         self._move(request, (ASKED, RUNNING), state=FAILED, error=error, finished_at=time.time())
 
     def _move(self, request: str, before: tuple[str, ...], *conditions: ColumnElement[bool], **changed: Any) -> bool:
@@ -176,5 +176,5 @@ class Recomputes:
 
 
 def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:
-    """A pipeline's requests that are not settled."""
+    """The filter for a pipeline's open requests."""
     return RecomputeRow.pipeline == pipeline, RecomputeRow.state.in_((ASKED, RUNNING))

@@ -1,8 +1,8 @@
-"""What is deployed, what is desired, and what was last seen of it: rows in a database, through SQLAlchemy.
+"""The registry: deployed pipelines, their desired states, and what their drivers last reported, as database rows.
 
-Definitions and desired states are the metastore's projection and only read here; drivers write what is observed of
-them. None of it decides over correctness: commands, offsets, positions and ownership are in Kafka, and this database
-may be lost without losing a record.
+Definitions and desired states are the metastore's projection, and are only read here. Drivers write their heartbeats,
+batches and recoveries. Correctness depends on none of this: commands, offsets, commit records and ownership are in
+Kafka, so losing the database loses no record.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, un
 
 __all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
 FINISHED, DEAD = "finished", "dead"
-# Of the figures that grow with every batch and every start; the oldest go, a thousand at a time.
+# The number of batch rows, and of recovery rows, to keep. The oldest are deleted a thousand at a time.
 ROWS_KEPT = 20_000
 _ROWS_GO = 1_000
-# Times before a pipeline's deployment are brought so much nearer to it.
+# The factor by which `_begun` compresses a start time that appears to precede the deployment.
 _AHEAD = 10_000
 
 
@@ -89,7 +89,10 @@ class DriverRow(Base):
 
 
 class BatchRow(Base):
-    """Figures of one finished batch. `lag` is in offsets, `state_bytes` and `state_keys` are over all tasks."""
+    """The metrics of one finished batch.
+
+    `lag` is in offsets. `state_bytes` and `state_keys` are summed over all tasks.
+    """
 
     __tablename__ = "batches"
     id: Mapped[int] = mapped_column(BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True)
@@ -97,7 +100,7 @@ class BatchRow(Base):
     query: Mapped[str] = mapped_column(String(100))
     batch: Mapped[int] = mapped_column(BigInteger)
     records: Mapped[int] = mapped_column(BigInteger)
-    # The column has its first name.
+    # The column keeps its original name.
     dead_letters: Mapped[int] = mapped_column("bad_records", BigInteger)
     late_records: Mapped[int] = mapped_column(BigInteger, default=0)
     changed_keys: Mapped[int] = mapped_column(BigInteger)
@@ -124,7 +127,7 @@ class TotalsRow(Base):
 
 
 class RecoveryRow(Base):
-    """How one task was opened. `plan` is the recovery plan with what it took."""
+    """One task's recovery. `plan` is the recovery plan, with the time and records that it took."""
 
     __tablename__ = "recoveries"
     id: Mapped[int] = mapped_column(Integer, primary_key=True, autoincrement=True)
@@ -135,7 +138,10 @@ class RecoveryRow(Base):
 
 
 class Registry:
-    """Access to the tables. Safe for many processes; every call is one short transaction."""
+    """Reads and updates the registry's tables.
+
+    Each call is one short transaction, so processes may call concurrently.
+    """
 
     def __init__(self, url: str) -> None:
         self.engine = open_database(url)
@@ -153,26 +159,26 @@ class Registry:
     # Definitions.
 
     def pipelines(self) -> list[PipelineDefinition]:
-        """All, by name. Raises whatever is wrong with one of them."""
+        """All pipelines, sorted by name. Raises if any definition is unreadable."""
         with self.engine.connect() as connection:
             snapshot = Snapshot(connection)
             desired = snapshot.all(DESIRED)
             return [_definition(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE).items()]
 
     def pipeline_names(self) -> list[str]:
-        """Names alone: for them no definition has to be readable."""
+        """The names of all pipelines. Works even if a definition is unreadable."""
         with self.engine.connect() as connection:
             return Snapshot(connection).names(PIPELINE)
 
     def pipeline(self, name: str) -> PipelineDefinition:
-        """One. Raises `InvalidInput` with the names that exist."""
+        """The pipeline with this name. Raises `InvalidInput`, which lists the deployed ones."""
         found = self.find(name)
         if found is None:
             raise unknown_pipeline(name, self.pipeline_names())
         return found
 
     def find(self, name: str) -> PipelineDefinition | None:
-        """One, or None."""
+        """The pipeline with this name, or None."""
         with self.engine.connect() as connection:
             snapshot = Snapshot(connection)
             body = snapshot.get(PIPELINE, name)
@@ -209,10 +215,10 @@ class Registry:
         agent: str = "",
         revision: int | None = None,
     ) -> None:
-        """A driver begins; its row replaces an older driver's. `metrics_port` is where it serves its figures.
+        """Record a starting driver, replacing the previous driver's row. It serves its metrics on `metrics_port`.
 
-        `deployed_at`, in seconds since 1970, is that of its pipeline: by the clocks of two machines a driver may begin
-        before that, and would be taken for one of an earlier pipeline of the name.
+        `deployed_at` is the pipeline's deployment time in Unix seconds. With clock skew, the driver could otherwise
+        appear to start before it, and be mistaken for the driver of an earlier pipeline of the same name.
         """
         now = time.time()
         with writing(self.engine) as connection, Session(connection) as session:
@@ -246,7 +252,7 @@ class Registry:
         error: str = "",
         servers: Any = None,
     ) -> bool:
-        """Heartbeat of this very process; False (and no effect) if the row is another driver's by now, or gone."""
+        """Record a heartbeat. Returns False, and changes nothing, if the row is gone or belongs to another driver."""
         values = {"state": state, "error": error, "heartbeat_at": time.time()}
         if servers is not None:
             values["servers"] = servers
@@ -258,7 +264,7 @@ class Registry:
         return self._update_driver(values, pipeline=seen.pipeline, started_at=seen.started_at, state=seen.state)
 
     def spark_page(self, pipeline: str, *, pid: int, process_started: float, host: str, url: str | None) -> None:
-        """Where the driver that is this very process shows Spark's own page; no effect if the row is another driver's."""
+        """Record the URL of the driver's Spark UI. Does nothing if the row belongs to another driver."""
         # A pid alone does not identify the process: in containers, every driver may have the same one.
         self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
@@ -272,7 +278,7 @@ class Registry:
     def add_batch(self, row: BatchRow, *, deployed_at: float | None = None) -> None:
         """Record a finished batch of the deployment made at `deployed_at`, by default the current one.
 
-        The oldest rows beyond `ROWS_KEPT` go, except each query's newest.
+        Rows older than the last `ROWS_KEPT` are deleted, except each query's newest.
         """
         with self._session() as session:
             # The write comes first: SQLite cannot wait for its write lock in a transaction that has read.
@@ -292,12 +298,12 @@ class Registry:
             return list(session.scalars(wanted.order_by(BatchRow.id).limit(limit)))
 
     def batch_before(self, row: BatchRow) -> BatchRow | None:
-        """The batch that the same query finished before, if it is kept."""
+        """The same query's previous batch, if its row still exists."""
         mine = (BatchRow.pipeline == row.pipeline, BatchRow.query == row.query, BatchRow.id < row.id)
         with self._session() as session:
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id.desc()).limit(1)).first()
 
-    # The rest leaves out the batches of a dropped pipeline that had the same name.
+    # The methods below ignore the batches of a dropped pipeline that had the same name.
 
     def records(self, pipeline: str) -> int:
         """Input records since the pipeline was deployed, summed over its queries."""
@@ -350,7 +356,7 @@ class Registry:
             return {row.pipeline: row.records for row in session.scalars(select(TotalsRow))}
 
     def add_recovery(self, pipeline: str, cause: str, plan: dict[str, Any]) -> None:
-        """Record how a task was opened; the oldest beyond `ROWS_KEPT` go."""
+        """Record a task's recovery. Rows older than the last `ROWS_KEPT` are deleted."""
         row = RecoveryRow(pipeline=pipeline, cause=cause, plan=plan, finished_at=time.time())
         with self._session() as session:
             session.add(row)
@@ -359,7 +365,7 @@ class Registry:
                 session.execute(delete(RecoveryRow).where(RecoveryRow.id <= row.id - ROWS_KEPT))
 
     def recoveries(self, pipeline: str, *, since: float = 0.0) -> list[RecoveryRow]:
-        """Openings finished at or after `since` (seconds since the epoch), oldest first."""
+        """The recoveries that finished at or after `since` (Unix seconds), oldest first."""
         wanted = select(RecoveryRow).where(RecoveryRow.pipeline == pipeline, RecoveryRow.finished_at >= since)
         with self._session() as session:
             return list(session.scalars(wanted.order_by(RecoveryRow.id)))
@@ -398,7 +404,10 @@ def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -
 
 
 def _begun(now: float, deployed_at: float) -> float:
-    """`now`, and within a minute of `deployed_at` where that is ahead by up to a week; a later one is later there as well."""
+    """The start time to record for a driver: `now`, or just before `deployed_at` if that is in the future.
+
+    A clock skew of up to a week shrinks to at most a minute, and the order of start times is preserved.
+    """
     return max(now, deployed_at - max(0.0, deployed_at - now) / _AHEAD)
 
 

@@ -1,4 +1,6 @@
-"""What a plan leaves open until its topics are looked at: where it starts, its tasks, and its result topic's shape."""
+"""Resolves the parts of a plan that depend on its topics: start offsets, the task count, and the result topic's
+settings.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,10 @@ _MAX_BYTES_OF_BROKERS = 1_048_588
 
 
 def resolved(query: Query, admin: Admin) -> Query:
-    """The plan with a task for each source partition, and as many result partitions unless it says otherwise.
+    """The plan with its start offsets and, if it is stateless, one task per source partition.
 
-    A result topic that exists already, as that of INSERT INTO, keeps its partitions. Raises `InvalidConfig` if the
-    source does not exist.
+    A stateless query's result gets as many partitions, unless the plan sets a number or the topic exists already, as
+    with INSERT INTO. Raises `InvalidConfig` if the source does not exist.
     """
     needs_tasks, needs_start = query.stateless and not query.tasks, query.from_latest and not query.start_offsets
     if not needs_tasks and not needs_start:
@@ -44,7 +46,7 @@ def resolved(query: Query, admin: Admin) -> Query:
 
 
 def resolved_as(query: Query, deployed: Query) -> Query:
-    """The plan with what was left open taken from its deployed form, so that the two can be compared."""
+    """The plan with its unresolved fields copied from the deployed plan, so that the two can be compared."""
     # A plan from before `on_late` existed keeps dropping late records.
     query = replace(query, start_offsets=deployed.start_offsets, on_late=deployed.on_late and query.on_late)
     query = replace(query, changes_topic=deployed.changes_topic)
@@ -81,11 +83,11 @@ def started(stage: Stage, admin: Admin) -> Stage:
 
 
 def result_settings(query: Query, admin: Admin) -> dict[str, str]:
-    """Topic settings of the result: a table keeps the newest value of a key, a stream all for as long as its source.
+    """The result topic's settings: a table is compacted, and a stream inherits its source's retention.
 
-    A windowed table does both, since its keys never end, and keeps a window at least as long as its store does. Brokers
-    delete by the times of records: where these are of a column, and may be long ago when they are written, nothing is
-    deleted.
+    A windowed table gets both, because it keeps gaining keys, and retains windows at least as long as its store does.
+    Brokers delete by record timestamp. If timestamps come from a column, they may be old when written, so retention is
+    then unlimited.
     """
     settings = {**EVENT_TIMES, "cleanup.policy": "compact"}
     is_table = not query.stateless or query.changelog
@@ -110,9 +112,9 @@ def retention_of(topic: str, admin: Admin) -> str:
 
 
 def keep_old_results(topic: str, admin: Admin) -> bool:
-    """Turn off deletion by time, before results of archived input are written; gives whether it was on.
+    """Turn off time-based retention before results of archived input are written. Returns whether it was on.
 
-    Results carry the times of their input, so the broker would delete them at its next retention check.
+    Results carry their input's timestamps, so the broker would delete them at its next retention check.
     """
     if not admin.describe([topic]) or int(retention_of(topic, admin)) < 0:
         return False
@@ -121,6 +123,6 @@ def keep_old_results(topic: str, admin: Admin) -> bool:
 
 
 def record_size(sources: list[str], admin: Admin) -> dict[str, str]:
-    """Topic settings for records as large as those of the source topics; none where brokers take them anyway."""
-    most = max(int(admin.configs(topic).get(MAX_BYTES, "0")) for topic in sources)
-    return {MAX_BYTES: str(most)} if most > _MAX_BYTES_OF_BROKERS else {}
+    """The `max.message.bytes` setting for records as large as the sources allow. Empty if Kafka's default is enough."""
+    largest = max(int(admin.configs(topic).get(MAX_BYTES, "0")) for topic in sources)
+    return {MAX_BYTES: str(largest)} if largest > _MAX_BYTES_OF_BROKERS else {}

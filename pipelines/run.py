@@ -12,7 +12,10 @@ from pipelines.settings import Settings
 
 
 def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str, Any]:
-    """Run in this process; gives figures. Raises what ended it early."""
+    """Run the pipeline in this process, and return a summary of the run.
+
+    Raises the error that ended it early, if any.
+    """
     registry = Registry(settings.metastore)
     refresh(settings)
     row, kind = registry.pipeline(name), PipelineDriver

@@ -43,7 +43,7 @@ class BackfillSchedule:
         return f"{self.lookback_hours}h" if hours else f"{days}d"
 
     def describe(self) -> str:
-        """One line for people."""
+        """A one-line description for users."""
         tables = ", ".join(self.queries) or "every table grouped by time"
         return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {tables}"
 

@@ -24,7 +24,7 @@ from statestore.errors import InvalidConfig
 __all__ = ["AT_ONCE", "FILE", "OFF", "AlertRoute", "Settings", "load_settings"]
 OFF = "off"
 AT_ONCE: Final = "at-once"
-# What stands before a relative file: one in memory is none.
+# Matches the part of a SQLite URL before a relative file path. In-memory databases do not match.
 _RELATIVE_SQLITE = re.compile(r"^sqlite(\+\w+)?:///(?!/|:memory:|file:|\?|$)")
 # The settings that may hold a login. Any other is printed freely, so it must not.
 _SECRET = frozenset(
@@ -89,7 +89,7 @@ class AlertRoute(BaseModel):
 class Settings(BaseSettings):
     """Every setting. Relative paths are resolved against the working directory."""
 
-    # What is wrong may be a secret in the wrong place.
+    # Hide inputs, because an invalid value may be a misplaced secret.
     model_config = SettingsConfigDict(
         env_prefix="ROLLFORWARD_", env_nested_delimiter="__", extra="forbid", hide_input_in_errors=True
     )
@@ -407,7 +407,7 @@ class Settings(BaseSettings):
                 raise ValueError("must not contain a user name and password")
         return value
 
-    # Settings are handed on to processes that run in other folders.
+    # Paths must be absolute, because settings are passed to processes with other working directories.
 
     @field_validator("home", "state_dir", "project_dir", "java_home", "class_archive", mode="after")
     @classmethod
@@ -442,7 +442,7 @@ class Settings(BaseSettings):
 
     @property
     def metastore(self) -> str:
-        """SQLAlchemy URL of the metastore's projection and of what drivers report."""
+        """The SQLAlchemy URL of the database with the metastore's projection and the drivers' reports."""
         return self.metastore_url or f"sqlite:///{self.home / 'metastore.db'}"
 
     def snapshot_config(self) -> SnapshotConfig | None:
@@ -498,7 +498,7 @@ class Settings(BaseSettings):
         return max(_TRANSACTION_MS_MIN, math.ceil((self.transaction_timeout_s or self.request_timeout_s) * 1000))
 
     def kafka_config(self) -> KafkaConfig:
-        """Kafka for our own clients."""
+        """The configuration of Rollforward's own Kafka clients. Raises `InvalidConfig` if no broker is set."""
         if not self.bootstrap_servers:
             raise InvalidConfig(
                 "no Kafka is configured",
@@ -516,7 +516,7 @@ def load_settings(**overrides: object) -> Settings:
     """Settings from the file and the environment. Raises `InvalidConfig`, which names every wrong setting."""
     named = os.environ.get(CONFIG_VARIABLE)
     if named and not os.path.exists(named):
-        # The defaults would be another installation's.
+        # Falling back to the defaults could connect to another installation.
         raise InvalidConfig("configuration file does not exist", file=named, hint="correct or unset ROLLFORWARD_CONFIG")
     try:
         return Settings(**overrides)  # type: ignore[arg-type]

@@ -82,7 +82,7 @@ def _allowed(field: FieldInfo) -> str:
 
 
 def _default(field: FieldInfo) -> str:
-    """As the file has it; none where it is empty or depends on the machine."""
+    """The default in the settings file's syntax, or a dash if it is empty or depends on the machine."""
     value = field.get_default()
     if value is None or value in ("", [], {}):
         return "–"

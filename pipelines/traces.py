@@ -1,13 +1,13 @@
-"""Traces of batches for OpenTelemetry's collectors: one for each batch. Off unless `otlp_endpoint` is set.
+"""Sends one OpenTelemetry trace per batch. Off unless `otlp_endpoint` is set.
 
-    batch              from its plan to its end, with the attributes pipeline, query, batch and epoch
+    batch              from planning to completion, with the attributes pipeline, query, batch and epoch
       plan
-      stage            the Spark job; one for every attempt
-      commit           one for every task: from the question to the answer of its store server
-        apply          the last part of it, as long as the server says
+      stage            the Spark job; one span per attempt
+      commit           one span per task: the request to its store server
+        apply          the last part of the commit, with the duration that the server reports
       finish
 
-Spans are sent by a thread of their own, over HTTP; where nobody takes them they are dropped, and the stream goes on.
+A background thread exports spans over HTTP. If the collector is unreachable they are dropped, and the stream continues.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ if TYPE_CHECKING:
 
 Attribute = str | int
 _NAMESPACE = "rollforward"
-# Of one request, its repetitions included: the driver's end waits for the last one.
+# The timeout of one export, including retries. An exiting driver waits for the last export.
 _SEND_S = 5.0
 
 
 class Traces:
-    """No traces: nothing is imported, and a step costs a call."""
+    """The tracer interface, and its no-op implementation, which does not import OpenTelemetry."""
 
     def span(self, name: str, **attributes: Attribute) -> AbstractContextManager[object]:
-        """A step of now, within the one that this thread is in. An exception that leaves it is told as its error."""
+        """A span around the block, nested in this thread's current span. An exception is recorded as its error."""
         return nullcontext()
 
     def past(self, name: str, seconds: float, **attributes: Attribute) -> None:
-        """A step that has just ended and took so long."""
+        """Record a span that has just ended and lasted `seconds`."""
 
     def close(self) -> None:
-        """Send what is left."""
+        """Export the remaining spans."""
 
 
 class OtlpTraces(Traces):
-    """Traces to a collector."""
+    """Exports spans to an OTLP collector."""
 
     def __init__(self, provider: TracerProvider) -> None:
         self._provider = provider
@@ -66,7 +66,7 @@ NO_TRACES = Traces()
 
 
 def traces_of(settings: Settings, pipeline: str) -> Traces:
-    """What the settings say. Raises `InvalidConfig` where traces are wanted and the packages are missing."""
+    """The tracer for these settings. Raises `InvalidConfig` if tracing is on but OpenTelemetry is not installed."""
     if not settings.otlp_endpoint:
         return NO_TRACES
     try:
@@ -81,7 +81,7 @@ def traces_of(settings: Settings, pipeline: str) -> Traces:
             hint="pip install 'rollforward[traces]'",
         ) from error
     resource = Resource.create({"service.name": f"{_NAMESPACE}-{pipeline}", "service.instance.id": str(os.getpid())})
-    # The program's own end is in order or a kill: a hook at exit would send twice or too late.
+    # The driver calls `close` itself, or is killed. An exit hook would export twice or too late.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(settings.otlp_endpoint, timeout=_SEND_S)))
     return OtlpTraces(provider)

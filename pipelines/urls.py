@@ -42,7 +42,7 @@ def share_a_broker(servers: str, others: Iterable[str]) -> bool:
 
 
 def _brokers(servers: str) -> set[tuple[str, str]]:
-    """Host and port of each broker, with this machine under one name."""
+    """The host and port of each broker. All names of this machine become `localhost`."""
     found = set()
     for server in filter(None, re.split(r"[,\s]+", servers.lower())):
         address = server.rpartition("://")[2].rstrip("/")
