@@ -1,14 +1,15 @@
-"""One command: a statement that was accepted, with the changes it makes to the definitions. One record of the log.
+"""The record format of the command log. A command is an accepted statement and the changes it makes to the definitions.
 
     {"version": 1, "reads": 1, "id": "…", "key": "…", "sequence": 7, "previous": "<sha-256>", "kind": "deploy",
      "pipeline": "flights", "names": ["FLIGHTS"], "statement": "CREATE …", "changes": [["put", kind, name, body], …],
      "at_ms": 1700000000000}
 
-`sequence` counts the records of the log from 0 and `previous` is the hash of the record before, so a gap or an edit is
-found at replay. `changes` hold all that was decided (plans, topic ids): replay looks at nothing outside of the log.
-`version` is its format and `reads` the oldest version that may read it: 2 if it defines a PySpark script, otherwise 1.
-Fields that this program does not know are kept.
-Everything else in the log (not JSON, no command) takes a sequence number and has a hash like the others.
+`sequence` numbers the records from 0, and `previous` is the hash of the previous record, so replay detects gaps and
+edits. `changes` holds every result of validation, such as plans and topic ids, so replay needs nothing but the log.
+`version` is the format version, and `reads` the oldest version that can read the command: 2 if it defines a PySpark
+script, otherwise 1. Unknown fields are preserved.
+
+A record that is not a valid command still takes a sequence number and is part of the hash chain.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ VERSION = 2
 # The kind of definition that holds a script's files.
 CODE = "code"
 CHECKPOINT = "checkpoint"
-# What a database column holds: a longer one would be a command that some servers can apply and others cannot.
+# The width of the database columns. Only some servers could apply a command with a longer name.
 NAME_LENGTH_MAX = 255
 _FIELDS = ("id", "key", "sequence", "previous", "kind", "pipeline", "names", "statement", "changes", "at_ms")
 
 
 class Unreadable(Exception):
-    """A record that is no command; its text says why."""
+    """The record is not a valid command. The message says why."""
 
 
 class Newer(Unreadable):
-    """A command that says that a program of this version must not read it."""
+    """The command needs a newer format version than this release reads."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +47,7 @@ class Change:
     body: Any = None
 
     def to_json(self) -> list[Any]:
-        """As it stands in the log."""
+        """The change in the log's JSON form."""
         return [self.op, self.kind, self.name] if self.op == "drop" else [self.op, self.kind, self.name, self.body]
 
 
@@ -67,7 +68,7 @@ def is_code_of(pipeline: str, name: str) -> bool:
 
 @dataclass(frozen=True)
 class Head:
-    """Where the chain stands: `sequence` is the next one's, `hash` the newest record's (empty before the first)."""
+    """The end of the hash chain: the next sequence number, and the last record's hash (empty if there is no record)."""
 
     sequence: int = 0
     hash: str = ""
@@ -75,7 +76,7 @@ class Head:
 
 @dataclass(frozen=True)
 class Command:
-    """See above. `key` is the client's idempotency key, `other` the fields that this version does not know."""
+    """One record of the log. `key` is the client's idempotency key, and `other` holds any additional fields."""
 
     id: str
     key: str
@@ -92,31 +93,31 @@ class Command:
 
     @property
     def head(self) -> Head:
-        """Where the chain has to stand for this command to be next."""
+        """The chain head that this command must directly follow."""
         return Head(self.sequence, self.previous)
 
     def after(self, head: Head) -> Command:
-        """The same command as the next of another chain."""
+        """A copy of the command that directly follows `head`."""
         return replace(self, sequence=head.sequence, previous=head.hash)
 
 
 def encode(command: Command) -> bytes:
-    """The record's value."""
+    """Serialize the command as a record value."""
     fields = {name: getattr(command, name) for name in _FIELDS} | {
         "names": list(command.names),
         "changes": [change.to_json() for change in command.changes],
     }
-    # Fields of a later version stand beside ours and never over them.
+    # Additional fields must never overwrite the standard ones.
     return orjson.dumps({**command.other, "version": command.reads, "reads": command.reads, **fields})
 
 
 def hash_of(value: bytes | None) -> str:
-    """The hash that the next command carries."""
+    """The hash of a record value, which the next command stores as `previous`."""
     return hashlib.sha256(value or b"").hexdigest()
 
 
 def decode(value: bytes | None) -> Command:
-    """The command. Raises `Unreadable`, for a command of a version that is too new `Newer`."""
+    """Parse a record value. Raises `Unreadable`, or its subclass `Newer` if the format version is too new."""
     try:
         fields = orjson.loads(value or b"")
     except orjson.JSONDecodeError as error:
@@ -157,7 +158,7 @@ def _command(fields: dict[str, Any]) -> Command:
 
 
 def change_of(fields: Any) -> Change:
-    """A change as it stands in the log. Raises ValueError."""
+    """Parse a change from the log's JSON form. Raises ValueError."""
     match fields:
         case ["put", str(kind), str(name), body] if _fits(kind) and _fits(name):
             return put(kind, name, body)

@@ -1,9 +1,9 @@
-"""A statement as a client sends it: its text, what kind it is, and whom it concerns.
+"""A client's request to the metastore: its text, its kind and the pipeline it applies to.
 
-Kinds: `deploy` (a script of SQL becomes a pipeline), `start` and `stop` (RESUME and PAUSE: whether it is to run),
-`drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, a table or a query), `schedule` (set or
-remove a pipeline's backfill schedule), `deploy-job` and `add-query` (a PySpark script; see `jobs.py`).
-The text is what people see in the log; the kind and the names decide.
+The kinds are `deploy` (deploy a SQL script as a pipeline), `start` and `stop` (RESUME and PAUSE, which set the desired
+state), `drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, table or query), `schedule` (set or
+remove a backfill schedule), `describe` (set owners and a start schedule), and `deploy-job` and `add-query` (for a
+PySpark script; see `jobs.py`). The log shows the text to users, but the kind and the names determine the effect.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class Job:
 
 @dataclass(frozen=True)
 class Statement:
-    """See above. `pipeline` is the pipeline that it makes or concerns, `names` what it defines besides.
+    """One request. `pipeline` is the pipeline that it creates or changes, and `names` are any other names it defines.
 
-    `origin` is the pipeline that a deployed one is a copy of, and empty for any other statement. `backfill` is the
-    schedule to set: a deploy without one keeps the current schedule, a `schedule` statement without one removes it.
-    A deploy that `replaces` may change the code of a deployed pipeline. `attributes` are those of a `describe`.
+    `origin` is the pipeline that a clone is copied from, and otherwise empty. `backfill` is the schedule to set: a
+    deploy without one keeps the current schedule, and a `schedule` statement without one removes it. A deploy with
+    `replaces` may change the code of a deployed pipeline. `attributes` are the values that a `describe` statement sets.
     """
 
     kind: str
@@ -81,12 +81,12 @@ class Statement:
 def deploy_script(
     sql: str, pipeline: str, *, origin: str = "", backfill: BackfillSchedule | None = None, replaces: bool = False
 ) -> Statement:
-    """The script becomes the pipeline."""
+    """A statement that deploys a SQL script as a pipeline."""
     return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill, replaces=replaces)
 
 
 def deploy_job(pipeline: str, job: Job, *, replaces: bool = False) -> Statement:
-    """The PySpark script becomes the pipeline."""
+    """A statement that deploys a PySpark script as a pipeline."""
     text = f"-- deploy {job.script['file']} (code {job.script['code'][:12]})"
     return Statement(DEPLOY_JOB, pipeline, text, job=job, replaces=replaces)
 
@@ -104,7 +104,10 @@ def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> State
 
 
 def describe_pipeline(pipeline: str, owners: list[str], schedule: dict[str, str] | None, *, starts: bool) -> Statement:
-    """Sets the pipeline's owners and start schedule. The first such statement also starts it, if it `starts`."""
+    """Sets the pipeline's owners and start schedule.
+
+    With `starts`, the first such statement also starts the pipeline.
+    """
     attributes = {"owners": owners, "start_schedule": schedule, **({"state": "running"} if starts else {})}
     return Statement(
         DESCRIBE, pipeline, f"-- set the owners and the start schedule of {pipeline}", attributes=attributes
@@ -112,29 +115,29 @@ def describe_pipeline(pipeline: str, owners: list[str], schedule: dict[str, str]
 
 
 def start_pipeline(pipeline: str) -> Statement:
-    """The pipeline is to run."""
+    """A statement that sets the pipeline's desired state to running."""
     return Statement(START, pipeline, f"RESUME {pipeline};")
 
 
 def stop_pipeline(pipeline: str) -> Statement:
-    """The pipeline is to stop."""
+    """A statement that sets the pipeline's desired state to stopped."""
     return Statement(STOP, pipeline, f"PAUSE {pipeline};")
 
 
 def drop_pipeline(pipeline: str) -> Statement:
-    """The pipeline goes; its state goes with it, its results stay."""
+    """A statement that drops the pipeline and its state. Its result topics are kept."""
     return Statement(DROP, pipeline, f"DROP PIPELINE {pipeline};")
 
 
 def sql_statement(text: str, pipeline: str = "") -> Statement:
-    """One statement of SQL; `pipeline` is that of the query that it makes or drops, where that is known before."""
+    """A single SQL statement. `pipeline` is the pipeline of the query that it creates or drops, if already known."""
     return Statement(SQL, pipeline, text)
 
 
 def read_statement(text: str, pipeline: str = "") -> Statement:
-    """What the text says. A script needs the name of its pipeline; one statement does not.
+    """Classify a client's text as a statement. A script needs a `pipeline` name; a single statement does not.
 
-    Raises `InvalidInput`, and `SqlError` for one statement that cannot be read.
+    Raises `InvalidInput`, or `SqlError` if a single statement cannot be parsed.
     """
     if "\0" in text:
         raise invalid_input(Code.SYNTAX_ERROR, "the statement contains a NUL character", hint="send UTF-8 text")
@@ -167,7 +170,7 @@ def _defines(text: str) -> bool:
 
 
 def require_key(key: str) -> str:
-    """The idempotency key, if it is one. Raises `InvalidInput`."""
+    """Validate and return an idempotency key. Raises `InvalidInput`."""
     if not key or len(key) > NAME_LENGTH_MAX or not key.isprintable():
         raise InvalidInput(
             "the idempotency key is invalid", key=key[:40], hint=f"use 1 to {NAME_LENGTH_MAX} printable characters"

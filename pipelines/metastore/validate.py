@@ -1,19 +1,20 @@
-"""Whether a statement may follow everything before it, and what it then changes.
+"""Validates a statement against the current definitions, and computes the changes it makes.
 
-`validate` is the one place that decides. It sees the definitions as they are after every earlier command; only when
-they allow the statement does it ask the world (Kafka's topics) and make what the definition needs there. What it gives
-is complete, so nothing is decided again when the command is replayed.
+`validate` is the only place that accepts a pipeline statement. It sees the definitions after all earlier commands. Only
+if they allow the statement does it check Kafka and create the topics that the definition needs. The changes it returns
+are complete, so replay never validates again.
 
 Definitions by kind:
 
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
-                          "deployed_at"}; `queries` has an entry per stage, with `internal_topic_id` if another follows; of a clone also "origin": whose copy it is; once replaced, "revision" and "retired": see `replacement.py`
-    code       <name>    {"archive"}: the files of a pipeline that is a PySpark script; see `jobs.py`
-    desired    <name>    {"state": "running" or "stopped"}, with a backfill schedule also "backfill": see `schedules.py`
-    result     <topic>   {"pipeline"}: who alone writes this topic, INSERT INTO apart
-    relation   <NAME>    a stream or table that one statement made: see `relations.py`
-    dropped    <name>    {"topics": {topic: id}, "groups": […]}: what a dropped pipeline left and nobody needs; for
-                         DROP … DELETE TOPIC the name is `topic <topic>`, which is no pipeline's
+                         "deployed_at"}. `queries` has an entry per stage, with `internal_topic_id` if another follows.
+                         A clone also has "origin", and a replaced pipeline "revision" and "retired" (`replacement.py`).
+    code       <name>    {"archive"}: the files of a PySpark script (`jobs.py`)
+    desired    <name>    {"state": "running" or "stopped"}, and "backfill" if it has a schedule (`schedules.py`)
+    result     <topic>   {"pipeline"}: the topic's only writer, apart from INSERT INTO queries
+    relation   <NAME>    a stream or table created by a single statement (`relations.py`)
+    dropped    <name>    {"topics": {topic: id}, "groups": […]}: resources of a dropped pipeline that are to be deleted.
+                         For DROP … DELETE TOPIC the name is `topic <topic>`, which is not a valid pipeline name.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ RUNNING, STOPPED = "running", "stopped"
 
 
 class Definitions(Protocol):
-    """The definitions at one moment."""
+    """A consistent, read-only view of the definitions."""
 
     def get(self, kind: str, name: str) -> Any:
         """A definition's body, None if there is none."""
@@ -62,13 +63,13 @@ class Definitions(Protocol):
         """Every definition of a kind, by name."""
 
     def names(self, kind: str) -> list[str]:
-        """Their names."""
+        """The names of all definitions of a kind."""
 
 
 class World(ResultTopics, Protocol):
-    """What a definition needs outside of the metastore. Everything is safe to do twice.
+    """The external resources that definitions need, such as Kafka topics. Every method is idempotent.
 
-    `replaces_queries` is whether CREATE OR REPLACE … AS may discard a query's state, because no query has run.
+    `replaces_queries` is True if CREATE OR REPLACE … AS may discard a query's state, because no query has run.
     """
 
     default_tasks: int
@@ -80,10 +81,13 @@ class World(ResultTopics, Protocol):
     def require_topic(
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
     ) -> None:
-        """Make sure of the topic of a stream or table: without `partitions` it must exist. Raises `InvalidConfig`."""
+        """Ensure that a stream's or table's topic exists.
+
+        It is created only if `partitions` is given. Raises `InvalidConfig`.
+        """
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
-        """Create or check the tables of external sinks, and give the sinks to deploy. Raises `InvalidConfig`."""
+        """Create or check the tables of external sinks, and return the sinks to deploy. Raises `InvalidConfig`."""
 
     def register_schemas(self, query: Query) -> None:
         """Register the schemas of the query's results. Raises `InvalidConfig` if the registry rejects one."""
@@ -92,22 +96,22 @@ class World(ResultTopics, Protocol):
         """The topic's id, empty if there is no such topic."""
 
     def create_topics(self, pipeline: str, query: Query | Stage, /) -> dict[str, str]:
-        """Make the stage's topics; gives its plan and their ids, as the definition keeps them."""
+        """Create the stage's topics. Returns its entry for the definition: the plan and the topic ids."""
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
-        """Delete the topics that still have the given ids, and the groups; gives the names of what was deleted."""
+        """Delete the groups, and the topics that still have the given ids. Returns the names of what was deleted."""
 
 
 @dataclass(frozen=True)
 class Accepted:
-    """The changes that an accepted statement makes. None: everything is already as it says, so nothing is written."""
+    """The changes that an accepted statement makes. If there are none, no command is written."""
 
     changes: tuple[Change, ...]
     names: tuple[str, ...] = ()
 
 
 def check(statement: Statement, default_tasks: int) -> None:
-    """Refuse what no snapshot could make right, before other writers are disturbed. Raises `SqlError`, `InvalidInput`."""
+    """Run the checks that need no definitions, before other writers are fenced. Raises `SqlError` or `InvalidInput`."""
     if statement.kind == SQL:
         parse_statement(statement.text)
         return
@@ -121,7 +125,7 @@ def check(statement: Statement, default_tasks: int) -> None:
 
 
 def validate(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool = False) -> Accepted:
-    """Accept the statement, or raise `SqlError`, `InvalidInput` or `InvalidConfig`.
+    """Return the statement's changes, or raise `SqlError`, `InvalidInput` or `InvalidConfig`.
 
     A deployment with `shares_results` may write topics that other pipelines write, as INSERT INTO does.
     """
@@ -138,7 +142,7 @@ def validate(statement: Statement, snapshot: Definitions, world: World, *, share
 
 
 def unknown_pipeline(name: str, known: list[str]) -> InvalidInput:
-    """The error for a pipeline that is not there, with those that are."""
+    """The error for a pipeline that is not deployed. It lists the deployed ones."""
     deployed = ", ".join(known) or "none is deployed"
     return InvalidInput("pipeline is not deployed", pipeline=name, deployed=deployed, hint="run `rollforward deploy`")
 
@@ -176,7 +180,7 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
 def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, world: World) -> Accepted:
     left = snapshot.get(DROPPED, parsed.name)
     if left is not None:
-        # A drop that was killed behind its commit: the new pipeline must not begin with that state.
+        # An earlier drop may have crashed after its commit. The new pipeline must not start with that state.
         world.remove(left["topics"], left["groups"])
     origin = snapshot.get(PIPELINE, statement.origin) if statement.origin else None
     originals = [] if origin is None else planned_stages(origin)
@@ -202,7 +206,7 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, wor
 
 
 def _as_copies(plans: Sequence[Query | Stage], originals: Sequence[Stage]) -> list[Query | Stage]:
-    """A clone gets its original's values as they are stored, so it needs their layouts."""
+    """Give a clone's stages the original's state layouts, because its state is copied byte for byte."""
     by_name = {stage.name: stage for stage in originals}
     stages = [with_layouts_of(by_name.get(stage.name, stage), stage) for stage in map(stage_of, plans)]
     return [stage.definition if isinstance(stage.definition, Query) else stage for stage in stages]
@@ -243,7 +247,7 @@ def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, 
 
 
 def _same(parsed: Sequence[Query | Stage], deployed: Sequence[Stage]) -> bool:
-    """Whether the statements are the deployed ones."""
+    """Whether the newly parsed plans equal the deployed ones."""
     by_name = {stage.name: stage for stage in deployed}
     return len(parsed) == len(deployed) and all(
         plan.name in by_name and is_deployed_as(plan, by_name[plan.name]) for plan in parsed
@@ -251,8 +255,11 @@ def _same(parsed: Sequence[Query | Stage], deployed: Sequence[Stage]) -> bool:
 
 
 def _require_free_topics(pipeline: str, results: Iterable[str], snapshot: Definitions) -> None:
-    """Two writers of one topic would mix their results, and a clone's would be there twice."""
-    # Those of INSERT INTO own no topic.
+    """Reject a result topic that another pipeline writes.
+
+    Their results would mix, and a clone would duplicate every row.
+    """
+    # Check the plans too, because INSERT INTO pipelines write topics without owning them.
     written = [
         (stage.output.topic, name) for name, body in snapshot.all(PIPELINE).items() for stage in planned_stages(body)
     ]
@@ -287,20 +294,23 @@ def planned_stages(body: dict[str, Any]) -> list[Stage]:
 
 
 def result_queries(body: dict[str, Any]) -> list[Query]:
-    """The `result_query` of each of its SQL queries."""
+    """The `result_query` of each SQL query of a deployed pipeline."""
     return [query for query in map(result_query, planned_stages(body)) if query is not None]
 
 
 def planned_queries(body: dict[str, Any]) -> list[Query]:
-    """The plans of its single-stage SQL queries."""
+    """The plans of a deployed pipeline's single-stage SQL queries."""
     return [stage.definition for stage in planned_stages(body) if isinstance(stage.definition, Query)]
 
 
 def topic_owner(topic: str, snapshot: Definitions) -> str:
-    """Whose state or dead letters the topic holds: a deployed pipeline's, or the metastore's. Empty for nobody's."""
+    """The owner of an internal topic (state, commands or dead letters): a deployed pipeline or "metastore".
+
+    Otherwise empty.
+    """
     if topic.startswith(names.METASTORE_PREFIX):
         return "metastore"
-    # The name of a pipeline has no `-`, and its topics have one behind it.
+    # Internal topics start with `<pipeline>-`, and pipeline names contain no `-`.
     pipeline = topic.partition("-")[0]
     body = snapshot.get(PIPELINE, pipeline)
     if body is None:
@@ -311,7 +321,7 @@ def topic_owner(topic: str, snapshot: Definitions) -> str:
 
 
 def require_writable(topic: str, snapshot: Definitions) -> None:
-    """Refuse a topic that nobody but its owner may write. To read it is allowed."""
+    """Raise `InvalidInput` for an internal topic, which others may read but only its owner may write."""
     if owner := topic_owner(topic, snapshot):
         raise InvalidInput(
             "topic is reserved for state, commands or dead letters",
@@ -322,12 +332,15 @@ def require_writable(topic: str, snapshot: Definitions) -> None:
 
 
 def deleted_topic(topic: str) -> str:
-    """The name under which DROP … DELETE TOPIC notes the topic."""
+    """The name of the `dropped` definition that DROP … DELETE TOPIC writes for a topic."""
     return f"topic {topic}"
 
 
 def kept_topics(topics: Iterable[str], snapshot: Definitions) -> list[Change]:
-    """What is used again is not deleted any more, though the DROP … DELETE TOPIC was killed before it could."""
+    """The changes that cancel pending deletions of these topics, because they are in use again.
+
+    A deletion stays pending if DROP … DELETE TOPIC crashed after its commit.
+    """
     noted = sorted({deleted_topic(topic) for topic in topics})
     return [drop(DROPPED, name) for name in noted if snapshot.get(DROPPED, name) is not None]
 
@@ -347,7 +360,10 @@ def _schedule(statement: Statement, snapshot: Definitions) -> Accepted:
 
 
 def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
-    """The pipeline goes, what it leaves in Kafka is noted. Raises `InvalidInput` while it is to run."""
+    """The changes that drop the pipeline and record its topics and groups for deletion.
+
+    Raises `InvalidInput` if its desired state is running.
+    """
     if (snapshot.get(DESIRED, pipeline) or {}).get("state") == RUNNING:
         raise InvalidInput(
             "pipeline has not been stopped",
@@ -369,7 +385,7 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
         if "internal_topic_id" in stored:
             left["topics"][stage.output.topic] = stored["internal_topic_id"]
         results.add(stage.output.topic)
-    # A topic that another pipeline owns, and this one's INSERT INTO shares, stays that one's.
+    # A topic that this pipeline writes only with INSERT INTO keeps its owner.
     owned = [topic for topic in sorted(results) if (snapshot.get(RESULT, topic) or {}).get("pipeline") == pipeline]
     changes += [drop(RESULT, topic) for topic in owned]
     return Accepted((*changes, put(DROPPED, pipeline, left)))
