@@ -42,7 +42,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Store:
-    """A state store. One that has no columns and no `holds_state` holds only its tasks' positions."""
+    """A state store. If it has no columns and `holds_state` is False, it holds only its tasks' commit records."""
 
     name: str
     changelog_topic: str
@@ -74,9 +74,9 @@ class Rows(Enum):
 class Result:
     """The table or stream that one query writes. `details` are shown as metadata.
 
-    `rows_exact` is False where `rows` gives only an upper bound, as with a filter after the aggregation.
-    `sink` describes where a script's query writes; its `topic` may then be empty. `stages` gives the number of tasks of
-    each stage, unless the query is one stage of its own name. A query that Spark runs as written has none.
+    `rows_exact` is False if `rows` is only an upper bound, as with a filter after the aggregation. `sink` describes
+    where a script's query writes; its `topic` may then be empty. `stages` maps each stage to its number of tasks. It is
+    None for a single stage named like the query, and empty for a query that runs on Spark's own engine.
     """
 
     name: str
@@ -103,7 +103,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Outline:
-    """One pipeline."""
+    """A pipeline's source code and results."""
 
     name: str
     program: Program
