@@ -14,7 +14,7 @@ from pipelines.processes import runs
 from pipelines.registry import DEAD, RUNNING, BatchRow, DriverRow, Registry
 
 HEARTBEAT_STALE_S = 15.0
-_CLOCKS_S = 60.0
+_CLOCK_SKEW_S = 60.0
 _UP = ("starting", "recovering", "running")
 STOPPING = "stopping"
 LIVING = (*_UP, STOPPING)
@@ -22,7 +22,10 @@ LIVING = (*_UP, STOPPING)
 
 @dataclass(frozen=True)
 class PipelineStatus:
-    """Desired against observed. `needs_recovery` says why a recovery run is due; empty when none is."""
+    """A pipeline's desired and observed states.
+
+    `needs_recovery` is the reason for a recovery run, or empty if none is needed.
+    """
 
     pipeline: str
     desired: str
@@ -42,29 +45,32 @@ class PipelineStatus:
     queries: tuple[dict[str, Any], ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 
 def is_alive(driver: DriverRow) -> bool:
-    """Whether the very process that wrote the row still runs; of one on another machine only its heartbeat tells."""
+    """Whether the process that wrote the row is still running. On another machine, this is judged by its heartbeat."""
     if is_elsewhere(driver):
         return driver.state in LIVING and time.time() - driver.heartbeat_at <= HEARTBEAT_STALE_S
     return runs(driver.pid, driver.process_started)
 
 
 def is_elsewhere(driver: DriverRow) -> bool:
-    """Whether the driver is another machine's: its pid means nothing here. A machine's name may have changed.
+    """Whether the driver is on another machine, where its pid cannot be checked.
 
-    An agent's driver may be in another container that has the same host name.
+    The host name alone does not decide this: a machine may be renamed, and an agent's container may share this one's
+    name.
     """
     is_foreign = driver.host != socket.gethostname() or bool(agent_of(driver))
     return is_foreign and not runs(driver.pid, driver.process_started)
 
 
 def is_of(driver: DriverRow, deployed_at: float) -> bool:
-    """Whether the driver may be one of the deployment, and not of an earlier pipeline of its name. Clocks differ."""
-    return driver.started_at >= deployed_at - _CLOCKS_S
+    """Whether the driver may belong to this deployment, and not to an earlier pipeline of the same name.
+
+    Allows for clock skew.
+    """
+    return driver.started_at >= deployed_at - _CLOCK_SKEW_S
 
 
 def status(registry: Registry, name: str) -> PipelineStatus:
@@ -84,9 +90,9 @@ def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
 def statuses(
     registry: Registry, deployed_at: Mapping[str, float]
 ) -> dict[str, tuple[PipelineStatus, DriverRow | None]]:
-    """Every deployed pipeline's state, with its newest driver, in a few questions to the database.
+    """The status and latest driver of several pipelines, read with a fixed number of database queries.
 
-    `deployed_at` says when those that are asked for were deployed, in seconds since the epoch.
+    `deployed_at` maps the pipelines to their deployment times, in Unix seconds.
     """
     drivers, records = registry.drivers(), registry.all_records()
     newest: dict[str, list[BatchRow]] = defaultdict(list)
@@ -101,7 +107,9 @@ def statuses(
 
 
 def counting(driver: DriverRow | None, deployed_at: float) -> DriverRow | None:
-    """The driver, unless it is a dead one of an earlier pipeline of the name: what that ended of says nothing of this one."""
+    """The driver, or None if it is dead and belonged to an earlier pipeline of the same name, whose failure is
+    irrelevant.
+    """
     if driver is None or is_of(driver, deployed_at) or is_alive(driver):
         return driver
     return None
@@ -139,7 +147,7 @@ def _state(driver: DriverRow, alive: bool) -> str:
 
 
 def is_up(status: PipelineStatus) -> bool:
-    """Whether there is nothing to recover: a driver lives, works and is heard of."""
+    """Whether a driver is alive, is not stopping, and needs no recovery."""
     return status.alive and status.state in _UP and not status.needs_recovery
 
 
@@ -160,13 +168,13 @@ def _why_recover(desired: str, driver: DriverRow | None, alive: bool, age: float
 
 
 def driver_text(driver: DriverRow) -> str:
-    """The driver's state, and how far, how fast and for how long each task is restored meanwhile."""
+    """The driver's state, followed by the progress of each task that is being restored."""
     restoring = [restoring_text(one) for server in driver.servers for one in server.get("restoring", [])]
     return "; ".join([driver.state, *restoring])
 
 
 def restoring_text(figures: dict[str, Any]) -> str:
-    """One task's restore, from `RestoreMeter`'s figures: `counts-0 40 %, 12,000 records, 3,000/s, 6.0 s left`."""
+    """Format one task's `RestoreMeter` metrics: `counts-0 40 %, 12,000 records, 3,000/s, 6.0 s left`."""
     text = f"{figures['task']} {figures['percent']} %, {figures['amount']:,} {figures['unit']}"
     if figures["left_s"] is None:
         return text

@@ -1,10 +1,10 @@
-"""`deploy --replace`, as far as it concerns running processes. The decision is in `pipelines.metastore.replacement`.
+"""The driver switch of `deploy --replace`. `pipelines.metastore.replacement` validates and stores the change.
 
-    1 store    one command gives the pipeline its new code
-    2 stop     the old driver finishes its open batch, takes a snapshot and exits
-    3 start    a new driver continues with the same stores, if the pipeline is to run
+    1 store    one metastore command gives the pipeline its new code
+    2 stop     the old driver finishes its current batch, takes a snapshot and exits
+    3 start    a new driver continues with the same stores, if the pipeline is marked as running
 
-Killed after 1, the old driver still stops by itself, and Dagster or a repeated command starts the new one.
+If this is killed after step 1, the old driver still stops by itself. Dagster or a repeated command starts the new one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from statestore.failpoints import reach
 
 
 def current_body(settings: Settings, registry: Registry, pipeline: str) -> dict[str, Any]:
-    """The pipeline's definition as the log has it now; that of an empty pipeline if it is not deployed."""
+    """The pipeline's current definition from the command log, or an empty definition if it is not deployed."""
     require_current(settings)
     with registry.engine.connect() as connection:
         return Snapshot(connection).get(PIPELINE, pipeline) or {"sql": "", "queries": []}
@@ -41,7 +41,7 @@ def sql_file_changes(settings: Settings, registry: Registry, pipeline: str, sql:
 
 
 def is_switching(registry: Registry, row: PipelineDefinition) -> bool:
-    """Whether a replacement is stored, and no driver has run it yet although the pipeline is to run."""
+    """Whether the pipeline is marked as running, and no driver has run its latest revision yet."""
     driver = registry.driver(row.name)
     return row.desired == RUNNING and driver is not None and driver.revision not in (None, row.revision)
 
@@ -49,13 +49,16 @@ def is_switching(registry: Registry, row: PipelineDefinition) -> bool:
 def switch_driver(
     settings: Settings, registry: Registry, before: PipelineDefinition, tell: Progress = lambda _step, _detail: None
 ) -> int | None:
-    """2 and 3, for a pipeline that was `before`. Gives the pid of its driver, if one now runs here or under the agent."""
+    """Steps 2 and 3.
+
+    `before` is the definition before step 1. Returns the driver's pid, if one now runs here or under the agent.
+    """
     name, driver = before.name, registry.driver(before.name)
     if driver is not None and control.is_out_of_reach(settings, driver):
         # It stops by itself, and is restarted on its own machine.
         return None
     revision = registry.pipeline(name).revision
-    # A driver of release 0.1.0 does not say which it runs.
+    # A driver of release 0.1.0 does not record its revision.
     if (before.revision if driver is None or driver.revision is None else driver.revision) != revision:
         reach("replace.stored")
         tell(name, "waiting for the old driver to finish its batch")
