@@ -34,7 +34,10 @@ _GAP_MAX = 20_000
 
 
 class Attempt(Protocol):
-    """`is_committed`: the task committed this batch before, so it must discard its rows."""
+    """A task's connection to its state for one batch attempt.
+
+    If `is_committed`, the task has already committed this batch and must discard its rows.
+    """
 
     is_committed: bool
     stream_time_ms: int
@@ -54,11 +57,14 @@ class Attempt(Protocol):
         ...
 
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
-        """Those of the source records that can still be read."""
+        """Read the source records at these offsets again. Records that no longer exist are left out."""
         ...
 
     def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
-        """End this part, with the notes that it changed. The last part gives what to commit, if there is anything."""
+        """End this part of the attempt, with the notes that it changed.
+
+        The last part returns what to commit, if anything.
+        """
         ...
 
 
@@ -70,9 +76,9 @@ class Attempts(Protocol):
 
 @dataclass(frozen=True)
 class ServedAttempts:
-    """Attempts on the store servers. In a `trial` nothing is staged.
+    """Opens attempts on the store servers. In a `trial` nothing is staged.
 
-    corrected: by topic and partition, the batch's records that stand in for those in Kafka.
+    corrected: replayed dead letters, by topic and partition. `fetch` returns them in place of the records in Kafka.
     """
 
     exchange: Exchange

@@ -1,8 +1,8 @@
-"""A backfill: the query's own program over the source's records of a period, starting without state.
+"""Computes a backfill: the query's own program over the source records of a time range, starting with empty state.
 
-Each task compares what it computed with the period's keys in its store. It stages what differs and deletes what should
-not be there, so a period that is right changes nothing. Records that were late count here. Bad records are left out:
-they became dead letters when they arrived. Windows that have expired are counted and left as they are.
+Each task compares its result with the stored keys of that range. It stages the differences and deletes surplus keys, so
+backfilling a correct range changes nothing. Records that were late are included. Bad records are skipped, because they
+became dead letters when they arrived. Expired windows are counted but not written.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _ABOVE_ALL_KEYS = named.PREFIX + b"\xff"
 
 @dataclass(frozen=True)
 class Compared:
-    """How a period's keys compare with the store's. `expired` are kept by no store.
+    """Counts of how a backfill's keys compare with the stored ones. `expired` keys are past the store's retention.
 
-    `tasks` took part: one that committed the batch before is not asked again.
+    `tasks` counts the tasks that took part, which excludes any that had already committed the batch.
     """
 
     tasks: int = 0
@@ -63,13 +63,12 @@ class Compared:
     expired: int = 0
 
     def to_json(self) -> dict[str, int]:
-        """Plain values."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class Period:
-    """The keys whose time lies from `from_ms`, included, to `to_ms`, not included."""
+    """The time range of a backfill: the keys with a time from `from_ms` up to `to_ms`, exclusive."""
 
     from_ms: int
     to_ms: int
@@ -79,7 +78,10 @@ class Period:
 def run_backfill(
     stage: Stage, period: Period, session: SparkSession, batch: Batch, attempts: ServedAttempts
 ) -> tuple[StagedBatch, Compared]:
-    """Stage what differs, or in a dry run only compare. Raises what Spark raises; then nothing may be committed."""
+    """Stage the differences from the store, or in a dry run only count them.
+
+    After a Spark error nothing may be committed.
+    """
     from pyspark.accumulators import AddingAccumulatorParam
 
     appending: Any = AddingAccumulatorParam([])
@@ -88,14 +90,14 @@ def run_backfill(
     attempts = replace(attempts, trial=attempts.trial or period.dry_run)
     staged = ProgramRunner(stage, program).run(session, batch, attempts)
     # A task may have run more than once.
-    figures = map(astuple, dict(reported.value).values())
-    compared = replace(Compared(*map(sum, zip(*figures, strict=True))), records=staged.records)
-    # The stream has counted these records already.
+    counts = map(astuple, dict(reported.value).values())
+    compared = replace(Compared(*map(sum, zip(*counts, strict=True))), records=staged.records)
+    # Live batches have already counted these records.
     return replace(staged, records=0, undecodable=0), compared
 
 
 def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compared], None]) -> Program:
-    """The program of a period. Every task runs, since one without rows may hold keys that should not be there."""
+    """The program of a backfill. Every task runs, since one without rows may hold keys that must be deleted."""
     query = stage.definition
     assert isinstance(query, Query)
     rows = require_time_group(query).rows(query, period.from_ms, period.to_ms)
@@ -109,7 +111,7 @@ def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compar
         if query.window is not None:
             advance = query.window.advance_ms
             operator = replace(operator, window_range=(-(-period.from_ms // advance), -(-period.to_ms // advance)))
-        # The stream has left out the records whose results are too large, so this has to as well.
+        # Live batches rejected the records whose results are too large, so the backfill must reject them too.
         correction = _Correction(query, period, parts.aggregation, parts.rendering(operator), report)
         steps = (correction, *parts.after(correction.schema, always_deletes=True))
         return Program((parts.branch(merging),), Routing.KEY, steps, every_task=True)
@@ -121,9 +123,10 @@ def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compar
 def compare(
     known: dict[bytes, bytes], wanted: dict[bytes, bytes], readable_from: int | None = None
 ) -> tuple[Compared, dict[bytes, bytes | None]]:
-    """How two versions of a period's entries compare, and the writes that turn the first into the second.
+    """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and the correcting
+    writes.
 
-    Only groups are counted. Of an element, only its presence matters.
+    Only groups are counted. Set elements, which have entries of their own, are compared only by presence.
     """
     writes: dict[bytes, bytes | None] = dict.fromkeys(sorted(known.keys() - wanted.keys()))
     counts = dict.fromkeys(("keys", "equal", "changed", "added", "expired"), 0)
@@ -143,7 +146,10 @@ def compare(
 
 @dataclass(frozen=True)
 class _Correction:
-    """The operator. It yields the updates of the groups that differ; one with `ERROR` is deleted."""
+    """The backfill operator. It corrects the store and yields an update for each group that differs.
+
+    An update with `ERROR` set is a deletion.
+    """
 
     query: Query
     period: Period

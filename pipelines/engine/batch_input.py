@@ -1,4 +1,4 @@
-"""One batch of a stage as it is given to a runner, and the reading of its records into a program's branches."""
+"""The input of one batch, and the code that reads its records into a program's branches."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.sources.parts import Part, SourcePart
 from statestore.log.batch_log import Refused
 
-# An internal topic's records are joined up to this size, because every segment has a fixed cost for each call.
+# An internal topic's records are concatenated up to this size, because each call of a segment has a fixed cost.
 _JOINED_BYTES = 4 * 1024 * 1024
 
 
@@ -57,7 +57,7 @@ def _decode_internal(
 
 
 def _conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
-    """Rows that an earlier version left in the topic have no headers."""
+    """Cast rows to the schema. Rows that an earlier version left in the internal topic get a null headers column."""
     if HEADERS in schema.names and HEADERS not in rows.schema.names:
         field = schema.field(HEADERS)
         rows = rows.add_column(schema.get_field_index(HEADERS), field, pa.nulls(len(rows), field.type))
@@ -83,13 +83,13 @@ class BranchReader:
 
     @property
     def schema(self) -> pa.Schema:
-        """Of the rows that it yields."""
+        """The schema of the rows that the reader yields."""
         last = self.branch.segments[-1] if self.branch.segments else self.branch
         assert isinstance(last, ArrowSegment | Branch)
         return last.schema
 
     def rows(self, batch: Batch, parts: Sequence[SourcePart], count: Count) -> Iterator[pa.RecordBatch]:
-        """The branch's rows from those of `parts` that it reads."""
+        """Read and decode the `parts` that belong to this branch's inputs."""
         rows: Iterator[pa.RecordBatch] = chain.from_iterable(
             self._decoded(batch, number, [each.part for each in parts if each.input == number], count)
             for number in self.branch.inputs
@@ -137,7 +137,7 @@ def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
 
 
 def dealt(parts: Sequence[SourcePart], hands: int) -> list[list[SourcePart]]:
-    """The parts in so many lists of about equal size."""
+    """Distribute the parts over the given number of lists, so that these have about the same total size."""
     found: list[list[SourcePart]] = [[] for _ in range(hands)]
     for part in sorted(parts, key=lambda part: part.size, reverse=True):
         min(found, key=lambda hand: sum(each.size for each in hand)).append(part)

@@ -1,6 +1,6 @@
-"""The run that makes a class archive: a driver's session plans and runs a small batch, and the JVM ends in order.
+"""The training run that writes the JVM's class data sharing archive: it runs a small batch, then exits cleanly.
 
-`python -m pipelines.engine.class_archive_job FILE`; its settings come from the environment. No Kafka is needed.
+Run it as `python -m pipelines.engine.class_archive_job FILE`. Settings come from the environment. It needs no Kafka.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CREATE TABLE updated AS SELECT name, COUNT(*) AS n, MAX(amount) AS most FROM tra
 
 
 class _Committed(ServedAttempts):
-    """Tasks that have committed their batch already, and so need no server."""
+    """Stub attempts that report the batch as already committed, so that no store server is needed."""
 
     def open(self, task: int, attempt: int, part: int, parts: int) -> Any:
         return nullcontext(SimpleNamespace(is_committed=True, notes={}, stream_time_ms=-1, close=lambda *_: None))
@@ -60,7 +60,7 @@ def main() -> None:
     train(session)
     jvm = session.sparkContext._gateway.proc  # type: ignore[union-attr]
     session.stop()
-    # The JVM ends when its standard input does, and writes the archive on its way out.
+    # The JVM exits when its standard input closes, and writes the archive as it exits.
     jvm.stdin.close()
     jvm.wait(_TIMEOUT_S)
 

@@ -1,4 +1,4 @@
-"""Where the workers of one batch find the store servers."""
+"""Tells the workers of one batch how to reach the store servers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from statestore.server.client import Reading, StoreClient
 
 @dataclass(frozen=True)
 class Exchange:
-    """Where the tasks of one batch are served. `sockets[n]` is the socket of the server that owns task n.
+    """The store server addresses and request parameters of one batch. This is state I/O, not a shuffle.
 
-    `epoch` is the driver's: a server refuses the Spark tasks of a driver that another has replaced. `after[n]` is the
-    batch that task n has to commit before it is read, -1 for none; where it is empty none has to. `results` is how large
-    a result may be, and `states` a stored entry. `pipeline` is empty only in tests.
+    - `sockets[n]`: the address of the server that owns task n.
+    - `epoch`: the driver's epoch. A server rejects requests from the workers of a fenced driver.
+    - `after[n]`: the batch that task n must commit before its state is read; -1, or an empty tuple, for none.
+    - `results`, `states`: the size limits of a result record and of a state entry.
+    - `pipeline`: empty only in tests.
     """
 
     query: str
@@ -35,6 +37,6 @@ class Exchange:
         return f"{self.query}-{task}"
 
     def read(self, client: StoreClient, task: int) -> Reading:
-        """READ's stream of one task, once it has committed the batch before."""
+        """Open the task's READ stream, which waits until the task has committed the batch in `after`."""
         after = self.after[task] if self.after else -1
         return client.read(self.task_name(task), epoch=self.epoch, batch=self.batch, after=after)

@@ -31,7 +31,7 @@ from statestore.log.batch_log import Refused
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# The most input of one job, where a segment's rows can be split. Spark holds it in the driver's heap.
+# The input limit of one trial job, if the segment's rows can be split. Spark holds the input in the driver's heap.
 _JOB_ROWS, _JOB_BYTES = 50_000, 16 * 1024 * 1024
 
 
@@ -127,7 +127,10 @@ class IsolatingExecutor(LocalExecutor):
     def _by_prefix(
         self, segment: SparkSegment, rows: pa.Table, time: BatchTime, emit: Callable[[list[pa.RecordBatch]], None]
     ) -> Iterator[tuple[int, str]]:
-        """As `_split`, for a segment that needs all rows at once. A row fails if it does so after the good ones before it."""
+        """Like `_split`, for a segment that needs all rows at once.
+
+        Each row is tried together with the good rows before it.
+        """
         kept, passing = np.arange(len(rows)), 0
 
         def call(_start: int, end: int) -> None:
@@ -181,7 +184,7 @@ def _grouped(blocks: Iterable[Records]) -> Iterator[list[Records]]:
 
 
 def _tables(batches: Iterable[pa.RecordBatch], *, split: bool) -> Iterator[pa.Table]:
-    """All rows as one table, or if `split` as several of a job's size."""
+    """All rows as one table, or with `split` as several tables within the input limit of a job."""
     held: list[pa.RecordBatch] = []
     rows = size = 0
     for batch in batches:

@@ -1,4 +1,4 @@
-"""The compiled loops that a record passes: loaded by each process before anybody waits for them."""
+"""Loads the JIT-compiled per-record loops at process start, so that the first batch does not wait for them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statestore.kafka import messages
 
 
 def ready() -> None:
-    """Have the machine code of all of them."""
+    """Compile all of the loops, or load them from the cache."""
     messages.ready()
     reader.ready()
     writer.ready()

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class TaskResult:
-    """One task's staged attempt: what the driver may commit.
+    """One task's staged attempt, which the driver may commit.
 
-    `rows` are those that are no dead letters; `dropped` counts windows that records came too late for.
+    `rows` counts the staged rows other than dead letters, and `dead` the dead letters. `dropped` counts each late
+    record once for every window that it missed.
     """
 
     task: int
@@ -21,9 +22,10 @@ class TaskResult:
 
 @dataclass(frozen=True)
 class StagedBatch:
-    """What a successful job has read and staged. `undecodable` records could not be read; `read_bytes` are those of the `values`.
+    """What a successful job has read and staged.
 
-    `values` leaves out records whose value is null. `by_spark` is false where no job was needed.
+    `undecodable` counts the records that could not be decoded. `values` counts the records with a non-null value, and
+    `read_bytes` is the total size of those values. `by_spark` is false if the batch needed no Spark job.
     """
 
     records: int

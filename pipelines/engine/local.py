@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 TaskRows = list[tuple[int, pa.RecordBatch]]
 # The number of the first attempt in the driver. Later ones count down, while Spark's count up from 0.
 ATTEMPT = -1
-# Runs a task's work at the address of its server, and gives it up if that server is lost.
+# Runs a function that calls the store server at an address, and abandons it if that server is lost.
 At = Callable[[str, Callable[[], list[TaskResult]]], list[TaskResult]]
 
 
 class TooLarge(Exception):
-    """A batch of few records has more bytes than a driver should hold."""
+    """The batch has few enough records to run in the driver, but too many bytes."""
 
 
 class NotComputed(Unavailable):
-    """The driver could not compute a batch, and not because of a server or the broker. Spark has to try it."""
+    """A batch failed in the driver for a reason other than a server or the broker. It must be retried in Spark."""
 
 
 class LocalExecutor:
-    """`session` is asked for only if a Spark segment has rows."""
+    """Runs a program in this process. `session` is called only if a Spark segment has rows to process."""
 
     def __init__(
         self, program: Program, tasks: int, topic: str, session: Callable[[], SparkSession] | None = None
@@ -50,7 +50,10 @@ class LocalExecutor:
     def tasks(
         self, batch: Batch, attempts: Attempts, attempt: int, count: Count
     ) -> dict[int, Callable[[], list[TaskResult]]]:
-        """Read and route the batch. Gives the work that is left for each task; it may run in parallel."""
+        """Read and route the batch.
+
+        Returns a function for each task that runs its remaining steps; they may run in parallel.
+        """
         routed: list[TaskRows] = [[] for _ in range(self._tasks)]
         for number in range(len(self._readers)):
             for task, rows in self._routed(number, batch, count):

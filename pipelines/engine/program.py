@@ -56,7 +56,7 @@ class RowView:
 class UserCode:
     """Marks a segment that may fail on a row, and says how to isolate that row (`engine/isolation.py`).
 
-    view: for the dead letter. It gives None if the columns have no Arrow types.
+    view: for the dead letter. It returns None if the columns have no Arrow types.
     row_wise: the input may be split, and the outputs concatenated.
     merges: the input rows are partial aggregates, each of several records.
     """
@@ -85,10 +85,10 @@ Step = Segment | Operator
 
 @dataclass(frozen=True)
 class Reading:
-    """What a decoder is told about the records that it gets.
+    """The context in which a decoder reads one batch's records.
 
     count: call it once per block, with the records, the bad ones, those with a value, and the bytes of the values.
-    refused: reasons by partition and offset. Empty unless the branch `handles_refused`.
+    refused: the reasons of poison records, by partition and offset. Empty unless the branch `handles_refused`.
     text_routing: the batch was planned by release 0.1.0, so its dead letters go to the task that their text hashes to.
     """
 
@@ -101,7 +101,7 @@ class Reading:
 
 @dataclass(frozen=True)
 class Branch:
-    """One way from topics to the stage's tasks. `inputs` are positions in `Stage.inputs`; `decode` yields `schema`.
+    """One path from input topics to the stage's tasks. `inputs` are positions in `Stage.inputs`; `decode` yields `schema`.
 
     handles_refused: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
     forward: the rows skip routing and steps, and go to this port of the internal topic. The steps write port 0.
@@ -130,7 +130,7 @@ class Routing(Enum):
 
 @dataclass(frozen=True)
 class Program:
-    """See the head of this module.
+    """How one stage computes a batch: input branches, a routing, and the steps of each task.
 
     every_task: run the operators in tasks without rows too, as timers and watermarks need.
     internal: whether the output topic is internal.

@@ -1,7 +1,8 @@
-"""How large a result may be: its topic takes records of so many bytes, and the client does where its settings say so.
+"""Checks records against the size limits of their topic and of the Kafka producer.
 
-A result that is larger would fail the commit, which some tasks of the batch may have made by then. So rows are looked
-at when they are staged, and what is too large counts against the record that it is of (`driver/poison_records.py`).
+An oversized record would fail the commit, possibly after other tasks have committed the batch. So sizes are checked
+when rows are staged, and the source record that caused an oversized result is a poison record
+(`driver/poison_records.py`).
 """
 
 from __future__ import annotations
@@ -19,23 +20,23 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.producer import message_bytes
 from statestore.server.staging import EMIT_VALUE
 
-# What Kafka's format writes around the key and value of a record that is alone in its batch: 61 bytes of a batch, up to 20 of
-# a record, and some for blocks that compress a little worse behind these than alone.
-_ROOM = 128
-# The client compresses blocks of so many bytes, each for itself (librdkafka's rdkafka_lz4.c), where Arrow's LZ4 looks back into
-# the block before. A frame has so many bytes more than its blocks, and Arrow makes one of each block here.
+# Kafka's overhead for a record that is alone in its record batch: 61 bytes of batch header, up to 20 of record header,
+# and a margin because the data compresses slightly worse with these headers.
+_OVERHEAD_BYTES = 128
+# librdkafka compresses independent blocks of this size (rdkafka_lz4.c), while Arrow's LZ4 links them. So each block is
+# compressed as its own frame here, and the overhead of the extra frames is subtracted.
 _BLOCK_BYTES, _FRAME_BYTES = 64 * 1024, 11
 
 
 class ResultTooLarge(InvalidInput):
-    """A result is larger than its topic takes."""
+    """A result exceeds the record size limit of its topic."""
 
 
 @dataclass(frozen=True)
 class ResultLimit:
-    """Of one topic: `compressed` bytes are what it takes, `plain` ones what the client takes.
+    """The record size limits for one topic: the broker's on `compressed` bytes, and the producer's on `plain` bytes.
 
-    `partitions` is its number of partitions; 0 if that is not known.
+    `partitions` is the topic's partition count, or 0 if it is unknown.
     """
 
     topic: str = ""
@@ -45,14 +46,20 @@ class ResultLimit:
 
     @classmethod
     def of(cls, topic: str, admin: Admin, kafka: KafkaConfig) -> ResultLimit:
-        """As it is now. Some topics are written uncompressed by the broker, which then looks at the size once more."""
+        """Fetch the topic's current limits.
+
+        If the broker stores it uncompressed, its limit applies to the plain size too.
+        """
         configs = admin.configs(topic)
         most, plain = int(configs[MAX_BYTES]), message_bytes(kafka)
         plain = min(most, plain) if configs["compression.type"] == "uncompressed" else plain
         return cls(topic, most, plain, admin.describe([topic])[topic].partitions)
 
     def require(self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None) -> None:
-        """Raise `ResultTooLarge` if a result is larger; without `emits` every row is one."""
+        """Raise `ResultTooLarge` if any result exceeds the limits.
+
+        `emits` marks the rows that are results; by default all are.
+        """
         for _, error in self.oversized(keys, values, emits):
             raise error
 
@@ -60,7 +67,7 @@ class ResultLimit:
         self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None
     ) -> Iterator[tuple[int, ResultTooLarge]]:
         """The rows of the results that are too large, each with its error."""
-        most = min(self.compressed, self.plain) - _ROOM
+        most = min(self.compressed, self.plain) - _OVERHEAD_BYTES
         if keys.nbytes + values.nbytes <= most:
             return
         sizes = pc.add(*(pc.fill_null(pc.binary_length(column), 0) for column in (keys, values)))
@@ -76,7 +83,7 @@ class ResultLimit:
     def _require(self, key: pa.Buffer | None, value: pa.Buffer | None) -> None:
         data = b"".join(memoryview(part) for part in (key, value) if part is not None)
         compressed = min(len(data), lz4_bytes(data))
-        if compressed + _ROOM > self.compressed or len(data) + _ROOM > self.plain:
+        if compressed + _OVERHEAD_BYTES > self.compressed or len(data) + _OVERHEAD_BYTES > self.plain:
             raise ResultTooLarge(
                 "result is larger than its topic takes",
                 topic=self.topic,
@@ -88,7 +95,7 @@ class ResultLimit:
 
 
 def lz4_bytes(data: bytes) -> int:
-    """How many bytes the client makes of these."""
+    """The size of the data after the producer's LZ4 compression."""
     blocks = [data[start : start + _BLOCK_BYTES] for start in range(0, len(data), _BLOCK_BYTES)]
     return sum(len(pa.compress(block, codec="lz4")) for block in blocks) - _FRAME_BYTES * (len(blocks) - 1)
 

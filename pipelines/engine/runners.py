@@ -27,13 +27,13 @@ from statestore.log.batch_log import Refused
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# "module:function" of what makes a `Program` from a `Stage`. Scripts are not here: their programs come from the script.
+# By stage kind, the "module:function" that builds its `Program`. Scripts are not listed: they build their own programs.
 _KINDS: dict[str, str] = {
     SQL_QUERY: "pipelines.engine.sql.program:sql_program",
     SQL_FLOW: "pipelines.engine.flow.program:flow_program",
     SQL_BY_ROW: "pipelines.engine.sql.table_stages:by_row_program",
 }
-# What needs a fallback tends to recur, and each time costs a failed job. So the next batches go there directly.
+# The need for a fallback tends to recur, and costs a failed job each time. So this many later batches use it directly.
 _FALLBACK_BATCHES = 16
 
 
@@ -55,7 +55,7 @@ class Runner(Protocol):
     ) -> StagedBatch:
         """Stage the batch in this process. Raises `TooLarge`, before staging anything, if it has more than `most_bytes`.
 
-        `at` runs a task's work at the address of its server, and gives it up if that server is lost.
+        `at` runs a function that calls a task's store server, and abandons it if that server is lost.
         """
         ...
 
@@ -91,7 +91,10 @@ class ProgramRunner:
     def run_isolated(
         self, batch: Batch, attempts: ServedAttempts, isolation: Isolation, *, attempt: int, at: At
     ) -> tuple[StagedBatch, list[str]]:
-        """Stage the batch with a dead letter for each row that fails after routing. Also gives those rows' reasons."""
+        """Stage the batch with a dead letter for each row that fails after routing.
+
+        Also returns those rows' reasons.
+        """
         executor, totals = self._isolating(isolation), [0, 0, 0, 0]
 
         def count(*figures: int) -> None:
@@ -112,7 +115,7 @@ class ProgramRunner:
         try:
             return stage(self)
         except Exception as error:
-            # From a Spark worker comes only the text of the traceback.
+            # An exception in a Spark worker reaches the driver only as the text of its traceback.
             if not isinstance(error, NeedsFallback) and f".{NeedsFallback.__name__}: " not in str(error):
                 raise
         self._falling_back = _FALLBACK_BATCHES

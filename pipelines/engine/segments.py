@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 ERROR = "__error"
 _VERDICT, _FAILURE, _RESULT, _REASON = "__verdict", "__failure", "__result_", "__r_"
-# What the filter says of a row.
+# The outcomes of the filter for a row.
 _FAILED, _REJECTED, _PASSED, _SKIPPED = range(4)
 
 
@@ -104,7 +104,7 @@ def _schema(
 
 
 def _type_name(column: Output) -> str:
-    """Empty if it is not known."""
+    """The column's type name; empty if it is unknown."""
     name = column.type or tree_of(column.expression).type
     return "" if name == "null" else name
 
@@ -115,7 +115,7 @@ def _tree(column: Output) -> Node:
 
 
 def _arrow_type(tree: Node, schema: pa.Schema) -> pa.DataType | None:
-    """None if the tree needs Spark."""
+    """The Arrow type of the tree's result, or None if the tree needs Spark."""
     try:
         return Evaluator([tree], schema).types[0]
     except Unsupported:
@@ -164,7 +164,10 @@ def _only(wanted: pa.BooleanArray, values: pa.Array) -> pa.Array:
 def _in_spark(
     selection: _Selection, fallible: Sequence[bool], uses_time: bool, frame: DataFrame, time: BatchTime
 ) -> DataFrame:
-    """`fallible` says for each column, and then for the filter, whether to catch its failures."""
+    """Evaluate the selection in Spark.
+
+    `fallible` says for each column, and then for the filter, whether to catch errors.
+    """
     from pyspark.sql.functions import expr, when
 
     from pipelines.spark.try_eval import try_eval

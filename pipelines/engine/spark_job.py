@@ -37,9 +37,9 @@ RESULTS = pa.schema([("task", pa.int32()), *((name, pa.int64()) for name in ("at
 _PROPERTY = "rollforward.batch"
 _ARROW_BYTES, _PACKED_BYTES = "spark.sql.execution.arrow.maxBytesPerBatch", 8 * 1024 * 1024
 ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
-# From the rows of a Spark task to each of our tasks that it serves, with that task's rows.
+# Splits the rows of one Spark task among the stage tasks that it serves.
 Served = Callable[[Iterable[pa.RecordBatch]], Iterable[tuple[int, Inputs]]]
-# Called in the worker.
+# Returns the current batch. It is called in the worker.
 Current = Callable[[], tuple[Batch, ServedAttempts]]
 
 
@@ -50,7 +50,10 @@ class _Built:
 
 
 class SparkJob:
-    """Spark analyses a frame about as long as a small batch takes, so the frame is reused where that is possible."""
+    """Runs the batches of a program as Spark jobs.
+
+    Analyzing a DataFrame takes about as long as running a small batch, so the DataFrame is reused where possible.
+    """
 
     def __init__(self, program: Program, tasks: int, topic: str) -> None:
         self._program, self._tasks = program, tasks
@@ -58,12 +61,12 @@ class SparkJob:
         self._reusable: _Built | None = None
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
-        """Stage the batch. Raises what Spark raises; then nothing may be committed."""
+        """Stage the batch. Spark's errors propagate, and then nothing may be committed."""
         timeless = not any(segment.uses_time for segment in self._program.spark_segments)
         in_kafka = all(isinstance(each.part, KafkaPart) for each in batch.parts)
         if not (timeless and in_kafka) or batch.refused or attempts.trial:
             return self._collect(self._build(session, lambda: (batch, attempts), batch.time))
-        # Tasks of a failed job may go on counting, so its frame is not used again.
+        # Tasks of a failed job may still update its accumulators, so its DataFrame is not reused.
         built, self._reusable = self._reusable, None
         built = built or self._build(session, partial(_announced, attempts.kafka), batch.time)
         _announce(session, batch, attempts.exchange)
@@ -73,7 +76,8 @@ class SparkJob:
 
     def _collect(self, built: _Built) -> StagedBatch:
         before = [counter.value for counter in built.counters]
-        # A new frame each time: one that has run keeps its shuffle files, and so its results.
+        # Select into a new DataFrame each time: one that has run keeps its shuffle files, and would return the old
+        # results.
         rows = _collected(built.frame.select("*"), large=self._is_packed)
         records, bad, values, read_bytes = map(sub, (counter.value for counter in built.counters), before)
         return StagedBatch(records, bad, tuple(TaskResult(*row) for row in rows), values, read_bytes)
@@ -108,7 +112,11 @@ class SparkJob:
     def _routed(
         self, session: SparkSession, current: Current, time: BatchTime, count: Count
     ) -> tuple[DataFrame, Served, pa.Schema | None]:
-        """The routed frame, how the first group gets its rows from it, and their schema if known."""
+        """Build the DataFrame up to the routing.
+
+        Also returns the function that splits its rows by task for the first step group, and their schema if it is
+        known.
+        """
         program, tasks = self._program, self._tasks
         branches = [BranchReader.of(program, number) for number in range(len(program.branches))]
         main = [(reader, rest) for reader, rest in branches if reader.branch.forward is None] or branches
@@ -124,13 +132,14 @@ class SparkJob:
                 partial(_read_task, readers, current, count, tasks),
                 schema,
             )
-        # A union numbers its partitions from branch to branch. With forwarded branches first, theirs tell the task.
+        # A union numbers partitions consecutively across branches. With forwarded branches first, a partition's number
+        # gives its task.
         order = sorted(range(len(branches)), key=lambda number: program.branches[number].forward is None)
         # Each frame costs Spark tasks of its own, so the branches that need no Spark segment share one.
         shared = {n: branches[n][0] for n in order if self._is_packed and len(branches) > 1 and not branches[n][1]}
         frames = [self._branch(session, n, *branches[n], current, time, count) for n in order if n not in shared]
         if shared:
-            readers_at_once = _readers_at_once(session)
+            readers_at_once = _read_parallelism(session)
             read = partial(_read_packed, shared, program.routing, current, count, tasks, readers_at_once)
             frames.append(_mapped(_numbers(session, readers_at_once), read, PACKED))
         if self._is_packed:
@@ -152,9 +161,9 @@ class SparkJob:
         count: Count,
     ) -> DataFrame:
         by_source = self._program.routing is Routing.SOURCE or reader.branch.forward is not None
-        hands = self._tasks if by_source else _readers_at_once(session)
+        hands = self._tasks if by_source else _read_parallelism(session)
         frame = _numbers(session, hands)
-        functions: list[ArrowFunction] = [partial(_read_hand, reader, current, count, hands, by_source)]
+        functions: list[ArrowFunction] = [partial(_read_partition, reader, current, count, hands, by_source)]
         schema = reader.schema
         for segment in rest:
             if isinstance(segment, ArrowSegment):
@@ -183,8 +192,11 @@ def _collected(frame: DataFrame, *, large: bool) -> list[Row]:
         conf.set(_ARROW_BYTES, before)
 
 
-def _readers_at_once(session: SparkSession) -> int:
-    """At least two: Spark leaves out the shuffle of a frame with one partition."""
+def _read_parallelism(session: SparkSession) -> int:
+    """The number of Spark partitions that read input.
+
+    At least two, because Spark skips the shuffle of a single partition.
+    """
     return max(2, session.sparkContext.defaultParallelism)
 
 
@@ -193,7 +205,7 @@ def _numbers(session: SparkSession, count: int) -> DataFrame:
 
 
 def _mapped(frame: DataFrame, function: ArrowFunction, schema: pa.Schema | None) -> DataFrame:
-    """`schema` None: the function yields rows like the frame's."""
+    """Apply `mapInArrow`. If `schema` is None, the output has the schema of the input."""
     return frame.mapInArrow(
         lambda batches: function(batches), frame.schema if schema is None else from_arrow_schema(schema)
     )
@@ -220,17 +232,17 @@ def _chained(functions: Sequence[ArrowFunction], batches: Iterable[pa.RecordBatc
     yield from batches
 
 
-def _hands(numbers: Iterable[pa.RecordBatch]) -> Iterator[int]:
+def _range_values(numbers: Iterable[pa.RecordBatch]) -> Iterator[int]:
     for batch in numbers:
         yield from batch.column(0).to_pylist()
 
 
-def _read_hand(
+def _read_partition(
     reader: BranchReader, current: Current, count: Count, hands: int, by_source: bool, numbers: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     batch, _ = current()
     mine = [each for each in batch.parts if each.input in reader.branch.inputs]
-    for hand in _hands(numbers):
+    for hand in _range_values(numbers):
         yield from reader.rows(
             batch, parts_of_task(batch, hand, hands) if by_source else dealt(mine, hands)[hand], count
         )
@@ -245,18 +257,18 @@ def _read_packed(
     hands: int,
     numbers: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """A hand's share of several branches, by their numbers, as rows of `PACKED`."""
+    """Read one Spark partition's share of several branches, and yield it as rows of `PACKED`."""
     batch, _ = current()
-    for hand in _hands(numbers):
+    for hand in _range_values(numbers):
         for number, reader in readers.items():
-            # Or one hand would get the largest part of every branch.
-            turn = (hand + number) % hands
+            # Rotate the shares, or the same Spark partition would get the largest part of every branch.
+            share = (hand + number) % hands
             if routing is Routing.SOURCE or reader.branch.forward is not None:
-                for task in range(turn, tasks, hands):
+                for task in range(share, tasks, hands):
                     read = reader.rows(batch, parts_of_task(batch, task, tasks), count)
                     yield from packed(((task, rows) for rows in read), number)
                 continue
-            parts = dealt([each for each in batch.parts if each.input in reader.branch.inputs], hands)[turn]
+            parts = dealt([each for each in batch.parts if each.input in reader.branch.inputs], hands)[share]
             for rows in reader.rows(batch, parts, count):
                 yield from packed(by_key(rows, tasks), number)
 
@@ -271,7 +283,7 @@ def _read_task(
             for rows in reader.rows(batch, parts_of_task(batch, task, tasks), count):
                 yield number, rows
 
-    return ((task, inputs(task)) for task in _hands(numbers))
+    return ((task, inputs(task)) for task in _range_values(numbers))
 
 
 def _own_task(
@@ -281,7 +293,7 @@ def _own_task(
 
 
 def _packed_tasks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Inputs]]:
-    """The rows of a task are adjacent: coalescing reads one partition after the other."""
+    """Group packed rows by task. A task's rows are adjacent, because `coalesce` reads one partition after the other."""
     blocks = ((task, batch.slice(row, 1)) for batch in batches for row, task in enumerate(batch[TASK].to_pylist()))
     for task, mine in groupby(blocks, itemgetter(0)):
         yield task, unpacked(block for _, block in mine)
@@ -319,7 +331,7 @@ def _run_group(
         yield pa.RecordBatch.from_pylist([asdict(result) for result in results], schema=RESULTS)
 
 
-# A reused frame learns its batch from a local property. Spark shows those, so it holds no Kafka settings.
+# A reused DataFrame gets its batch from a local property. Spark displays those, so it must not contain Kafka settings.
 
 
 def _announce(session: SparkSession, batch: Batch, exchange: Exchange) -> None:

@@ -19,7 +19,9 @@ from pipelines.operators.failed_rows import FailedRows
 
 @dataclass(frozen=True)
 class StepGroup:
-    """Group `number` of `groups`. The last one stages the output rows; the others yield theirs.
+    """Steps that run in one Python call: group `number` of `groups`.
+
+    The last group stages its output rows; the others yield theirs.
 
     forward: the port and `Branch.observe` by branch number, for the first group.
     unhandled: the inputs whose poison records no decoder handles, for the last group.
@@ -61,7 +63,7 @@ class StepGroup:
             context = AttemptContext(opened, task, self.tasks, batch.time, self.topic, failed)
             if has_work and not opened.is_committed:
                 yield from self._process(rest if first is None else chain([first], rest), context)
-            # Upstream counts the records that it reads, also for a task that discards them.
+            # Drain the input even if the task discards it, because records are counted as they are read.
             for _ in rest:
                 pass
             if not opened.is_committed:

@@ -1,12 +1,12 @@
-"""Spark's Python daemon with what our workers need already imported.
+"""Spark's Python daemon, with the modules that our workers need already imported.
 
-Spark forks a worker from its daemon for every task that finds no idle one, also after each failed job. Importing Arrow,
-Flight and the Kafka client anew takes a second of CPU in each of them; imported before the fork it is shared, as are compiled loops. Nothing
-here opens a connection, a file or a thread: those do not survive a fork.
+Spark forks a worker from the daemon for every task that finds no idle one, which includes the tasks after a failed job.
+Importing Arrow, Flight and the Kafka client costs a second of CPU per worker; imported before the fork they are shared,
+as is JIT-compiled code. Nothing here opens a connection, a file or a thread, because those do not survive a fork.
 
-A worker collects garbage after every task. What is imported is taken out of that: going through all of it took half a
-second of CPU a task, two thirds of all that workers did in small batches. Within a task nothing is collected: blocks of
-records are many objects that live for a moment and make no cycles.
+A worker runs the garbage collector after every task. The imported objects are frozen, because scanning them took half a
+second of CPU per task, two thirds of the workers' time in small batches. Collection is disabled within a task: blocks
+of records create many short-lived objects, but no cycles.
 """
 
 from __future__ import annotations

@@ -19,7 +19,11 @@ _RELEASED = "released"
 
 @dataclass(frozen=True)
 class FlowClock(Clock):
-    """`hold_ms` is how far the time of a released row may be behind the stage's time."""
+    """The clock of a flow's stage.
+
+    `follows`: the stage takes its time from the stage before it. `hold_ms`: how far the event time of a row that it
+    releases may lag behind the stage's time.
+    """
 
     follows: bool
     hold_ms: int = 0

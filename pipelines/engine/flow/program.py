@@ -82,7 +82,7 @@ def _base(node: Node) -> Read | Stateful:
 
 
 class _Builder:
-    """Nodes are told apart by `id`, since a self-join has equal ones."""
+    """Builds the program of a stage. Nodes are identified by `id`, because a self-join has equal nodes."""
 
     def __init__(self, flow: Flow, on_error: str, tasks: int) -> None:
         self.flow, self.on_error, self.tasks = flow, on_error, tasks
@@ -260,7 +260,7 @@ class _Builder:
         return replace(branch, segments=(*segments, ArrowSegment(unless_empty, route.schema))), route.schema
 
     def _result(self, schema: pa.Schema) -> list[Step]:
-        """From the rows of the last stateful node to result records."""
+        """The steps that turn the rows of the last stateful node into result records."""
         query = self.flow.query
         segments, _ = self._computed(self.flow.rows, schema)
         program = stateless_program(query, self.on_error).program

@@ -76,14 +76,14 @@ class AggregationParts:
 
     @property
     def why_not_combined(self) -> str:
-        """Why every record has to cross the shuffle; empty if none has."""
+        """The reason why partial aggregation before the shuffle is not possible; empty if it is."""
         if self.query.emission == EVERY_RECORD:
             return "every record has a result"
         ordered = [each.call.function.upper() for each in self.aggregation.aggregators if not each.commutative]
         return f"the order of records matters to {ordered[0]}" if ordered else ""
 
     def branch(self, merging: Aggregation | None = None, *, by_row: bool = False) -> Branch:
-        """From the source to the rows of `operators/aggregate/keying.py`."""
+        """The branch that turns source records into the rows of `operators/aggregate/keying.py`."""
         nets = self.query.changelog and not self.why_not_combined
         keying = Keying(
             self.query, self.aggregation, self._stored_keys, self.carried, self._arguments, merging, nets, by_row
@@ -93,7 +93,7 @@ class AggregationParts:
     def after(
         self, updates: pa.Schema, *, always_deletes: bool = False, on_error: str = STOP
     ) -> tuple[Segment, ArrowSegment]:
-        """From the rows of `operators/aggregate/updates.py` to result records.
+        """The segments that turn updates (`operators/aggregate/updates.py`) into result records.
 
         The state is staged by then. So by default a failing expression fails the batch, and the driver finds the record.
         """
@@ -122,7 +122,7 @@ class AggregationParts:
         )
 
     def rendering(self, operator: AggregateOperator) -> AggregateOperator:
-        """The operator that also makes the result records, unless that needs Spark."""
+        """The operator extended to also encode the result records, or unchanged if HAVING or SELECT needs Spark."""
         select, encode = self.after(operator.schema)
         return (
             replace(operator, render=partial(_rendered, select, encode))

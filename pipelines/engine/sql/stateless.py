@@ -41,7 +41,10 @@ _EXPLODES = "the query has a table function"
 
 
 def stateless_program(query: Query, on_error: str) -> Described:
-    """A source tombstone stays a tombstone unless a stream's WHERE asks about it. In a table, WHERE deletes rows."""
+    """Build the program.
+
+    A source tombstone stays a tombstone unless a stream's WHERE tests for it. In a table, WHERE deletes rows.
+    """
     keys, stored_keys = key_columns(query)
     deletes = query.changelog and query.where is not None
     copies: dict[str, str] = {}
@@ -122,7 +125,7 @@ def _bounds(query: Query) -> tuple[str, ...]:
 
 
 def _exploded(tables: Sequence[Output], columns: Sequence[Output], frame: DataFrame, time: BatchTime) -> DataFrame:
-    """A row for each item of the arrays, which stand side by side. A bad record stays one row.
+    """Explode the arrays together, into one row for each index. A bad record stays one row.
 
     A record whose rows would be too large, as estimated from the middle one, becomes a bad record.
     """

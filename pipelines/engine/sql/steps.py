@@ -36,7 +36,7 @@ class Described:
 
 
 def how(segment: Segment) -> str:
-    """Who computes a segment, and why."""
+    """For EXPLAIN: whether Arrow or Spark computes the segment, and why."""
     return "Arrow: it has kernels for all these expressions" if isinstance(segment, ArrowSegment) else segment.label
 
 
@@ -83,7 +83,7 @@ class SourceRows:
 
     @property
     def carried(self) -> tuple[str, ...]:
-        """What every segment before the operator passes on."""
+        """The hidden columns that every segment before the operator passes on."""
         return (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD, *([HEADERS] if self.passes_headers else []))
 
     def branch(self, *segments: Segment) -> Branch:
@@ -133,7 +133,7 @@ class SourceRows:
 
 @dataclass(frozen=True)
 class StoredKeys:
-    """Gives each row's stored key from the columns `names`, or from `KEY` if Spark has encoded it."""
+    """Encodes each row's store key from the columns `names`, or takes it from `KEY` if Spark has encoded it."""
 
     encoder: KeyEncoder
     names: Sequence[str]
@@ -143,7 +143,7 @@ class StoredKeys:
 
 
 def key_columns(query: Query) -> tuple[list[Output], StoredKeys]:
-    """What a segment has to compute for the key, and how the key follows from that."""
+    """The columns that a segment must compute for the key, and the encoder that makes the store key from them."""
     encoder = key_encoder(query)
     columns = [Output(key.name, key.expression, key.type) for key in query.group_by]
     if columns and not encoder.exact:

@@ -1,6 +1,6 @@
-"""Which task release 0.1.0 gave an aggregation's dead letter. A batch that it left unfinished must use the same.
+"""Reproduces how release 0.1.0 routed an aggregation's dead letters, for retrying a batch that it left unfinished.
 
-It hashed the letter's text, and wrote base64 with line breaks unless the whole query ran in Arrow. So this module
+That release hashed the letter's text, and wrote base64 with line breaks unless the whole query ran in Arrow. So this module
 repeats that release's test of whether a query ran in Arrow. It must never change.
 """
 
@@ -75,7 +75,7 @@ class TextRouting:
 
 
 class _Unknown(Exception):
-    """The release left this expression to Spark."""
+    """Release 0.1.0 evaluated this expression in Spark."""
 
 
 class _Typed(NamedTuple):
