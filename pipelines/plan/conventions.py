@@ -1,4 +1,4 @@
-"""How the other producers of a topic write it. INSERT and `produce` write the same way."""
+"""The serialization and partitioning that a topic's other producers use. INSERT and `produce` follow them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PARTITIONERS = MURMUR2, CRC32, FNV1A = "murmur2", "crc32", "fnv1a"
 
 @dataclass(frozen=True)
 class Conventions:
-    """An empty field stands for what Rollforward does in its own result topics.
+    """How to write to one topic. An empty field means the default of Rollforward's own result topics.
 
     key_header, value_header: what precedes the body in Confluent's wire format, in hex. It names the schema.
     key_template: how a JSON key is spelled; see `formats/foreign/json_keys.py`.

@@ -38,7 +38,7 @@ NONE_DEPLOYED, ALL_ORIGINAL = Editions(), Editions(others=0)
 
 
 def read_by(query: Query, source: Source | None = None) -> Source:
-    """The query's source, or one of its flow's, to decode by the query's edition."""
+    """The query's source, or the given source of its flow, marked with the query's edition for the decoder."""
     return replace(source or query.source, edition=query.edition)
 
 

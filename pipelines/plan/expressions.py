@@ -52,7 +52,7 @@ _TEMPLATES = {
     "ieee_remainder": _IEEE % "WHEN __d.b = 0 AND __d.a IS NOT NULL THEN DOUBLE('NaN') ELSE __d.a % __d.b",
     # The text from a negative position on; all of it if it is shorter.
     "suffix": "substring({0}, CASE WHEN {1} < -length({0}) THEN 1 ELSE {1} END)",
-    # NULL unless the text is a whole number that fits.
+    # NULL unless the text is an integer that fits the type.
     "parse_integer": "CASE WHEN {0} RLIKE '^\\\\s*[-+]?[0-9]+\\\\s*$' THEN CAST({0} AS {value}) END",
     "cast": "CAST({0} AS {value})",
 }
@@ -135,7 +135,7 @@ class PythonCall:
 
     @classmethod
     def of(cls, function: str, type_: str, arguments: Sequence[str]) -> PythonCall:
-        """Spark needs at least one argument, so the first is a constant."""
+        """Build a call. Spark needs at least one argument, so a constant is passed first."""
         return cls(function, type_, f"{quote(_PYTHON + function)}({', '.join(['0', *arguments])})")
 
     @classmethod

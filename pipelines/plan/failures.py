@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from pipelines.plan.expressions import Node
 
-# Steps of a GENERATE_SERIES.
+# The most elements of a GENERATE_SERIES.
 SERIES_MAX = 1_000_000
-# Items of a CUBE_EXPLODE, each of which doubles the rows.
+# The most elements in the argument of CUBE_EXPLODE. Each one doubles the number of rows.
 CUBED_MAX = 16
-# Characters, or bytes, that LPAD and RPAD make: more than any topic takes as a record.
+# The longest result of LPAD and RPAD, in characters or bytes. It exceeds any practical record size limit.
 PADDED_MAX = 16 * 1024 * 1024
 
 # SQL functions in upper case; in lower case Spark's, which trees and version 1 plans name.
@@ -29,7 +29,7 @@ _CAUSES = {
 
 
 def failure_of(place: str) -> str:
-    """How every reason begins."""
+    """The prefix of every failure reason for the expression that computes `place`."""
     return f"expression failed: cannot compute {place}"
 
 

@@ -27,7 +27,10 @@ SHOWN = "shown"
 
 @dataclass(frozen=True)
 class Read:
-    """A topic. In every node, `identity` lists the columns that identify a table's row; a stream has none."""
+    """A node that reads a topic.
+
+    In every kind of node, `identity` lists the primary key columns of a table; it is empty for a stream.
+    """
 
     source: Source
     identity: tuple[Column, ...] = ()
@@ -118,7 +121,7 @@ class Group:
 
 @dataclass(frozen=True)
 class Rank:
-    """The first `most` rows of each key, numbered in the column `number`. Its input computes the sort values.
+    """Top-N: the first `most` rows of each key, with their rank in the column `number`. Its input computes the sort values.
 
     first_only: the first row to arrive stays, so no result ever changes.
     """
@@ -132,7 +135,7 @@ class Rank:
 
     @property
     def number_is_key(self) -> bool:
-        """Whether a result is identified by its number too."""
+        """Whether the rank is part of a result's key."""
         return self.most > 1 or not self.inputs[0].key
 
 
@@ -146,7 +149,10 @@ _CLASSES = {
 
 @dataclass(frozen=True)
 class Flow:
-    """`query` reads `rows`; its source has their columns and no topic. `mechanism` is as in `NamedStore`."""
+    """A flow: the tree of nodes `rows`, and the stateless `query` that turns its rows into results.
+
+    The query's source has the columns of `rows` and no topic. `mechanism` is as in `NamedStore`.
+    """
 
     query: Query
     rows: Node
@@ -168,7 +174,7 @@ class Flow:
 
     @property
     def reads(self) -> list[Read]:
-        """From left to right."""
+        """The nodes that read topics, from left to right."""
         return [node for node in nodes_of(self.rows) if isinstance(node, Read)]
 
     @property
@@ -204,7 +210,7 @@ def stores_of(node: Stateful) -> tuple[str, ...]:
 
 
 def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
-    """The chain. The last stage has the query's name, and the others a number after it."""
+    """The flow's stages, in order. The last has the query's name, and the others add a number to it."""
     query, nodes = flow.query, flow.stateful
     stored = {"query": json.loads(query_to_json(query)), "rows": _plain(flow.rows)}
     inputs = tuple(_input(topic, flow) for topic in flow.topics)

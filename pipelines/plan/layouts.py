@@ -46,7 +46,10 @@ def stored_inputs(node: Stateful) -> dict[int, str]:
 
 
 def after(old: Stage, new: Stage) -> Stage:
-    """A SQL stage that also reads all that `old` reads and writes. A script's compiler does this for its stages."""
+    """The SQL stage `new`, extended with the layouts of `old` so that it can read the state that `old` stored.
+
+    For a script, the compiler does this.
+    """
     if isinstance(old.definition, Query) and isinstance(new.definition, Query):
         return stage_of(_aggregating_after(old.definition, new.definition))
     before, flow = flow_of(old), flow_of(new)
@@ -56,7 +59,7 @@ def after(old: Stage, new: Stage) -> Stage:
 
 
 def with_layouts_of(deployed: Stage, planned: Stage) -> Stage:
-    """The stage that was planned from the deployed statement again, with the layouts that replacements have left."""
+    """Give a stage that was replanned from the deployed statement the layouts that earlier replacements have left."""
     flow = flow_of(deployed)
     nodes = [] if flow is None else flow.stateful
     parts = [deployed.definition, *nodes, *(each for node in nodes for each in node.inputs)]

@@ -1,4 +1,4 @@
-"""What new code does to the stored aggregates and rows of one stage: the stores that it migrates, and what forbids it."""
+"""Determines which stores of a stage a new query version can migrate, and which changes require a rebuild."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pipelines.plan.layouts import stored_inputs
 from pipelines.plan.query import Aggregate, Query
 from pipelines.plan.stage import Stage
 
-# The fields of a flow's nodes and of their inputs that stored entries depend on, in the words of the statement.
+# The fields of a flow's nodes and inputs that stored entries depend on, with their names in the user's SQL.
 _OF_NODE = {
     "kind of join": ("kind", "keeps_left", "keeps_right"),
     "keys": ("key",),
@@ -44,7 +44,10 @@ class _Slots:
 
 
 def migration_of(old: Stage, new: Stage) -> Migration:
-    """`new` has its layouts (`plan/layouts.py`). Stores are named as in `QueryChange.stores`."""
+    """Compare two versions of a stage. `new` must already have its layouts (`plan/layouts.py`).
+
+    Stores are named as in `QueryChange.stores`.
+    """
     found, before, after = Migration(), old.definition, new.definition
     if isinstance(before, Query) and isinstance(after, Query):
         _of_sql_aggregates(found, new.name, before, after, retracts=after.changelog)
@@ -58,12 +61,12 @@ def migration_of(old: Stage, new: Stage) -> Migration:
 
 
 def script_slots(aggregate: Mapping[str, Any]) -> list[str]:
-    """The slot of each call of a script's aggregate, which is as its stage's definition describes it."""
+    """The slot of each call in a script's aggregate, given the aggregate's entry in the stage definition."""
     return [call.get("slot", f"A{number}") for number, call in enumerate(aggregate["calls"])]
 
 
 def stage_slots(stage: Stage) -> list[str]:
-    """Those of a script's stage; none if it has no aggregate."""
+    """The aggregate slots of a script's stage; empty if it has no aggregate."""
     aggregate = stage.definition.get("aggregate") if isinstance(stage.definition, dict) else None
     return [] if aggregate is None else script_slots(aggregate)
 
@@ -103,12 +106,12 @@ def _of_sql_aggregates(found: Migration, store: str, old: Query | Group, new: Qu
 def _of_aggregates(found: Migration, store: str, old: _Slots, new: _Slots) -> None:
     is_same = list(old.labels) == list(new.labels)
     if new.earlier != (old.earlier if is_same else [*old.earlier, list(old.labels)]):
-        # Only a script, which is compiled before the metastore decides.
+        # This happens only to a script, which is compiled before the metastore validates it.
         found.changed.append("the deployed version, while this one was checked; repeat the command")
         return
     first = old.earlier[0] if old.earlier else old.labels
     gone = {slot: label for slot, label in old.labels.items() if slot not in new.labels}
-    # The previous version could not get such a state back.
+    # Going back to the previous version could not restore this state.
     if lost := [label for slot, label in gone.items() if slot in first]:
         found.changed.append(f"aggregates (the state of {', '.join(lost)} would be lost)")
     elif not is_same:

@@ -1,7 +1,7 @@
-"""Results that are grouped by time: which period each key is of, in Spark SQL and from a stored key.
+"""Finds the time by which a query's result is grouped, for backfills: as Spark SQL, and from a stored key.
 
-A key's time is in ms since 1970, as if its date were one of UTC: the start of its window; a DATE or TIMESTAMP; text that
-begins with a date such as `2013-01-31` and perhaps an hour; or three whole numbers named YEAR, MONTH and DAY.
+A key's time is in epoch milliseconds, with dates read as UTC. It comes from the window start; a DATE or TIMESTAMP; a
+string that begins with a date such as `2013-01-31` and optionally an hour; or three integers named YEAR, MONTH and DAY.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from statestore.errors import InvalidInput
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 _DATE_PARTS = ("YEAR", "MONTH", "DAY")
-# An hour counts behind one sign that a pattern takes as it is: no letter, and none of `[]{}#'`. Otherwise the text begins with a
-# date alone.
+# The hour counts only if one literal character separates it from the date: not a letter, and none of `[]{}#'`.
+# Otherwise only the date is used.
 _PATTERN = re.compile(r"yyyy-MM-dd(?P<hour>[^A-Za-z'\[\]{}#\\]HH)?")
 
 
@@ -29,9 +29,12 @@ _PATTERN = re.compile(r"yyyy-MM-dd(?P<hour>[^A-Za-z'\[\]{}#\\]HH)?")
 class TimeGroup:
     """How a query is grouped by time.
 
-    `expression` is a key's time in Spark SQL over the source's columns; None for windows, whose starts lie up to the
-    window's size before the row's time. `step_ms` is how fine the times are at the most. `of_record` says that a record's
-    own time is never earlier than its key's by more than `slack_ms`, so that Kafka's time index tells where to begin.
+    - `expression`: a key's time in Spark SQL over the source's columns. None for windows, which start up to one window
+      size before the row's time.
+    - `step_ms`: the finest granularity of key times.
+    - `of_record`: a record's Kafka timestamp is at most `slack_ms` before its key's time, so Kafka's time index can
+      find the first record of a range.
+    - `of_key`: returns the time of a decoded key.
     """
 
     expression: str | None
@@ -46,7 +49,7 @@ class TimeGroup:
         return DAY_MS if self.step_ms >= DAY_MS else HOUR_MS
 
     def rows(self, query: Query, from_ms: int, to_ms: int) -> str:
-        """Spark SQL for the source's rows that can belong to keys from `from_ms`, included, to `to_ms`, not included."""
+        """A Spark SQL filter for the source rows that can contribute to keys from `from_ms` up to `to_ms`, exclusive."""
         if self.expression is not None:
             return f"({self.expression}) >= {from_ms} AND ({self.expression}) < {to_ms}"
         assert query.window is not None
@@ -56,7 +59,8 @@ class TimeGroup:
 def time_group(query: Query) -> TimeGroup | None:
     """How the query is grouped by time; None if it is not, or if it aggregates a table.
 
-    What a table's rows counted for before they changed is in the store alone: from the topic only the newest is known.
+    A table cannot be backfilled: only the store knows what its rows contributed earlier, and the topic may keep only
+    their latest versions.
     """
     if query.stateless or query.changelog:
         return None
@@ -120,7 +124,7 @@ def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
     pattern = _PATTERN.match(str(tree.operands[1].value))
     if pattern is None:
         return None
-    # The pattern's sign between date and hour is one character.
+    # The separator between date and hour is one character.
     length, spark, step = (13, "yyyy-MM-dd HH", HOUR_MS) if pattern["hour"] else (10, "yyyy-MM-dd", DAY_MS)
     text = f"substring({key.expression}, 1, 10)"
     if pattern["hour"]:

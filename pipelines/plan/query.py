@@ -1,9 +1,10 @@
-"""What a pipeline computes, as plain data.
+"""The plan of a SQL query, as plain data.
 
-The SQL front end makes these values, the engine runs them, the batches topic keeps them. A plan is complete: the
-engine needs nothing else to run the batch again, so a batch that was planned under an older plan can be finished
-under that plan. An expression is Spark SQL text over back-quoted column names. In a version 2 plan it is an
-`Expression`, which is stored as its tree; a plan whose expressions are all plain text is written as version 1.
+The SQL planner creates plans, the engine runs them, and the batches topic stores them. A plan is self-contained, so a
+batch that was planned under an older plan can be finished under that plan.
+
+An expression is Spark SQL over back-quoted column names. In a version 2 plan it is an `Expression`, which is stored as
+its tree. A plan whose expressions are all plain strings is written as version 1.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from pipelines.plan.conventions import Conventions
 from pipelines.plan.expressions import Expression, tree_from_json, tree_to_json
 
 PLAN_VERSION = 2
-# How Protobuf tells a NULL number, string or boolean from its default: by field presence, or by a wrapper message.
+# How Protobuf distinguishes a NULL number, string or boolean from its default: by field presence, or by a wrapper
+# message.
 OPTIONAL, WRAPPER = "optional", "wrapper"
 
 
@@ -27,7 +29,7 @@ class Column:
     """One column of a source.
 
     `name` is the column's name in SQL, upper case unless it was back-quoted. `field` is the name as the statement
-    wrote it, which is looked for in JSON values. `type` is a Spark SQL type name (`bigint`, `decimal(10,2)`). A `key`
+    spelled it, which is looked up in JSON values. `type` is a Spark SQL type name (`bigint`, `decimal(10,2)`). A `key`
     column is read from the record's key instead of its value.
     """
 
@@ -39,24 +41,23 @@ class Column:
 
 @dataclass(frozen=True)
 class Source:
-    """A Kafka topic read as rows.
+    """A Kafka topic, and how to decode its records into rows.
 
-    Formats are `json`, `delimited`, `kafka` and for keys `none`; a delimiter is one character. A value of one column
-    that is not `wrapped` is the value itself instead of an object. `timestamp` names the column that is ROWTIME
-    (BIGINT, TIMESTAMP, or a string as `timestamp_format` says) in place of the record's own time. With `places` rows
-    have the record's partition and offset as ROWPARTITION and ROWOFFSET.
-
-    Of a windowed topic `window_type` is `tumbling`, `hopping` or `session`, else empty, and `window_ms` the size, 0 for
-    sessions: keys end with the window's bounds (`pipelines/formats/windowed_keys.py`), rows have WINDOWSTART and WINDOWEND.
-
-    `headers` are further columns, read from a record's headers. One of type `bytes` is the last header named `field`;
-    an array holds them all.
-
-    A `schema_name` is the full name of the schema's record or message, and `nullable` is `OPTIONAL` or `WRAPPER`. INSERT
-    uses `partitioner` in place of the one that it would detect. All are empty unless the statement gives them.
-
-    `value_schema_id` is the schema whose defaults fill the fields that a record lacks. `edition` is that of the query
-    that reads: the engine sets it, and a plan never does.
+    - `key_format`, `value_format`: names from `formats/registry.py`, such as `json`, `avro`, `protobuf`, `delimited` or
+      `kafka`; `none` for no key. A delimiter is one character.
+    - `wrapped`: if false, a value with one column is the bare value instead of an object.
+    - `timestamp`: the column that provides ROWTIME instead of the record timestamp. It is a BIGINT, a TIMESTAMP, or a
+      string in `timestamp_format`.
+    - `places`: whether rows have the record's partition and offset as ROWPARTITION and ROWOFFSET.
+    - `window_type`: `tumbling`, `hopping` or `session` for a windowed topic, otherwise empty. `window_ms` is the size,
+      or 0 for sessions. Keys end with the window's bounds (`formats/windowed_keys.py`), and rows have WINDOWSTART and
+      WINDOWEND.
+    - `headers`: columns read from record headers. A `bytes` column is the last header named `field`; an array holds
+      all.
+    - `*_schema_name`: the full name of the schema's record or message. `*_nullable`: `OPTIONAL` or `WRAPPER`.
+      `partitioner`: the one that INSERT uses instead of detecting it. All are empty unless the statement sets them.
+    - `value_schema_id`: the schema whose defaults fill the fields that a record lacks.
+    - `edition`: the edition of the reading query. The engine sets it; a plan never does.
     """
 
     name: str
@@ -93,11 +94,12 @@ class GroupKey:
 
 @dataclass(frozen=True)
 class Aggregate:
-    """One aggregate call. `function` is one of count_all, count, sum, min, max, avg, or of `ORDERED`; `name` is `A0`, …
+    """One aggregate call, named `A0`, `A1` and so on. `function` is its name in `operators/aggregate/registry.py`, in
+    lower case.
 
-    `type` is the type of what is accumulated: the result's type, for avg that of the sum, and that of the argument for
-    those of `ORDERED`. `most` bounds how many values are kept; `nulls` counts null as a value. `slot` is set by a
-    replacement; see `plan/layouts.py`.
+    `type` is the accumulator's type: the result type, the type of the sum for avg, or the argument type for the
+    functions in `ORDERED`. `most` limits how many values are kept. With `nulls`, null counts as a value. `slot` is set
+    by a replacement; see `plan/layouts.py`.
     """
 
     name: str
@@ -114,7 +116,7 @@ class Aggregate:
         return self.slot or self.name
 
 
-# Aggregates that have to see their rows one after the other; the second kind keeps values, in a list.
+# Aggregates that must see their rows in order. Those in `LISTS` keep a collection of values.
 LATEST, EARLIEST, DEVIATION, VARIANCE = "latest_by_offset", "earliest_by_offset", "stddev_sample", "stddev_samp"
 LISTS = (
     "attr",
@@ -128,7 +130,7 @@ LISTS = (
     "topkdistinct",
     "histogram",
 )
-# Those of them whose state is an object.
+# The collections whose state is a JSON object instead of a list.
 OBJECTS = ("attr", "collect_map", "histogram")
 ORDERED = frozenset((LATEST, EARLIEST, DEVIATION, VARIANCE, *LISTS))
 
@@ -137,7 +139,7 @@ ORDERED = frozenset((LATEST, EARLIEST, DEVIATION, VARIANCE, *LISTS))
 class Output:
     """One column of the result's value: `expression` over group keys' names and aggregates' names.
 
-    `type` is given where a format has to know it: in the KAFKA format, and of bytes in DELIMITED.
+    `type` is set if the format needs it, as KAFKA does, and DELIMITED for bytes.
     """
 
     name: str
@@ -147,11 +149,11 @@ class Output:
 
 @dataclass(frozen=True)
 class Window:
-    """How rows are windowed by their time. `kind` is tumbling or hopping; all times are in ms.
+    """An event-time window. `kind` is tumbling, hopping or session; all times are in ms.
 
-    A window holds times from its start, included, to start + `size_ms`, not included. Starts are multiples of
-    `advance_ms`, which is `size_ms` for tumbling. A record counts in a window until the task's stream time has passed
-    the window's end by `grace_ms`; the store keeps a window for `retention_ms` from its start.
+    A window covers the times from its start up to start + `size_ms`, exclusive. Starts are multiples of `advance_ms`,
+    which equals `size_ms` for tumbling windows. A window accepts records until the task's stream time has passed its
+    end by `grace_ms`. The store keeps it for `retention_ms` from its start. For sessions, `size_ms` is the gap.
     """
 
     kind: str
@@ -162,7 +164,7 @@ class Window:
 
     @property
     def overlap(self) -> int:
-        """How many windows take one record at the most."""
+        """The most windows that one record can belong to."""
         return -(-self.size_ms // self.advance_ms)
 
 
@@ -172,44 +174,36 @@ EVERY_RECORD = "every-record"
 
 @dataclass(frozen=True)
 class Query:
-    """A continuous computation: source → filter → group → aggregate → result topic, with one store.
+    """A continuous SQL query: source → filter → group → aggregate → result topic.
 
-    Without aggregates it is stateless: every row that `where` lets through is a result of its own. `group_by` is then
-    the result's key (or empty: no key), the outputs are over the source's columns, and there is one task per source
-    partition, fixed at deploy: until then `tasks` is 0, and `output_partitions` too if it shall be as many.
+    Without aggregates it is stateless, and each row that passes `where` is a result. `group_by` is then the result's
+    key, or empty for none, and the outputs are over the source's columns. It has one task per source partition, fixed
+    at deployment. Until then `tasks` is 0, and so is `output_partitions` if it is to match.
 
-    `emission` is `commit` (one result per changed key and batch) or `every-record` (one per input record).
-
-    `key_format` is `kafka` (one group key: UTF-8, or 4- or 8-byte big-endian integer), `json` (the one group key, or an
-    object of them), `delimited` or `none`. A query with `changelog` reads a table: a row that `where` does not let through
-    is a tombstone, as a tombstone is, and an aggregation takes back what the row before it counted for. `timestamp` is
-    an expression for the results' time in place of the row's. `having` is over group keys' names and aggregates' names.
-    `tasks` is the number of state partitions.
-
-    A stateless query that `keeps_window` reads a windowed source, and its results are in their row's window.
-
-    `on_error` says what becomes of a record with which an expression fails: `dead-letter`, `stop`, or empty for what the
-    driver's setting of this name says.
-
-    `base64_keys`: BYTES in DELIMITED keys are base64, as they are read. Plans of before this field write them as they are.
-
-    A query `from_latest` starts at `start_offsets`, the ends of the source's partitions when it was deployed.
-    `output_replicas` and `output_retention_ms` are None for the defaults.
-
-    `tables` are arrays over the source's columns: a row becomes one for each of their items, side by side, which the
-    outputs know by the array's name.
-
-    `layouts` are the aggregates of earlier versions whose states may still be stored.
-
-    `changes_topic` is set at deploy if a stage before this one reads the source; see `plan/table_stages.py`.
-
-    `edition` is that of the rules by which the query is planned; see `plan/editions.py`.
-
-    The schema names and `nullable` options are as in `Source`. `conventions` are set at the deploy of INSERT INTO.
-
-    `written_fields` is a struct of every Protobuf value field that a version has written, if this one lacks some.
-
-    `computes_key`: the key has several columns and is not copied from a record's, so it is a key even if all are NULL.
+    - `tasks`: the number of state partitions.
+    - `having`: an expression over the names of group keys and aggregates.
+    - `emission`: `commit` for one result per changed key and batch, or `every-record` for one per input record.
+    - `key_format`: a format name. `kafka` is one group key as UTF-8 or a 4- or 8-byte big-endian integer, and `json` is
+      the only group key or an object of all.
+    - `changelog`: the source is a table. A row that fails `where` counts as a tombstone, and an aggregation retracts
+      the contribution of the row's previous version.
+    - `timestamp`: an expression for the result's timestamp, instead of the row's.
+    - `tables`: arrays over the source's columns, exploded together into one row per index. Outputs refer to an element
+      by its array's name.
+    - `keeps_window`: a stateless query reads a windowed source, and each result stays in its row's window.
+    - `on_error`: what happens to a record on which an expression fails: `dead-letter`, `stop`, or empty to use the
+      driver's setting of this name.
+    - `base64_keys`: BYTES in DELIMITED keys are written as base64, the way they are read. Older plans write raw bytes.
+    - `from_latest`: the query starts at `start_offsets`, the source's end offsets at deployment.
+    - `output_replicas`, `output_retention_ms`: None for the defaults.
+    - `layouts`: the aggregates of earlier versions whose states may still be stored.
+    - `changes_topic`: set at deployment if an earlier stage reads the source; see `plan/table_stages.py`.
+    - `edition`: the edition of the planning rules; see `plan/editions.py`.
+    - `*_schema_name`, `*_nullable`: as in `Source`.
+    - `conventions`: set when an INSERT INTO is deployed.
+    - `written_fields`: a struct of every Protobuf value field that any version has written, if this one lacks some.
+    - `computes_key`: the key has several columns and is not copied from the record, so it is not null even if all are
+      NULL.
     """
 
     name: str
@@ -266,21 +260,23 @@ class Query:
 
     @property
     def in_record_order(self) -> bool:
-        """Whether rows are taken one after the other: windows need stream time at each, every-record results too.
+        """Whether the aggregation must process rows in record order.
 
-        A table's changes do as well: each takes back what the one before it counted for.
+        That is so for windows, which need the stream time at each row, for per-record results, for order-sensitive
+        aggregates, and for a table, where each change retracts the previous one.
         """
         one_by_one = self.window is not None or self.emission == EVERY_RECORD or self.changelog
         return not self.stateless and (one_by_one or any(a.function in ORDERED for a in self.aggregates))
 
     @property
     def store(self) -> str:
-        """Name of the query's one store."""
+        """The name of the query's primary store."""
         return self.name
 
 
 SCHEMA_OPTIONS = ("key_schema_name", "value_schema_name", "key_nullable", "value_nullable")
-# Fields that came later: a plan that does not use them keeps the text, and so the hash, that it had before.
+# Fields added after the first release. They are omitted at their defaults, so that older plans keep their text and
+# hash.
 _LATER_QUERY = (
     "window",
     "emission",
@@ -309,7 +305,7 @@ _LATER_QUERY = (
     "computes_key",
 )
 _LATER_AGGREGATE = ("most", "nulls", "slot")
-# A stage's input spells out all fields of its source but these.
+# A stage's input stores all fields of its source, except these when they have their defaults.
 _LATER_INPUT = (*SCHEMA_OPTIONS, "partitioner", "value_schema_id", "edition")
 _LATER_SOURCE = (
     "key_format",

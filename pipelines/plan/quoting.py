@@ -1,4 +1,4 @@
-"""Names and text as Spark SQL has them. Whatever a person wrote gets into an expression through these alone."""
+"""Quotes names and strings for Spark SQL. User-written text must enter an expression only through these functions."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ _ESCAPES = {"\\": "\\\\", "'": "\\'", "$": "\\u0024", "\n": "\\n", "\r": "\\r", 
 
 
 def quote(name: str) -> str:
-    """The name of a column or field."""
+    """Back-quote the name of a column or field."""
     return "`" + name.replace("`", "``") + "`"
 
 
 def string_literal(text: str) -> str:
-    """The text as a literal. `$` is escaped, since Spark would replace `${…}` by settings."""
+    """The text as a string literal. `$` is escaped, because Spark would substitute settings for `${…}`."""
     return "'" + "".join(_ESCAPES.get(c, c) for c in text) + "'"

@@ -15,7 +15,7 @@ from pipelines.plan.stage import Stage
 from pipelines.plan.written_records import conflicts
 
 UNCHANGED, CHANGED, ADDED, REMOVED, INCOMPATIBLE = "unchanged", "changed", "added", "removed", "incompatible"
-# What stored rows or the result topic's readers depend on, in the words of the statement.
+# The parts of a query that stored rows or the result topic's readers depend on, with their names in the user's SQL.
 _OF_SQL: dict[str, Callable[[Query], object]] = {
     "GROUP BY": lambda query: () if query.stateless else query.group_by,
     "window": lambda query: (query.window, query.keeps_window),
@@ -63,7 +63,6 @@ class QueryChange:
         }
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         about = {"stores": self.stores, "reason": self.reason, "notes": list(self.notes)}
         return {"query": self.query, "change": self.change, **about}
 
@@ -87,7 +86,7 @@ def is_same_script(old: Stage, new: Stage) -> bool:
 
 
 def compare(deployed: Mapping[str, Sequence[Stage]], wanted: Mapping[str, Sequence[Stage]]) -> list[QueryChange]:
-    """The change of every query: the wanted ones in their order, then those that go."""
+    """The change to every query: first the wanted ones in their order, then the removed ones."""
     changes = [_change(name, deployed.get(name), stages) for name, stages in wanted.items()]
     writers = [query for stages in deployed.values() for query in map(result_query, stages) if query is not None]
     changes = [_keeping_records(change, writers) for change in changes]
@@ -95,7 +94,7 @@ def compare(deployed: Mapping[str, Sequence[Stage]], wanted: Mapping[str, Sequen
 
 
 def _keeping_records(change: QueryChange, writers: Sequence[Query]) -> QueryChange:
-    """The change, rejected if it gives another meaning to what a deployed or retired query wrote to its result topic."""
+    """Reject the change if it alters the meaning of records that a deployed or retired query wrote to its result topic."""
     new = result_query(change.stages[-1]) if change.change in (CHANGED, ADDED) else None
     if new is None:
         return change
@@ -123,7 +122,7 @@ def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> Que
 
 
 def _differences(old: Stage, new: Stage) -> list[str]:
-    """All that forbids the change, apart from what `migration_of` finds."""
+    """The differences that prevent an in-place replacement, apart from those that `migration_of` finds."""
     found = [part for part, of in _OF_STAGE.items() if of(old) != of(new)]
     if (old.kind, [store.name for store in old.stores]) != (new.kind, [store.name for store in new.stores]):
         return [*found, _OPERATORS]
@@ -149,7 +148,7 @@ def _row_identity(query: Query) -> object:
 
 
 def _continued(old: Stage, new: Stage) -> Stage:
-    """The new stage with what earlier versions have fixed: its offsets, its layouts, and its sink's first batch id."""
+    """The new stage with what it inherits from the old one: start offsets, layouts, and its sink's first batch id."""
     new = layouts.after(old, new)
     if isinstance(new.definition, Query) or isinstance(old.definition, Query) or len(old.inputs) != len(new.inputs):
         return new

@@ -14,7 +14,7 @@ SQL_SINK = "sql-sink"
 
 @dataclass(frozen=True)
 class SinkPlan:
-    """`sink` is a name in the `sinks` setting, which holds the address and the credentials.
+    """Where a SQL result is delivered. `sink` is a name in the `sinks` setting, which holds the address and the credentials.
 
     table: a table in the database, or a folder below the sink's address.
     source: how to read the result topic.
@@ -28,7 +28,7 @@ class SinkPlan:
 
     @property
     def target(self) -> str:
-        """How messages name it."""
+        """The sink and table, for messages."""
         return f"{self.sink}.{self.table}"
 
 
@@ -54,7 +54,7 @@ def sink_column(name: str) -> str:
 
 @dataclass(frozen=True)
 class SinkColumn:
-    """`source` is its name in the decoded rows. `key`: rows are upserted and deleted by it."""
+    """A column of the sink's table. `source` is its name in the decoded rows, and `key` marks the upsert key."""
 
     name: str
     source: str

@@ -24,7 +24,7 @@ SCRIPT = "script"
 class StageInput:
     """A topic that a stage reads.
 
-    start: the first offset to read, by partition number as text. Other partitions start at their beginning.
+    start: the first offset to read, keyed by partition number as a string. Other partitions start at their beginning.
     headers: whether records are read with their headers.
     source: how to decode the topic, where the driver needs event times from a column.
     """

@@ -1,9 +1,8 @@
-"""The types of columns and expressions, and how they combine.
+"""The SQL types of columns and expressions, and the rules for combining them.
 
-The names are Spark's, except for times: a TIMESTAMP is computed as its milliseconds since 1970, a DATE as its days and
-a TIME as its milliseconds since midnight, which is also how JSON has them. `spark` is the type as a plan keeps it,
-`ddl` the type in which Spark computes. Rules for decimals are those of Spark, which are ksqlDB's as long as 38 digits
-suffice.
+The names are Spark's. Temporal types differ: a TIMESTAMP is computed as epoch milliseconds, a DATE as epoch days and a
+TIME as milliseconds since midnight, which is also their JSON form. `spark` is the type's name in a plan, and `ddl` the
+type that Spark computes in. Decimals follow Spark's rules, which match ksqlDB's as long as 38 digits suffice.
 """
 
 from __future__ import annotations
@@ -21,8 +20,11 @@ SCALE_MIN_KEPT = 6
 
 @dataclass(frozen=True)
 class SqlType:
-    """`kind` is boolean, int, bigint, double, string, decimal, timestamp, date, time, bytes, array, map, struct or null
-    (the type of the literal NULL alone). `inner` are the types of elements, of key and value, or of fields."""
+    """A SQL type.
+
+    `kind` is boolean, int, bigint, double, string, decimal, timestamp, date, time, bytes, array, map, struct, or null
+    for a bare NULL literal. `inner` has the types of the elements, of key and value, or of the fields.
+    """
 
     kind: str
     precision: int = 0
@@ -32,7 +34,7 @@ class SqlType:
 
     @cached_property
     def spark(self) -> str:
-        """The type as a plan has it; `parse_type` reads it."""
+        """The type's name in a plan; `parse_type` reads it."""
         return self._written({})
 
     @property
@@ -42,7 +44,7 @@ class SqlType:
 
     @cached_property
     def parts(self) -> int:
-        """How many types it is made of, itself included."""
+        """The number of nodes in the type's tree, including itself."""
         return 1 + sum(inner.parts for inner in self.inner)
 
     @cached_property
@@ -110,12 +112,10 @@ _TOKEN = re.compile(r"`(?P<quoted>[^`]*)`|(?P<word>[a-z]+)|(?P<number>[0-9]+)|(?
 
 
 def array_of(inner: SqlType) -> SqlType:
-    """An array."""
     return SqlType("array", inner=(inner,))
 
 
 def map_of(key: SqlType, value: SqlType) -> SqlType:
-    """A map."""
     return SqlType("map", inner=(key, value))
 
 
@@ -146,7 +146,7 @@ def _parse(tokens: list[str]) -> SqlType:
 
 
 def decimal(precision: int, scale: int) -> SqlType:
-    """A decimal; one of more than 38 digits gives up digits after the point, but not below 6, as Spark does."""
+    """A decimal type. Above 38 digits the scale is reduced, but not below 6, as in Spark."""
     if precision > PRECISION_MAX:
         kept = min(scale, SCALE_MIN_KEPT)
         return SqlType("decimal", PRECISION_MAX, max(PRECISION_MAX - (precision - scale), kept))
@@ -154,7 +154,7 @@ def decimal(precision: int, scale: int) -> SqlType:
 
 
 def alike(names: Collection[str]) -> bool:
-    """Whether two of them differ in case alone, or not at all: to Spark those are one name."""
+    """Whether any two names are equal ignoring case. Spark treats those as the same name."""
     return len({name.upper() for name in names}) < len(names)
 
 
@@ -218,7 +218,7 @@ def arithmetic(operator: str, a: SqlType, b: SqlType) -> SqlType:
 
 
 def castable(source: SqlType, target: SqlType) -> bool:
-    """Whether ksqlDB has this CAST: anything to and from strings, numbers among themselves, booleans to themselves."""
+    """Whether ksqlDB allows this CAST."""
     if source.kind == "null" or source == target:
         return True
     if source.is_nested or target.is_nested:

@@ -37,7 +37,7 @@ def with_written_fields(old: Query, new: Query) -> Query:
 
 
 def _struct(columns: Iterable[Output | GroupKey]) -> SqlType:
-    """A column whose type the plan does not record has the null type."""
+    """The columns as a struct type. A column whose type the plan does not record gets the null type."""
     types = {each.name: parse_type(each.type) if each.type else NULL for each in columns}
     return SqlType("struct", inner=tuple(types.values()), names=tuple(types))
 
