@@ -50,19 +50,19 @@ class Buffers:
         return None if self.sessions else self.time
 
     def stored_keys(self, rows: pa.Table, keys: pa.BinaryArray | None = None) -> pa.BinaryArray:
-        """The keys of the rows' entries. `keys` are their encoded grouping columns, if those are at hand."""
+        """The store keys of the rows. `keys` are their encoded grouping columns, if the caller already has them."""
         keys = encode_keys(rows.columns[: self.keys], len(rows)) if keys is None else keys
         return keys if self.order is None else timed_keys(event_times(rows.column(self.order)), keys)
 
     def rows(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> pa.RecordBatch:
-        """The rows of entries."""
+        """Decode store entries into rows."""
         types = self.schema.types
         groups = decode_rows(keys if self.order is None else untimed_keys(keys), types[: self.keys])
         fields = decode_rows(values, types[self.keys :]) if self.layouts is None else self.layouts.decode(values)
         return pa.record_batch([*groups, *fields], schema=self.schema)
 
     def values(self, rows: pa.Table) -> pa.BinaryArray:
-        """The values of the rows' entries."""
+        """Encode the rows' buffers as store values."""
         encode = encode_rows if self.layouts is None else self.layouts.encode
         return encode(rows.columns[self.keys :], len(rows))
 
@@ -110,7 +110,8 @@ class RestoreBuffers:
 class SaveBuffers:
     """Stores merged buffers, one row per group, and yields those that the output mode asks for.
 
-    `updates_max` must be at least `RestoreBuffers.evicted_max`. Both go by key order, so no group is then evicted unseen.
+    `updates_max` must be at least `RestoreBuffers.evicted_max`. Both go by key order, so a group's update is then
+    emitted before it is evicted.
     """
 
     buffers: Buffers
@@ -171,7 +172,7 @@ class SaveBuffers:
         return stored
 
     def not_replaced(self, stored: pa.RecordBatch, merged: pa.Table) -> pa.RecordBatch:
-        """Of stored rows whose keys are not among the merged ones, those that still hold."""
+        """The `stored` rows that this batch has not superseded. Their keys are not among the `merged` rows."""
         return stored
 
 

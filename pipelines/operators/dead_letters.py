@@ -10,7 +10,7 @@ from pipelines.operators.base import TaskContext
 from pipelines.operators.columns import DEAD, ERROR, OFFSET, SOURCE_PARTITION
 
 NO_KEY = "group by key is null"
-# What the reason of every late record begins with.
+# The prefix of the reason of every late record.
 LATE = "late record"
 _PLACE = ("topic", "partition", "offset", "timestamp_ms")
 _BYTES = ("key", "value")
@@ -47,7 +47,10 @@ class BadRows:
         self._reasons: list[str] = []
 
     def add(self, rows: pa.RecordBatch, reasons: list[str] | None = None) -> None:
-        """Rows with their source position. Without `reasons`, they have `DEAD` or else `ERROR`."""
+        """Add bad rows, which have their source partition and offset.
+
+        Without `reasons`, they must have `DEAD` or `ERROR`.
+        """
         if reasons is None:
             self._context.dead_letters(rows[DEAD].drop_null())
             rows = rows.filter(rows[DEAD].is_null())
@@ -57,6 +60,6 @@ class BadRows:
         self._reasons += reasons
 
     def stage(self) -> None:
-        """Call it once, after the last row."""
+        """Stage the collected rejections. Call it once, after the last row."""
         if self._reasons:
             self._context.reject(self._topic, self._partitions, self._offsets, self._reasons)

@@ -22,7 +22,11 @@ _NOTHING = pa.scalar(b"", pa.binary())
 
 @dataclass(frozen=True)
 class Deduplicate:
-    """`time` is the event-time column. If it is part of the key, the key `expires`, and is stored after that time."""
+    """`dropDuplicates`. `time` is the position of the event-time column.
+
+    If that column is part of the key, `expires` is set: the watermark evicts entries, and their store keys begin with
+    the time.
+    """
 
     store: str
     schema: pa.Schema
@@ -49,7 +53,10 @@ class Deduplicate:
 
 @dataclass(frozen=True)
 class DeduplicateWithinWatermark:
-    """A key expires `delay_ms` after its first row. `store` holds when; `index` is an `ExpiryIndex`."""
+    """`dropDuplicatesWithinWatermark`. A key expires `delay_ms` after its first row.
+
+    `store` holds each key's expiry time, and `index` names an `ExpiryIndex`.
+    """
 
     store: str
     index: str

@@ -75,7 +75,7 @@ def untimed_keys(keys: pa.BinaryArray) -> pa.BinaryArray:
 
 
 def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int) -> tuple[pa.Array, pa.Array]:
-    """Delete the oldest entries that the watermark has passed, `most` at most, and give their keys and values.
+    """Delete the oldest entries that the watermark has passed, at most `most`, and return their keys and values.
 
     The store's keys are `timed_keys`. The caller must never store one whose time has passed already.
     """
@@ -103,7 +103,7 @@ def note_maxima(names: Iterable[str], rows: pa.RecordBatch, notes: dict[str, int
 
 @dataclass(frozen=True)
 class Measured:
-    """Gives an operator its rows by side instead of by branch, and notes the largest event times on the way.
+    """Wraps an operator: labels its rows by join side instead of by branch, and records the largest event times.
 
     sides: the side of each branch.
     maxima: columns that hold event times. Each is removed, and its maximum is noted in milliseconds under its name.

@@ -42,7 +42,10 @@ class ExpiryIndex:
         self._notes[self._floor] = min(int(firsts[0]), self._notes.get(self._floor, int(firsts[0])))
 
     def pop(self, before: int, most: int) -> tuple[Ints, pa.BinaryArray, bool]:
-        """Remove about `most` committed keys with deadlines below `before`; gives deadlines, keys and whether more are due."""
+        """Remove about `most` committed keys with deadlines below `before`.
+
+        Returns deadlines, keys and whether more are due.
+        """
         floor = self._notes.get(self._floor)
         if floor is None or before <= floor:
             return np.zeros(0, np.int64), pa.array([], pa.binary()), False

@@ -27,7 +27,7 @@ def passed_on(records: Records) -> pa.ListArray:
 
 
 def headers_of(rows: pa.RecordBatch, at: Ints | None = None) -> dict[str, pa.ListArray]:
-    """The column, at these positions if given; nothing if no row has headers."""
+    """The headers column by name, optionally at the positions `at`; empty if no row has headers."""
     if HEADERS not in rows.schema.names or not headers.has_any(rows[HEADERS]):
         return {}
     return {HEADERS: rows[HEADERS] if at is None else rows[HEADERS].take(at)}
@@ -53,5 +53,5 @@ def unless_empty(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterato
 
 
 def measured(values: pa.BinaryArray, rows: pa.RecordBatch) -> pa.BinaryArray:
-    """What counts as each row's value against the size limit of a record."""
+    """Stand-ins for the values whose sizes include the headers, for checking the record size limit."""
     return headers.with_header_bytes(values, rows[HEADERS] if HEADERS in rows.schema.names else None)

@@ -24,7 +24,7 @@ def sortable(numbers: Ints) -> pa.BinaryArray:
 
 
 def number_at(keys: pa.BinaryArray, from_end: int) -> Ints:
-    """The `sortable` number that begins so many bytes before the end of each key."""
+    """Decode the `sortable` number that begins `from_end` bytes before the end of each key."""
     if not len(keys):
         return np.zeros(0, np.int64)
     _, ends, data = keys.buffers()
@@ -35,7 +35,7 @@ def number_at(keys: pa.BinaryArray, from_end: int) -> Ints:
 
 
 def delimited(keys: pa.BinaryArray) -> pa.BinaryArray:
-    """Each key behind its length in four bytes, so that none is a prefix of another."""
+    """Prefix each key with its length in four bytes, so that no key is a prefix of another."""
     return joined(_fixed_width(pc.binary_length(keys).fill_null(0).to_numpy().astype(">u4")), keys)
 
 
@@ -50,7 +50,7 @@ def split_delimited(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryAr
 
 
 def joined(*parts: pa.BinaryArray | bytes) -> pa.BinaryArray:
-    """The parts of each row, one after the other; null if one is null."""
+    """Concatenate the parts of each row. The result is null if any part is."""
     return pc.binary_join_element_wise(*parts, b"")
 
 

@@ -19,9 +19,9 @@ _NONE = -1
 
 
 def to_their_tasks(rows: pa.RecordBatch, store_name: str, context: TaskContext) -> pa.RecordBatch:
-    """Each change for the task of its `KEY`, and before that without its key for the task that the row leaves.
+    """Address each change to the task of its new `KEY`, after a keyless copy for the row's old task if that differs.
 
-    `rows` are in order. Their `KEY` is null where the row is deleted or belongs nowhere. The result has `TASK`.
+    `rows` are in order. Their `KEY` is null where the row is deleted or belongs to no group. The result has `TASK`.
     """
     groups, store = Groups.of(rows[ROW]), context.store(store_name)
     identities = rows[ROW].take(groups.lasts)

@@ -19,7 +19,7 @@ Layouts = Sequence[pa.Schema]
 
 
 class RowCodec:
-    """For rows of `schema`, which may have no columns. A column is null in the values of an earlier layout without it."""
+    """The codec for rows of `schema`, which may be empty. A column that an earlier layout lacks is decoded as null."""
 
     def __init__(self, schema: pa.Schema, earlier: Layouts = ()) -> None:
         self.schema = schema
@@ -28,7 +28,7 @@ class RowCodec:
 
     @classmethod
     def with_head(cls, head: Sequence[pa.Field], payload: pa.Schema, earlier: Layouts) -> RowCodec:
-        """For rows that begin with the same columns in all layouts."""
+        """A codec for rows that begin with the columns `head` in all layouts."""
         return cls(nullable([*head, *payload]), [nullable([*head, *each]) for each in earlier])
 
     def encode(self, rows: pa.Table | pa.RecordBatch) -> pa.BinaryArray:
@@ -46,7 +46,7 @@ class RowCodec:
 
 
 def flat(column: pa.Array | pa.ChunkedArray) -> pa.Array:
-    """The column in one piece."""
+    """The column as one contiguous array."""
     if not isinstance(column, pa.ChunkedArray):
         return column
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()

@@ -97,7 +97,10 @@ class RestoreSessions:
 
 @dataclass(frozen=True)
 class SaveSessions(SaveBuffers):
-    """In complete mode, the store still shows the sessions that this batch has merged into larger ones."""
+    """`SaveBuffers` for sessions.
+
+    In complete mode it skips the stored sessions that this batch has merged into larger ones.
+    """
 
     def not_replaced(self, stored: pa.RecordBatch, merged: pa.Table) -> pa.RecordBatch:
         def bounds(rows: pa.Table | pa.RecordBatch, start: str, end: str) -> pa.Table:

@@ -60,7 +60,7 @@ def key_numbers(keys: pa.Array | pa.ChunkedArray) -> Ints:
 
 
 def written_order(keys: Ints, partitions: Ints, times: Ints) -> Ints | None:
-    """Positions that put each key's records in the order written, by exchanging only those. None if no key has moved.
+    """Positions that put each key's records in the order written, by swapping only those. None if no key has moved.
 
     The records of each partition must be in offset order. `keys` are `key_numbers`.
     """

@@ -1,4 +1,4 @@
-"""Tumbling and hopping windows over whole columns: which take a row, and the keys under which they are stored.
+"""Tumbling and hopping windows over whole columns: which ones contain a row, and the keys under which they are stored.
 
 Window n starts at n times the advance. The rules are those of `statestore.windows`, and the bytes those of
 `statestore.layouts.window`.
@@ -36,7 +36,10 @@ def first_open(window: Window, stream_times: _Ints) -> _Ints:
 
 
 def expanded(firsts: _Ints, counts: _Ints) -> tuple[_Ints | None, _Ints]:
-    """For rows in at least one window each, every pair of a row and a window. The rows are None if each has one."""
+    """Expand rows to (row, window) pairs.
+
+    Each row must have a window; the row positions are None if each has exactly one.
+    """
     if counts.sum() == len(counts):
         return None, firsts
     rows = np.repeat(np.arange(len(counts)), counts)

@@ -18,7 +18,11 @@ from pipelines.plan import Aggregate
 
 
 class Aggregation:
-    """A list of states has one `State` for each of `aggregators`. `earlier` are those of the store's earlier layouts."""
+    """The aggregates of one query, and the codec of their stored state.
+
+    A list of states has one `State` for each of `aggregators`. `earlier` are the aggregators of the store's earlier
+    layouts.
+    """
 
     def __init__(self, aggregators: Iterable[Aggregator], earlier: Iterable[Iterable[Aggregator]] = ()) -> None:
         self.aggregators = list(aggregators)
@@ -37,7 +41,7 @@ class Aggregation:
         return cls(map(aggregator_of, calls), (map(aggregator_of, layout) for layout in layouts))
 
     def in_form(self, form: Callable[[Aggregator], Aggregator]) -> Aggregation:
-        """The same aggregates, each in another form."""
+        """The same aggregation with `form` applied to every aggregator, including those of earlier layouts."""
         return Aggregation(map(form, self.aggregators), (map(form, layout) for layout in self._layouts[:-1]))
 
     def for_stream(self) -> Aggregation:
@@ -54,7 +58,7 @@ class Aggregation:
         return all(map(is_fixed, self.types))
 
     def split(self, columns: Iterable[pa.Array]) -> list[State]:
-        """The states that columns of `types` make up."""
+        """Divide a flat list of columns, as in `types`, into one state per aggregator."""
         rest = iter(columns)
         return [list(islice(rest, len(each.state_types))) for each in self.aggregators]
 
@@ -76,7 +80,7 @@ class Aggregation:
         ]
 
     def migrated(self, stored: pa.BinaryArray) -> pa.BinaryArray:
-        """Stored values, none of them null, in the newest layout."""
+        """Re-encode stored values in the newest layout. None of them may be null."""
         return stored if len(self._layouts) == 1 or not len(stored) else self.encode(*self.decode(stored))
 
     def encode(self, times: pa.Int64Array, states: Sequence[State]) -> pa.BinaryArray:

@@ -109,7 +109,7 @@ class Aggregator(ABC):
 
     @abstractmethod
     def result(self, state: State) -> pa.Array:
-        """The value that each state stands for."""
+        """The aggregate's result for each state."""
 
     def for_stream(self) -> Aggregator:
         """The aggregator to use where nothing is ever retracted. It may keep less, in a state of the same types."""
@@ -120,11 +120,11 @@ class Aggregator(ABC):
         return self
 
     def widen(self, state: State, existing: Bools) -> State:
-        """On an aggregator from `for_merging`: the plain one's state as its own, older than any row."""
+        """Convert the plain aggregator's state to this `for_merging` aggregator's form, ordered before any row."""
         return state
 
     def empty(self, count: int) -> State:
-        """The state of groups that have none."""
+        """The empty state for `count` groups."""
         return [pa.nulls(count, kind) for kind in self.state_types]
 
     def update(self, state: State, rows: Rows) -> State:
@@ -134,7 +134,10 @@ class Aggregator(ABC):
         return taken(self.running(state, rows), rows.groups.lasts)
 
     def running(self, state: State, rows: Rows) -> State:
-        """As `update`, but the state after each row. This default takes the n-th rows of all groups at a time."""
+        """Like `update`, but returns the state after each row.
+
+        This default processes the n-th rows of all groups together.
+        """
         runs, ids = rows.groups.runs, rows.groups.ids
         undone = np.zeros(len(ids), np.bool_) if rows.undone is None else rows.undone
         rounds = 2 * (runs.slots - runs.heads[ids]) + undone
@@ -169,10 +172,10 @@ class Updating(Aggregator):
 
 
 def taken(state: State, rows: Ints) -> State:
-    """Some rows of a state."""
+    """Select rows of a state by position."""
     return [column.take(rows) for column in state]
 
 
 def joined(*states: State) -> State:
-    """The rows of several states, one after the other."""
+    """Concatenate the rows of several states."""
     return [pa.concat_arrays(columns) for columns in zip(*states, strict=True)]

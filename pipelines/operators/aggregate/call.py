@@ -1,4 +1,4 @@
-"""A call in SQL as `Aggregator.plan` sees it. The SQL planner implements these protocols."""
+"""The view of a SQL aggregate call that `Aggregator.plan` gets. The SQL planner implements these protocols."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ class Argument(Protocol):
 
     @property
     def text(self) -> str:
-        """Its Spark SQL."""
+        """The expression in Spark SQL."""
 
     @property
     def type(self) -> SqlType:
-        """Its type."""
+        """The expression's SQL type."""
 
     @property
     def at(self) -> int:
-        """Its offset in the statement."""
+        """The expression's character offset in the statement."""
 
     def cast(self, to: SqlType) -> str:
-        """The text with type `to`."""
+        """The expression in Spark SQL, cast to the type `to`."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ class AggregateCall(Protocol):
         """All arguments of a function that takes at least one."""
 
     def typed(self, argument: Argument) -> Argument:
-        """The argument, unless it is a bare NULL."""
+        """Return the argument, or raise a validation error if it is an untyped NULL."""
 
     def is_number(self, index: int) -> bool:
         """Whether there is such an argument, and it is a numeric literal."""
@@ -74,7 +74,7 @@ class AggregateCall(Protocol):
         """The error for an argument that is not what is `wanted`, such as "a number"."""
 
     def too_many(self, index: int, wanted: str) -> Exception:
-        """The error for the first argument too many. `wanted` says how many the function takes."""
+        """The error for the first surplus argument. `wanted` says how many the function takes."""
 
     def state(
         self,

@@ -97,7 +97,7 @@ class Groups:
         return found[f"value_{function}"].combine_chunks().take(rows)
 
     def after_states(self) -> Groups:
-        """The groups of one state per group, followed by these rows."""
+        """The grouping for an array that has one state per group first, and then these rows."""
         return Groups(np.concatenate([np.arange(self.count), self.ids]), self.count)
 
 
@@ -121,7 +121,7 @@ class Runs:
         self.slots[packed & 0xFFFF_FFFF] = np.arange(len(groups)) + (packed >> 32) + 1
 
     def spread(self, heads: Any, rows: Values) -> Values:
-        """Fill the slots."""
+        """Lay out the groups' head values and the row values in slot order."""
         found = np.empty(self.size, rows.dtype)
         found[self.heads] = heads
         found[self.slots] = rows

@@ -174,7 +174,7 @@ class Keying:
                 partition, int(np.sort(times[:_SAMPLE_ROWS])[min(count, _SAMPLE_ROWS) // 2])
             )
             firsts = first_windows(window, times)
-            # A row stays alone if it is late, or likely to be late by the committed stream time, which is unknown here.
+            # Do not combine a row that is late, or probably late by the committed stream time, which is unknown here.
             alone = firsts < first_open(window, np.maximum(order, typical_ms))
             groups = groups.split(firsts + last_windows(window, times) if window.overlap > 1 else firsts)
             if alone.any():
@@ -195,7 +195,7 @@ class Keying:
         if window is not None:
             columns |= {ORDER: pa.array(order), SOURCE_PARTITION: rows[SOURCE_PARTITION], OFFSET: rows[OFFSET]}
         if is_grouped:
-            # The windows of a group are open at its last row's order, or else that row would be alone.
+            # A group's windows are still open at its last row; otherwise that row would not have been combined.
             columns = {name: column.take(groups.lasts) for name, column in columns.items()}
             times = groups.reduce(np.maximum, times, -1)
         if window is not None:

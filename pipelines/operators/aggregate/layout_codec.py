@@ -12,7 +12,7 @@ from statestore.errors import FormatUnsupported
 
 
 class LayoutCodec:
-    """Each layout gives the types of its columns, by what identifies a column in all layouts."""
+    """A state codec for several layouts. Each layout maps its columns' stable identifiers to their types."""
 
     def __init__(self, layouts: Sequence[Mapping[Hashable, pa.DataType]]) -> None:
         self._layouts = layouts
@@ -38,7 +38,7 @@ class LayoutCodec:
         return times, columns
 
     def _converted(self, number: int, states: pa.BinaryArray) -> list[pa.Array]:
-        """The times, then the columns."""
+        """Decode states of layout `number` into their times, followed by the newest layout's columns."""
         if number >= len(self._codecs):
             raise FormatUnsupported("stored state was written by a newer version of the query", layout=number)
         times, columns = self._codecs[number].decode(states)

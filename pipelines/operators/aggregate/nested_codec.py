@@ -1,9 +1,11 @@
-"""Arrays, maps and structs as bytes of a state, and back: JSON without names or loss.
+"""Serializes arrays, maps and structs in a state as lossless JSON without field names.
 
 array     [item, …]
 map       [[key, value], …]
 struct    [field, …] in the type's order
-decimal   its text      double   as `repr` has it, NaN and Infinity too      bytes   in base64
+decimal   a string
+double    Python's `repr`, including NaN and Infinity
+bytes     base64
 """
 
 from __future__ import annotations
@@ -20,20 +22,20 @@ Convert = Callable[[Any], Any]
 
 
 def to_bytes(array: pa.Array) -> pa.BinaryArray:
-    """Each value's bytes, null for null."""
+    """Serialize each value. Nulls stay null."""
     convert = _plain(array.type)
     texts = [None if value is None else json.dumps(convert(value)).encode() for value in array.to_pylist()]
     return pa.array(texts, pa.binary())
 
 
 def from_bytes(array: pa.BinaryArray, kind: pa.DataType) -> pa.Array:
-    """Inverse of `to_bytes`; null and no bytes are null."""
+    """Inverse of `to_bytes`. Null and empty input become null."""
     convert = _value(kind)
     return pa.array([convert(json.loads(text)) if text else None for text in array.to_pylist()], kind)
 
 
 def _plain(kind: pa.DataType) -> Convert:
-    """A value of this type to what JSON has."""
+    """A function that converts a Python value of this type to its JSON form."""
     if pa.types.is_list(kind):
         item = _known(_plain(kind.value_type))
         return lambda values: [item(value) for value in values]
@@ -49,7 +51,7 @@ def _plain(kind: pa.DataType) -> Convert:
 
 
 def _value(kind: pa.DataType) -> Convert:
-    """What JSON has to a value of this type."""
+    """A function that converts the JSON form back to a Python value of this type."""
     if pa.types.is_list(kind):
         item = _known(_value(kind.value_type))
         return lambda values: [item(value) for value in values]

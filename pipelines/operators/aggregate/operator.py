@@ -47,7 +47,7 @@ class Computed:
 
 @dataclass(frozen=True)
 class AggregateOperator:
-    """It yields updates, or with `render` the result records. Only then can it tell that a result is too large.
+    """Aggregates a task's rows. It yields updates, or with `render` result records, whose size it can then check.
 
     is_combined: its rows are partial states. Where it needs their records, it raises `NeedsFallback`.
     changes: set if the source is a table.
@@ -150,7 +150,7 @@ class AggregateOperator:
     def _in_open_windows(
         self, window: Window, rows: pa.RecordBatch, bad: BadRows, context: TaskContext
     ) -> pa.RecordBatch:
-        """The rows that some window takes, with those windows."""
+        """The rows that belong to at least one open window, with the range of those windows."""
         times = rows[TIME].to_numpy()
         firsts, ends = first_windows(window, times), last_windows(window, times) + 1
         opened = np.clip(first_open(window, np.maximum(rows[ORDER].to_numpy(), context.stream_time_ms)), firsts, ends)

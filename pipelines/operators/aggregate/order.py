@@ -1,4 +1,4 @@
-"""Record order: a task takes the earliest of its partitions' next records, and of equal ones that of the lowest partition.
+"""Record order: a task takes the earliest of its partitions' next records; the lowest partition wins a tie.
 
 That is the order by `ORDER`, partition and offset, where `ORDER` is the largest time so far among the task's rows of the
 row's own partition. It is also the stream time at that row, unless the committed stream time is larger.
@@ -19,7 +19,7 @@ _OFFSET_BITS = 48
 
 
 class PartitionTime:
-    """Follows one partition in one batch, and gives `ORDER`."""
+    """Computes `ORDER`, the running maximum of event time per task, for one partition in one batch."""
 
     def __init__(self, tasks: int) -> None:
         self._largest = np.full(tasks, -1, np.int64)

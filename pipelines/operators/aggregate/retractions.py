@@ -1,6 +1,6 @@
-"""A table's changes as steps of an aggregation: retract what a row counted for, then add what it counts for now.
+"""Turns a table's changes into aggregation steps: retract a row's old contribution, then add its new one.
 
-What a row counts for (its group's key, the key columns and the aggregates' values) is stored in the group's task, under
+A row's contribution (its group's key, the key columns and the aggregates' values) is stored in the group's task, under
 the row's own key as a local key. As in Kafka Streams (KIP-904), a row that stays in its group has one result:
 
     row k: a=1 → a=2 in group g     g: -1, then +2, one result
@@ -27,15 +27,15 @@ from statestore.layouts.local import local_keys
 
 # Whether a step retracts, and whether it is the first half of a change within one group.
 UNDONE, HALF = "__undone", "__half"
-# Of a net change: the time of the first change, which is when the row's stored version was replaced.
+# For a net change, the time of the first change, which is when the row's stored version was replaced.
 _FIRST_TIME = "__first_time"
 
 
 def netted(rows: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
-    """The last change of each row among one partition's changes, and steps in place of the others.
+    """Reduce one partition's changes to the last change of each row, plus steps that stand in for the others.
 
-    A version that is replaced here is added and then retracted. That leaves only its group's existence and time, so one
-    such pair of steps per group stands for all.
+    An intermediate version would be added and then retracted. That affects only its group's existence and timestamp, so
+    one add and retract pair per group is enough.
     """
     by_row, times = Groups.of(rows[ROW]), rows[TIME].to_numpy()
     if by_row.count == len(rows):
@@ -60,14 +60,17 @@ def _as_steps(rows: pa.RecordBatch, times: Ints, undone: Bools, half: Bools) -> 
 
 
 class RowChanges:
-    """`schema` is what a row counts for: `KEY`, and then the other stored columns."""
+    """Stores each table row's contribution, and derives the steps for its changes.
+
+    `schema` describes a contribution: the group's `KEY`, and then the other stored columns.
+    """
 
     def __init__(self, schema: pa.Schema) -> None:
         self._schema = schema
         self._codec = StateCodec(schema.types)
 
     def steps(self, rows: pa.RecordBatch, state: RawState, more: Sequence[pa.RecordBatch] = ()) -> pa.RecordBatch:
-        """The steps for a task's rows in record order, whose `KEY` is null where they count for nothing here.
+        """The steps for a task's rows in record order, whose `KEY` is null if they belong to no group of this task.
 
         They have the columns of `schema`, `TIME`, `UNDONE` and `HALF`. The rows' new entries go to `state`.
         `more` are steps from `netted`, to be appended.
@@ -94,7 +97,7 @@ class RowChanges:
         return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
     def only(self, more: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-        """`steps` of a task that has no rows."""
+        """Like `steps`, for a task that has only steps from `netted` and no rows."""
         names = [*self._schema.names, TIME, UNDONE, HALF, *({HEADERS} & set(more[0].schema.names))]
         return pa.concat_batches([each.select(names) for each in more])
 

@@ -1,4 +1,4 @@
-"""State columns to bytes and back, a column at a time.
+"""Encodes and decodes aggregation state, one column at a time.
 
     8 bytes   time, big-endian, milliseconds (the prefix of Kafka Streams' timestamped values); see `record_times`
     1 byte    format: 1 in a store's first layout, otherwise 2
@@ -8,7 +8,8 @@
     lengths   4 bytes, big-endian, for each variable-width column in order
     bytes     the variable-width columns' content in order
 
-A nested value is variable-width: JSON, see `aggregate/nested_codec.py`. A null takes its fixed width as zeros, or the length zero. Everything after the time is the changelog record's value.
+A nested value is variable-width: JSON, see `aggregate/nested_codec.py`. A null is stored as zeros of its fixed width,
+or with length zero. Everything after the time is the changelog record's value.
 """
 
 from __future__ import annotations
@@ -31,16 +32,19 @@ _Bytes = npt.NDArray[np.uint8]
 
 
 def record_times(times: pa.Int64Array) -> pa.Int64Array:
-    """The times of rows as those of their states and records: 1 ms in place of 0.
+    """The timestamps to store for these row times: 0 becomes 1 ms.
 
-    Kafka's client takes 0 for the time at which it sends: the changelog would say something else than the store.
+    The Kafka client replaces a timestamp of 0 with the current time, so the changelog would disagree with the store.
     """
     return pc.if_else(pc.equal(times, 0), pa.scalar(1, pa.int64()), times)
 
 
 @dataclass(frozen=True)
 class _Fixed:
-    """How a fixed-width type lies in memory (`native`) and in the state (`stored`, one numpy type of the same size)."""
+    """The NumPy dtypes of a fixed-width type in memory (`native`) and in the state (`stored`).
+
+    Both are `width` bytes.
+    """
 
     width: int
     native: str
@@ -67,7 +71,7 @@ def is_fixed(kind: pa.DataType) -> bool:
 
 
 class StateCodec:
-    """For state columns of the given types, at least one. `number` is that of their layout."""
+    """The codec for state columns of the given types, at least one. `number` is the number of their layout."""
 
     def __init__(self, types: list[pa.DataType], number: int = 0) -> None:
         self.types = types
@@ -145,14 +149,14 @@ class StateCodec:
         return times, columns
 
     def _heads(self, starts: Places, sizes: Places, data: pa.Buffer) -> _Bytes:
-        """What has the same width in each state. Raises `FormatUnsupported`."""
+        """The fixed-width prefix of each state, as one row of bytes per state. Raises `FormatUnsupported`."""
         count, width = len(starts), self.fixed_size
         if (sizes < width).any():
             raise DataCorrupted("stored state is truncated", bytes=int(sizes.min()))
         if (sizes > width).any():
             heads = between(data, starts, starts + width, _STATE).buffers()[2]
         else:
-            # One behind the other.
+            # The states have only the prefix, so they are already contiguous.
             heads = data.slice(starts[0] if count else 0, count * width)
         head: _Bytes = np.frombuffer(heads, np.uint8).reshape(count, width)
         if (head[:, 8] != self._format[0]).any():
@@ -214,7 +218,7 @@ def _take(array: pa.Array, rows: npt.NDArray[np.int64], known: npt.NDArray[np.bo
 
 
 def _spans(array: pa.BinaryArray) -> tuple[Places, Places, pa.Buffer]:
-    """Starts and lengths of the elements in the data buffer. None is null."""
+    """The start and length of each element in the array's data buffer. The array must have no nulls."""
     _, ends, data = array.buffers()
     raw = np.frombuffer(ends or bytes(4), dtype=np.int32)
     offsets = raw[array.offset : array.offset + len(array) + 1].astype(np.int64)
@@ -222,7 +226,7 @@ def _spans(array: pa.BinaryArray) -> tuple[Places, Places, pa.Buffer]:
 
 
 def _rows(head: _Bytes) -> pa.BinaryArray:
-    """Each row's bytes."""
+    """Each row of the byte matrix as one binary value."""
     count, width = head.shape
     offsets = np.arange(count + 1, dtype=np.int32) * np.int32(width)
     return pa.Array.from_buffers(_STATE, count, [None, pa.py_buffer(offsets), pa.py_buffer(head)])

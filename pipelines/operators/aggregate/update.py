@@ -25,14 +25,18 @@ from pipelines.operators.windows import expanded, store_keys, window_ends
 from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.names import WINDOW_BOUNDS
 
-# The first window that takes a row, and how many do.
+# The first window that contains a row, and the number of windows that do.
 FIRST_WINDOW, WINDOWS = "__first_window", "__windows"
-# Pairs of a row and a window that are in memory at once.
+# The most (row, window) pairs that are held in memory at once.
 PAIRS_MAX = 2_000_000
 
 
 class Updater:
-    """`carried` are the key columns that updates have. With `merging`, rows are partial states of that aggregation."""
+    """Applies rows to their groups' states.
+
+    `carried` are the key columns to include in updates. With `merging`, the rows are partial states of that
+    aggregation.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,7 @@ class Updater:
         fields += [(each.call.name, each.result_type) for each in aggregation.aggregators]
         fields += [(HEADERS, headers.FIELD.type)] if query.edition else []
         self._fields = pa.schema(fields)
-        # That of `Updates.to_batch`.
+        # The schema of `Updates.to_batch`.
         self.schema = pa.schema([*fields, (EARLIER, pa.bool_())] if keeps_before else fields)
 
     def update(self, rows: pa.RecordBatch, state: Overlay, now_ms: int) -> Updates:
@@ -151,7 +155,7 @@ class Updater:
         columns |= {name: each.take(shown) if half.any() else each for name, each in results.items()}
         if not self._keeps_before:
             return self._updates(columns, {}, existing)
-        # What came before the second half of a change is what came before the first.
+        # For a retract and add pair within one group, the earlier result is the one before the retraction.
         before = groups.runs.sources[(groups.runs.slots - 1 - np.roll(half, 1))[shown]]
         stored = self._aggregation.results(old)
         earlier = {name: pa.concat_arrays([stored[name], each]).take(before) for name, each in results.items()}

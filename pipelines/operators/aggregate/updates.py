@@ -26,21 +26,24 @@ RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64()
 
 @dataclass(frozen=True)
 class Updates:
-    """`before`, if it is kept, has a row for each update: the aggregates' earlier results, and `EARLIER` if it has any."""
+    """A batch of group updates.
+
+    `before`, if kept, has a row for each update with the aggregates' previous results, and `EARLIER` if there were any.
+    """
 
     rows: pa.RecordBatch
     before: pa.RecordBatch | None = None
 
     @classmethod
     def joined(cls, pieces: Sequence[Updates]) -> Updates:
-        """Several, one after the other."""
+        """Concatenate several batches of updates."""
         if len(pieces) == 1:
             return pieces[0]
         before = [each.before for each in pieces if each.before is not None]
         return cls(pa.concat_batches([each.rows for each in pieces]), pa.concat_batches(before) if before else None)
 
     def one_per_key(self) -> Updates:
-        """The last update of each key, with what was before its first."""
+        """The last update of each key, with the results from before its first update."""
         groups = Groups.of(self.rows[KEY])
         lasts = np.sort(groups.lasts)
         firsts = groups.reduce(np.minimum, np.arange(len(groups)), len(groups))[groups.ids[lasts]]

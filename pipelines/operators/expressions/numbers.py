@@ -109,7 +109,10 @@ def _rescaled(decimals: Values, target: pa.DataType) -> Values:
 
 
 def parse_integer(texts: Values, target: pa.DataType) -> Values:
-    """Null unless the text is a whole number that fits, with optional white space around it."""
+    """Parse integers.
+
+    The result is null unless the text is an integer that fits, with optional white space around it.
+    """
     require(texts.type == STRING)
     parts = pc.extract_regex(texts, r"^[\t-\r ]*(?:\+|(?P<sign>-))?0*(?P<digits>[0-9]{1,19})[\t-\r ]*$")
     digits = pc.binary_join_element_wise(pc.struct_field(parts, "sign"), pc.struct_field(parts, "digits"), "")
@@ -123,7 +126,7 @@ def calculate(operator: str, left: Values, right: Values) -> Values:
     require(is_number(left.type) and is_number(right.type))
     if is_decimal(left.type) and is_decimal(right.type):
         return _calculate_decimals(operator, left, right)
-    # Beside a decimal, the type that Spark gives an integer depends on whether it is a literal.
+    # When the other operand is a decimal, the type that Spark gives an integer depends on whether it is a literal.
     require(DOUBLE in (left.type, right.type) or (is_integer(left.type) and is_integer(right.type)))
     left, right = (cast(left, DOUBLE), cast(right, DOUBLE)) if operator == "/" else unified((left, right))
     if operator in "/%":

@@ -53,7 +53,7 @@ def recase(case: str, texts: pa.Array) -> pa.Array:
 
 
 def trim(texts: Values) -> Values:
-    """Without spaces and control characters at either end."""
+    """Remove spaces and control characters from both ends."""
     _require_text(texts)
     return pc.ascii_trim(texts, BLANKS)
 
@@ -68,13 +68,13 @@ def md5(texts: Values) -> pa.Array:
 
 
 def length(values: Values) -> Values:
-    """In characters, or in bytes."""
+    """The length of strings in characters, or of binary values in bytes."""
     require(values.type in (pa.string(), pa.binary()))
     return pc.utf8_length(values) if values.type == pa.string() else pc.binary_length(values)
 
 
 def substring(texts: Values, position: Values, count: Values | None = None) -> Values:
-    """From a constant position that is not negative; 0 is the same as 1."""
+    """The substring from a constant position that is not negative; 0 is the same as 1."""
     _require_text(texts)
     require(constant(position) >= 0)
     start = max(constant(position) - 1, 0)
@@ -82,19 +82,19 @@ def substring(texts: Values, position: Values, count: Values | None = None) -> V
 
 
 def suffix(texts: Values, position: Values) -> Values:
-    """From a constant negative position."""
+    """The substring from a constant negative position to the end."""
     _require_text(texts)
     return pc.utf8_slice_codeunits(texts, constant(position))
 
 
 def concat(*texts: Values) -> Values:
-    """Null if any part is."""
+    """Concatenate strings. The result is null if any part is."""
     _require_text(*texts)
     return pc.binary_join_element_wise(*texts, "")
 
 
 def concat_ws(separator: Values, *texts: Values) -> Values:
-    """Skips null parts."""
+    """Join strings with a separator, skipping null parts."""
     _require_text(separator, *texts)
     mark = constant(separator)
     # Arrow's own skipping loses the rows in which every part is null.
@@ -104,14 +104,14 @@ def concat_ws(separator: Values, *texts: Values) -> Values:
 
 
 def replace(texts: Values, old: Values, new: Values) -> Values:
-    """Of constant texts."""
+    """Replace every occurrence of `old` with `new`. Both must be constants."""
     _require_text(texts, old, new)
     pattern, replacement = constant(old), constant(new)
     return pc.replace_substring(texts, pattern, replacement) if pattern else texts
 
 
 def like(texts: Values, pattern: Values) -> Values:
-    """With a constant pattern whose escape character is the backslash."""
+    """LIKE with a constant pattern whose escape character is the backslash."""
     _require_text(texts, pattern)
     parts = _LIKE_PART.findall(constant(pattern))
     require("\\" not in parts)

@@ -64,14 +64,14 @@ def values_of(aggregation: Aggregation, rows: pa.RecordBatch) -> list[pa.Array]:
 
 
 def group_schema(node: Group, aggregation: Aggregation) -> pa.Schema:
-    """Of the node's rows."""
+    """The schema of the node's output rows."""
     bounds = [pa.field(name, pa.int64()) for name in (WINDOW_BOUNDS if node.window else ())]
     results = [pa.field(each.call.name, each.result_type) for each in aggregation.aggregators]
     return with_meta(key_schema(node), bounds, results)
 
 
 def key_schema(node: Group) -> pa.Schema:
-    """Of the group keys."""
+    """The schema of the group keys."""
     return schema_of(node.inputs[0].key or ())
 
 
@@ -110,7 +110,10 @@ class _Windows(_Named):
 
 
 class GroupStep:
-    """`query` gives the emission and what becomes of late records. If it `follows`, only the batch's mark closes windows."""
+    """The aggregation step of a flow. `query` provides the emission mode and the handling of late records.
+
+    If the stage `follows` an earlier stage's time, only the batch's watermark closes windows.
+    """
 
     def __init__(self, node: Group, query: Query, *, follows: bool, stops: bool) -> None:
         self._node, self._follows = node, follows

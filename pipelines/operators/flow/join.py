@@ -59,7 +59,10 @@ class JoinStep:
     def applied(
         self, operators: Sequence[Operator], sides: list[pa.RecordBatch], context: TaskContext
     ) -> Iterator[pa.RecordBatch]:
-        """The rows of the last of these operators, each with the turn and the headers of the row that caused it."""
+        """Run the operators in sequence.
+
+        Each output row gets the `TURN` and headers of the input row that caused it.
+        """
         both = pa.concat_batches([rows.select([TURN, SERIAL, SOURCE_PARTITION, OFFSET]) for rows in sides])
         sizes = [len(rows) for rows in sides]
         order = order_of(both, -np.repeat(np.arange(len(sides)), sizes))
@@ -76,7 +79,7 @@ class JoinStep:
             yield pa.record_batch(columns_of(rows) | {TURN: turns[causes]} | own)
 
     def shaped(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """The last operator's rows as rows of `schema`."""
+        """Convert the last operator's output to `schema`."""
         columns = columns_of(rows) | key_columns(rows[KEY], self.key)
         if self.window_ms:
             columns[WINDOW_BOUNDS[1]] = pc.add(columns[WINDOW_BOUNDS[0]], self.window_ms)
@@ -98,18 +101,21 @@ def _headers_in_order(sides: list[pa.RecordBatch], order: np.ndarray) -> pa.List
 
 
 def last_turn(sides: list[pa.RecordBatch], context: TaskContext) -> int:
-    """The turn of the results that follow all of a batch's rows."""
+    """The `TURN` (ordering time) for results that come after all of a batch's rows."""
     return max(int(rows[TURN].to_numpy().max(initial=context.stream_time_ms)) for rows in sides)
 
 
 def references_step(node: flow.References) -> JoinStep:
-    """Its rows have the foreign key as their `ROW`."""
+    """The first step of a foreign-key join. Its output rows have the foreign key as their `ROW`."""
     (left,) = node.inputs
     return JoinStep((TrackReferences(schema_of(left.kept), "references"),), pa.schema([]), 0, schema_of(left.computed))
 
 
 def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bool, follows: bool) -> JoinStep:
-    """`late_topics` are as `StreamJoin.topics`. If it `follows`, only the batch's mark expires rows."""
+    """The step of a join. `late_topics` is as `StreamJoin.topics`.
+
+    If the stage `follows` an earlier stage's time, only the batch's watermark expires rows.
+    """
     left, right = (schema_of(each.kept) for each in node.inputs)
     lefts, rights = earlier = [*map(schema_of, node.inputs[0].layouts)], [*map(schema_of, node.inputs[1].layouts)]
     stores = ("left", "right")

@@ -48,7 +48,7 @@ class PairsStep:
 
 @dataclass(frozen=True)
 class SettleJudged:
-    """Runs `SettlePairs` on the rows that the segment has judged.
+    """Runs `SettlePairs` on the rows for which the segment has evaluated the condition.
 
     A pair on which the condition fails is no match, and its later record becomes a dead letter.
     """

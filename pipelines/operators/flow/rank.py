@@ -1,7 +1,7 @@
-"""ROW_NUMBER() with a limit: the first rows of each key.
+"""Top-N: ROW_NUMBER() with a limit keeps the first rows of each key.
 
-The store `ranked` (`ranked_store.py`) has one entry per row. Of a stream it keeps only the first rows. Of a table it keeps
-all, since any may move up, and the store `places` has each row's entry name under its identity.
+The store `ranked` (`ranked_store.py`) has one entry per row. For a stream it keeps only the top rows. For a table it
+keeps all rows, since any may move up, and the store `places` maps each row's primary key to its entry name.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from pipelines.operators.keys import delimited, joined
 from pipelines.operators.row_codec import RowCodec
 from pipelines.plan.flow import Rank
 
-# The row that caused it, the delimited key, the number, and the row's value or None.
+# A changed rank: the input row that caused it, the delimited key, the rank, and the row's value or None.
 Change = tuple[int, bytes, int, bytes | None]
 
 
 @dataclass(frozen=True)
 class RankStep:
-    """With `every_change` each row has its results; otherwise each changed number has one per batch."""
+    """The top-N step.
+
+    With `every_change` it emits results after each row; otherwise once per changed rank and batch.
+    """
 
     node: Rank
     every_change: bool
@@ -123,7 +126,7 @@ def _prefix(entry: bytes) -> bytes:
 
 
 class _Ranking:
-    """The first entries of some keys during a batch."""
+    """The top entries of some keys, held in memory during a batch."""
 
     def __init__(self, node: Rank, store: RankedStore) -> None:
         self._most, self._keeps_all, self._store = node.most, node.inputs[0].is_table, store
@@ -134,7 +137,7 @@ class _Ranking:
         self._stored: set[bytes] = set()
 
     def load(self, removals: dict[bytes, int]) -> None:
-        """Read enough entries of each key that its first ones are known after so many removals."""
+        """Load enough entries of each key that its top N is still known after the given number of removals."""
         by_limit: dict[int, list[bytes]] = {}
         for key, count in removals.items():
             if key not in self._entries:
@@ -149,7 +152,7 @@ class _Ranking:
             self._shown |= {key: self._first(key) for key in keys}
 
     def add(self, key: bytes, entry: bytes, value: bytes) -> bool:
-        """Gives whether the key's first entries may have changed."""
+        """Add an entry. Returns whether the key's top N may have changed."""
         entries = self._entries[key]
         is_first = len(entries) < self._most or entry < entries[self._most - 1]
         if is_first or self._keeps_all:
@@ -160,7 +163,7 @@ class _Ranking:
         return is_first
 
     def remove(self, key: bytes, entry: bytes) -> bool:
-        """As `add`."""
+        """Remove an entry. Returns whether the key's top N may have changed."""
         entries = self._entries[key]
         at = bisect_left(entries, entry)
         if entries[at : at + 1] == [entry]:
@@ -169,14 +172,14 @@ class _Ranking:
         return at < self._most
 
     def forget(self, key: bytes) -> int:
-        """Delete a stream's entries of the key; gives their number."""
+        """Delete all entries of a stream's key. Returns their number."""
         entries = self._entries.pop(key)
         for entry in entries:
             self._delete(entry)
         return len(entries)
 
     def shown(self, key: bytes) -> list[tuple[int, bytes | None]]:
-        """The numbers whose rows have changed since the last call, with their values."""
+        """The ranks whose rows have changed since the last call, with their new values."""
         before, now = self._shown[key], self._first(key)
         self._shown[key] = now
         return [(number, new) for number, (old, new) in enumerate(zip_longest(before, now), 1) if old != new]

@@ -21,7 +21,7 @@ _SERIAL, _BY_KEY = "ranked.serial", "ranked.by-key"
 
 
 class RankedStore:
-    """Of one task during a batch."""
+    """One task's access to the store during a batch."""
 
     def __init__(self, node: Rank, context: TaskContext) -> None:
         self._store, self._notes = context.store("ranked"), context.notes
@@ -47,7 +47,7 @@ class RankedStore:
         return found["range"].to_numpy().astype(np.int64), flat(found["key"]), flat(found["value"])
 
     def write(self, deleted: pa.BinaryArray, names: pa.BinaryArray, rows: pa.BinaryArray) -> None:
-        """Stage the deletion of some entries, and other entries."""
+        """Stage the deletion of the entries `deleted`, and write `rows` under `names`."""
         if self._by_key:
             rows = joined(delimited(names), rows)
             deleted, names = split_delimited(deleted)[0], split_delimited(names)[0]

@@ -1,6 +1,6 @@
 """The rows that pass between the nodes of a flow, and how they reach a node's tasks.
 
-Beside its own columns a row has those of `META`:
+In addition to its own columns, a row has those of `META`:
 
     ROWTIME              its event time
     __source_partition   the slot (input and partition) and
@@ -51,7 +51,7 @@ META = pa.schema(
 )
 # What a segment of expressions keeps; it adds `ERROR` itself.
 CARRIED = tuple(name for name in META.names if name != ERROR)
-# In place of `ERROR` on the way to a task.
+# Replaces `ERROR` as the deletion marker while a row is routed to its task.
 GONE = "__o_gone"
 
 
@@ -94,7 +94,7 @@ def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
 
 
 def tombstones(deleted: Bools | pa.BooleanArray) -> pa.StringArray:
-    """`ERROR` for rows of which these are deleted."""
+    """The `ERROR` column that marks the `deleted` rows as tombstones."""
     return pc.if_else(pa.array(deleted, pa.bool_()), NULL_VALUE, pa.scalar(None, pa.string()))
 
 
@@ -109,7 +109,7 @@ def no_origin(count: int, turns: Ints) -> dict[str, np.ndarray]:
 
 
 def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> Ints:
-    """The order in which a task takes rows. Within a turn, a lower priority comes first, and then a later input.
+    """The order in which a task takes rows. For equal `TURN`, a lower priority comes first, then a later input.
 
     So a later stage takes the results of a join in the order in which the join took their causes.
     """

@@ -73,7 +73,7 @@ class _Runs:
 
 
 class SessionStep:
-    """The arguments are those of `GroupStep`."""
+    """The session aggregation step of a flow. Its arguments are those of `GroupStep`."""
 
     def __init__(self, node: Group, query: Query, *, follows: bool, stops: bool) -> None:
         assert node.window is not None

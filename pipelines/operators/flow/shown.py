@@ -1,6 +1,6 @@
-"""Keeps a filtered table from writing tombstones for rows that it has not shown.
+"""Keeps a filtered table from writing tombstones for rows that were never in its result.
 
-The store has an empty value under the canonical key of each row that is in the result. Judging a row's old version
+The store has an empty value under the canonical key of each row that is in the result. Filtering a row's old version
 instead would miss a tombstone after a replacement has narrowed the filter.
 """
 

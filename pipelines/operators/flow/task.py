@@ -30,7 +30,7 @@ EXPIRED_MAX = 200_000
 
 
 class _Changed:
-    """A task's context with some attributes of its own."""
+    """A proxy for a task's context that overrides some attributes."""
 
     def __init__(self, context: TaskContext, **own: object) -> None:
         vars(self).update(_context=context, **own)
@@ -50,7 +50,7 @@ class _BySlot(_Changed):
         by_input: dict[int, list[tuple[int, int, str]]] = {}
         for slot, offset, reason in zip(partitions, offsets, reasons, strict=True):
             if slot < 0:
-                # No single record caused the row, so its letter has none.
+                # No single source record caused the row, so its dead letter names none.
                 place = {"topic": self._topics[0], "partition": -1, "offset": -1}
                 text = json.dumps({"reason": reason, **place, "timestamp_ms": self.time.processing_ms})
                 self._context.dead_letters(pa.array([text]))
@@ -130,7 +130,7 @@ class FlowOperator:
 
 @dataclass(frozen=True)
 class MovesStep:
-    """Its rows are those of `Route`, for the next stage's tasks."""
+    """The step of a `Moves` node. It outputs rows as `Route` does, addressed to the next stage's tasks."""
 
     schema: pa.Schema
     store: str
@@ -155,7 +155,7 @@ class RejectingBySlot:
 
 
 def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
-    """List new keys in the store `expiry`. Gives those, old or new, whose deadlines the stream time has passed."""
+    """Add new keys to the store `expiry`. Returns the keys, old or new, whose deadlines the stream time has passed."""
     index, now = ExpiryIndex(context, "expiry"), context.stream_time_ms
     old_deadlines, old_keys, more = index.pop(now, max(EXPIRED_MAX, 2 * len(keys)))
     due = deadlines < now
@@ -168,7 +168,7 @@ def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tup
 
 
 def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: int) -> pa.BinaryArray:
-    """Note the batch's keys with their times. Gives the keys whose newest row is older than the TTL, and forgets them."""
+    """Record the batch's keys with their times. Removes and returns the keys whose newest row is older than the TTL."""
     store, encoded = context.store("last-seen"), keys.dictionary_encode()
     seen, newest = encoded.dictionary, np.full(len(encoded.dictionary), -1)
     np.maximum.at(newest, encoded.indices.to_numpy(), times)

@@ -1,4 +1,4 @@
-"""The first rows of each key of a stream, a column at a time: before the shuffle, and against the store `ranked`."""
+"""Vectorized top-N for streams: pruning before the shuffle, and merging with the store `ranked`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pipelines.plan.flow import Rank
 
 _INVERTED = bytes(range(255, -1, -1))
 _CHUNK_ROWS, _CHUNK_BYTES = 50_000, 16 * 1024 * 1024
-# After a chunk that loses less than this share of its rows, some chunks pass unsorted.
+# If pruning a chunk drops less than this share of its rows, the next few chunks pass through unsorted.
 _SAVING_MIN, _UNSORTED_CHUNKS = 0.25, 8
 
 
@@ -65,7 +65,7 @@ def row_orders(node: Rank, rows: pa.RecordBatch, ties: Ints | pa.BinaryArray) ->
 
 
 def _leading(codes: Ints, orders: pa.BinaryArray, most: int) -> tuple[Ints, Ints]:
-    """The positions of each key's first rows, key by key, and their numbers from 0."""
+    """The positions of each key's top rows, grouped by key, and their ranks from 0."""
     rows = pa.record_batch({"code": codes, "order": orders})
     order = pc.sort_indices(rows, [("code", "ascending"), ("order", "ascending")]).to_numpy().astype(np.int64)
     sizes = np.bincount(codes)
@@ -116,7 +116,7 @@ def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
 
 @dataclass(frozen=True)
 class Changes:
-    """Numbers that have another row now: the batch's row that caused it, the key, the number and the value or null."""
+    """The ranks whose rows have changed: the input row that caused each, the key, the rank, and the new value or null."""
 
     causes: Ints
     keys: pa.BinaryArray
@@ -127,7 +127,10 @@ class Changes:
 def merge_top_rows(
     rows: pa.RecordBatch, orders: pa.BinaryArray, most: int, codec: RowCodec, store: RankedStore
 ) -> Changes:
-    """Stage the effect of a stream's rows, and give each changed number once. Its cause is its key's last new top row."""
+    """Merge a stream's rows into the stored top N, and return each changed rank once.
+
+    A change is attributed to the last input row that entered its key's top N.
+    """
     codes, keys = codes_of(rows[KEY])
     prefixes = delimited(keys)
     old_codes, old_entries, old_values = store.first(prefixes, most)

@@ -34,7 +34,10 @@ _PAGE_KEYS = 1_000
 
 @dataclass(frozen=True)
 class TrackReferences:
-    """Takes the left table's changes, with `FOREIGN_KEY` beside `left`. Yields rows whose `__key` is a foreign key."""
+    """Takes the left table's changes, with `FOREIGN_KEY` and the columns of `left`.
+
+    Yields rows keyed by the foreign key.
+    """
 
     left: pa.Schema
     store: str
@@ -58,7 +61,7 @@ class TrackReferences:
         yes, no = pa.repeat(True, len(keys)), pa.repeat(False, len(keys))
         moved = pc.and_(old.is_valid(), pc.not_equal(old, new).fill_null(True))
         yield pa.record_batch([old, *same, yes, yes], schema=self.schema).filter(moved)
-        # A row without a foreign key is answered by the task of its own key.
+        # A row without a foreign key goes to the task of its own key, which emits its result.
         yield pa.record_batch([pc.coalesce(new, keys), *same, no, new.is_valid()], schema=self.schema)
 
 

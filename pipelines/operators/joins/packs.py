@@ -37,7 +37,7 @@ def packed(ids: pa.BinaryArray, values: pa.BinaryArray, span_ms: int) -> tuple[p
     rooms = sizes + _HEAD.itemsize
     begins = np.ones(len(ids), np.bool_)
     begins[1:] = (np.diff(codes) != 0) | (np.diff(times // span_ms) != 0)
-    # A large row reaches into the next multiple of the size, so it is both first and last.
+    # A large row crosses the next multiple of the pack size, so it gets an entry of its own.
     begins[1:] |= (np.diff((np.cumsum(rooms) - rooms) // _PACK_BYTES) != 0) | (rooms[1:] >= _PACK_BYTES)
     firsts = np.flatnonzero(begins)
     bounds = np.append(firsts, len(ids))

@@ -1,6 +1,6 @@
-"""The rows that joins take and give, and the order in which a task takes them.
+"""The input and output rows of joins, and the order in which a task processes them.
 
-Beside its side's own columns, whose names must differ from the other side's, a row has those of `HEAD`:
+In addition to its side's columns, whose names must differ from the other side's, a row has those of `HEAD`:
 
     __key       the join key's bytes; null matches nothing (route such a row with `__task`)
     __time      its event time in ms
@@ -44,7 +44,7 @@ def with_head(*payloads: pa.Schema) -> pa.Schema:
 
 
 class Merged:
-    """Both sides' rows in the order of processing: by turn, then the right side first, then by source and offset.
+    """Both sides' rows in the order of processing: by `__turn`, then the right side first, then by source and offset.
 
     head: the `HEAD` columns. side: each row's side. row: its position in `sides[side]`.
     code: its key's position in `keys`, -1 for a null key.
@@ -82,7 +82,10 @@ class Merged:
 
 
 def latest(codes: Ints, is_change: Bools) -> tuple[Ints, Ints]:
-    """For each row, the position of the last change of its key up to and including it, and before it; -1 for none."""
+    """For each row, the position of its key's last change: once including the row itself, and once excluding it.
+
+    The position is -1 if there is none.
+    """
     order = np.argsort(codes, kind="stable")
     by_key = codes[order]
     upto = np.maximum.accumulate(np.where(is_change[order], np.arange(len(order)), -1))
@@ -95,7 +98,7 @@ def latest(codes: Ints, is_change: Bools) -> tuple[Ints, Ints]:
 
 
 def last_of_each(codes: Ints, chosen: Bools) -> Ints:
-    """The position of the last chosen row of each key that is not null, in their order."""
+    """The position of the last chosen row of each non-null key, in ascending order."""
     positions = np.flatnonzero(chosen & (codes >= 0))
     last = np.full(codes.max(initial=-1) + 1, -1)
     np.maximum.at(last, codes[positions], positions)
@@ -113,7 +116,7 @@ def picked(columns: Sequence[pa.Array], positions: Ints) -> list[pa.Array]:
 
 
 def stacked(first: Sequence[pa.Array], second: Sequence[pa.Array]) -> list[pa.Array]:
-    """Each column of `first` continued by that of `second`."""
+    """Append each column of `second` to the same column of `first`."""
     pairs = ((one, other.cast(one.type)) for one, other in zip(first, second, strict=True))
     return [pa.concat_arrays([one, other]) if len(one) else other for one, other in pairs]
 
@@ -124,5 +127,5 @@ def only(rows: pa.RecordBatch, wanted: pa.BooleanArray) -> pa.RecordBatch:
 
 
 def columns_of(rows: pa.Table, schema: pa.Schema) -> list[pa.Array]:
-    """The schema's columns, each in one piece."""
+    """The schema's columns, each as one contiguous array."""
     return [flat(rows.column(name)) for name in schema.names]

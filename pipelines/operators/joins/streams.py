@@ -5,7 +5,7 @@ and keeps every row. Each side has three stores:
 
     <name>           its buffered rows, under the delimited key, the event time and a serial number; see also `packs.py`
     <name>-matched   which of them have matched; only for a side whose unmatched rows are results
-    <name>-expiry    when each may go
+    <name>-expiry    when each expires
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _PAIRS_AT_ONCE = 100_000
 _EXPIRED_MIN = 100_000
 # Beyond any event time, and far from overflow.
 _FAR_MS = 1 << 61
-# What a buffered row keeps of its head.
+# The `HEAD` columns that are stored with a buffered row.
 _ORIGIN = [HEAD.field(name) for name in ("__slot", "__offset")]
 
 
@@ -72,7 +72,7 @@ class StreamSide:
 
     @property
     def codec(self) -> RowCodec:
-        """Of its buffered rows."""
+        """The codec of the side's buffered rows."""
         return RowCodec.with_head(_ORIGIN, self.payload, self.earlier)
 
 
@@ -95,9 +95,10 @@ class StreamJoin:
     conditional: bool = False
 
     def span_ms(self, side: int) -> int:
-        """How far apart the rows of a pack may be; 0 if the side has no packs.
+        """The time span that one pack (`packs.py`) of this side may cover; 0 if the side uses no packs.
 
-        A pack outlives its first rows. That is unseen only where stream time hides them and their expiry gives no result.
+        A pack expires with its last row, so earlier rows stay longer. That is invisible only if stream time hides
+        expired rows, and their expiry emits no result.
         """
         if self.before_ms is None or self.after_ms is None or self.semi or self.sides[side].keeps_unmatched:
             return 0
@@ -106,7 +107,7 @@ class StreamJoin:
         return max(1, (self.before_ms + self.after_ms) // 4)
 
     def reach(self, side: Ints) -> tuple[Ints, Ints]:
-        """How far back and ahead rows of these sides look."""
+        """How far back and ahead in event time rows of these sides can match."""
         before, after = (_FAR_MS if bound is None else bound for bound in (self.before_ms, self.after_ms))
         return np.where(side == LEFT, before, after), np.where(side == LEFT, after, before)
 
@@ -133,7 +134,7 @@ class FindPairs:
         serial = context.notes.get(note := f"{self.join.sides[LEFT].store}.serial", 0)
         context.notes[note] = serial + len(rows)
         keys = flat(rows.head.column("__key")).fill_null(b"")
-        # Rows with a null key get the prefix of no key, so that none finds them.
+        # Rows with a null key get a prefix that no key has, so that they never match.
         prefixes = pc.if_else(pa.array(rows.code < 0), b"\xff" * 4, delimited(keys))
         ids = joined(prefixes, sortable(rows.time), sortable(serial + np.arange(len(rows))))
         probes = np.flatnonzero(live & (rows.code >= 0))
@@ -208,7 +209,7 @@ class FindPairs:
 
 
 class _Buffer:
-    """One side's rows that the batch may match: the `stored` ones that are in reach, then all of the batch's."""
+    """One side's candidate rows: the `stored` ones within the batch's time bounds, followed by all of the batch's."""
 
     def __init__(
         self, join: StreamJoin, rows: Merged, probes: Ints, ids: pa.Array, side: int, context: TaskContext
@@ -256,7 +257,7 @@ class _Buffer:
         return first, np.maximum(end - first, 0)
 
     def is_there(self, at: Ints, position: Ints, now: Ints) -> Bools:
-        """Whether each row came before the asking one, and had not expired by then. A late row had."""
+        """Whether each row arrived before the probing row and had not expired by then. A late row counts as expired."""
         there: Bools = (self._position[at] < position) & (self.times[at] + self._keep_ms >= now)
         return there
 
@@ -267,7 +268,10 @@ def has_both(rows: pa.RecordBatch) -> pa.BooleanArray:
 
 
 def _unless_matched(pairs: pa.RecordBatch, latest: pa.RecordBatch) -> pa.RecordBatch:
-    """Drops the row for an arrival without a match if it directly follows a match of its own. `latest` came before."""
+    """Drop an arriving row's unmatched result if it directly follows a match of that same row.
+
+    `latest` is the row that preceded `pairs`.
+    """
     before = pa.concat_batches([(latest if len(latest) else pairs[:1]).select(_IDS), pairs.select(_IDS)])[:-1]
     same = pc.or_(*(pc.equal(pairs.column(name), before.column(name)).fill_null(False) for name in _IDS))
     return only(pairs, pc.invert(pc.and_(pc.and_not(same, has_both(pairs)), has_both(before))))
@@ -334,7 +338,10 @@ class SettlePairs:
     def _buffer(
         self, side: int, new: pa.Table, matched: set[bytes], context: TaskContext
     ) -> tuple[list[pa.RecordBatch], bool]:
-        """Store the side's new rows and expire; gives the expired rows that never matched, and whether more are due."""
+        """Store the side's new rows and expire old ones.
+
+        Returns the expired rows that never matched, and whether more are due.
+        """
         own = self.join.sides[side]
         store, flags, index = (
             context.store(own.store),

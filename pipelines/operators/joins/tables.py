@@ -55,7 +55,7 @@ class TableSide:
         return picked(self._columns, versions)
 
     def times(self, versions: Ints) -> Ints:
-        """Their event times; -1 where there is no version."""
+        """The event times of these versions; -1 where there is no version."""
         return self._times[versions]
 
     def save(self) -> None:

@@ -14,7 +14,7 @@ from pipelines.operators.event_time import Watermarks, event_times
 from pipelines.operators.joins.rows import with_head
 from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin
 
-# The time of a row that never expires, and its negative that of a row that expires at once.
+# The time of a row that never expires. Its negative is the time of a row that expires at once.
 _NEVER_MS = 1 << 59
 
 

@@ -14,13 +14,13 @@ from pyspark.sql.types import Row, StructType
 
 from pipelines.operators.row_codec import flat
 
-# Gives the rows from one position to another, as the processor gets them.
+# Returns the rows between two positions, in the form that the processor gets them.
 Slices = Callable[[int, int], Iterator[Any]]
 
 
 @dataclass(frozen=True)
 class RowForm:
-    """`Row` objects. Timestamps are in the session's time `zone`."""
+    """Converts between Arrow and `Row` objects. Timestamps are in the session's time `zone`."""
 
     zone: str
 
@@ -41,7 +41,7 @@ class RowForm:
         return lambda start, end: iter(found[start:end])
 
     def results(self, items: Sequence[Any], schema: StructType) -> Iterator[pa.RecordBatch]:
-        """What the processor yielded. Fields are matched by name."""
+        """Convert the rows that the processor yielded to Arrow. Fields are matched by name."""
         arrow, names = to_arrow_schema(schema, timezone="UTC"), schema.names
         if any(map(pa.types.is_nested, arrow.types)) or any(list(row.__fields__) != names for row in items):
             yield pa.RecordBatch.from_pylist([row.asDict(True) for row in items], schema=arrow)
@@ -51,7 +51,10 @@ class RowForm:
 
 @dataclass(frozen=True)
 class PandasForm(RowForm):
-    """pandas frames. With `widened`, numbers have 64 bits, as `transformWithStateInPandas` gives them."""
+    """Converts between Arrow and pandas frames.
+
+    With `widened`, numbers have 64 bits, as in `transformWithStateInPandas`.
+    """
 
     widened: bool = False
 

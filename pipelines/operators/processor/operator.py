@@ -35,18 +35,18 @@ from statestore.errors import InvalidInput
 
 NO_TIME, PROCESSING_TIME, EVENT_TIME = "none", "processing", "event"
 ROWS, INITIAL = 0, 1
-# Keys whose state is read at once.
+# The number of keys in a wave: the keys whose state is read in one request.
 _WAVE = 10_000
 
 
 @dataclass(frozen=True)
 class Process:
-    """Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
+    """Runs a stateful processor. Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
 
     key_types: of the key's wire columns.
     late_column: the event-time column of `inputs[ROWS]`, if late rows are dropped.
     output_time: the output's event-time column, if later operators have a watermark on it.
-    tells_time: whether the processor is told the time even without a time mode.
+    tells_time: whether the processor gets the time even without a time mode.
     """
 
     name: str
@@ -96,7 +96,7 @@ class _Run:
 
     @property
     def _processor(self) -> Any:
-        """A task without rows or timers does not start it."""
+        """The processor, initialized on first use, so that a task without rows or timers never starts it."""
         if self._started is None:
             self._started = copy.copy(self._spec.processor)
             with self._user_code("init"):
@@ -225,7 +225,10 @@ class _Run:
 
     @contextmanager
     def _user_code(self, method: str | None) -> Iterator[None]:
-        """Without a `method`, the code is working on records, and one of them may be to blame."""
+        """Wrap a call of user code.
+
+        Without a `method`, the code is processing records, and one of them may cause its error.
+        """
         try:
             yield
         except (MemoryError, ImportError):

@@ -66,7 +66,7 @@ class _State:
         return ((at, self._codec.decode(stored[8:])) for at, stored in self._table.items() if self._is_live(stored))
 
     def flush(self, most: int) -> bool:
-        """Delete up to `most` expired entries, then stage the writes. Gives whether more have expired."""
+        """Delete up to `most` expired entries, then stage the writes. Returns whether more have expired."""
         has_more = False
         if self.variable.ttl_ms:
             index, store = ExpiryIndex(self._context, expiry_store(self.variable)), self._table.store
@@ -80,7 +80,7 @@ class _State:
 
 
 def expiry_store(variable: Variable) -> str:
-    """The index of a variable with a time to live."""
+    """The name of the expiry index store of a variable with a TTL."""
     return f"{variable.store}/expiry"
 
 
@@ -120,7 +120,7 @@ class ListState(_State):
 
 
 class MapState(_State):
-    """Tuples by tuples."""
+    """A map from key tuples to value tuples, for each grouping key."""
 
     def __init__(self, variable: Variable, context: TaskContext, wave: Wave) -> None:
         super().__init__(variable, context, wave)

@@ -18,9 +18,10 @@ _T = TypeVar("_T")
 
 
 class Wave:
-    """The groups whose calls come next, and the `group` of the running call; None outside a call.
+    """The `groups` that the processor is called for next, whose state is read together.
 
-    `failure` is what a store raised. User code may have caught it, but the batch must fail.
+    `group` is that of the running call, or None outside a call. `failure` is an error that a store raised: user code
+    may have caught it, but the batch must fail.
     """
 
     def __init__(self) -> None:
@@ -46,7 +47,7 @@ class Wave:
         return self.group
 
     def read(self, read: Callable[[], _T]) -> _T:
-        """Read from a store."""
+        """Call `read`, and record any error in `failure` before it propagates."""
         try:
             return read()
         except Exception as error:

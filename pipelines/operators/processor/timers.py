@@ -25,7 +25,10 @@ def timer_stores(name: str) -> tuple[str, str]:
 
 
 class Timers:
-    """`earliest_ms` is at or below every timer's time once they are flushed; `NEVER` if there is none."""
+    """The timers of one task.
+
+    After `flush`, `earliest_ms` is a lower bound of their times, or `NEVER` if there are none.
+    """
 
     def __init__(self, name: str, context: TaskContext, wave: Wave) -> None:
         by_group, self._by_time = map(context.store, timer_stores(name))
@@ -45,7 +48,7 @@ class Timers:
         return [_time(element) for element, _ in self._table.items()]
 
     def is_set(self, time_ms: int) -> bool:
-        """Whether a timer that `due` gave has not been deleted since."""
+        """Whether a timer that `due` returned has not been deleted since."""
         return not self._table.is_deleted(_sortable(time_ms))
 
     def due(self, until_ms: int, most: int) -> tuple[list[tuple[int, bytes]], bool]:

@@ -101,7 +101,10 @@ class Earliest(Latest):
 
 
 class LatestN(Collection):
-    """The last n values, oldest first. If it is `sequenced`, each text begins with its sequence in hex."""
+    """The last n values, oldest first.
+
+    If `sequenced`, each stored value is prefixed with its `Rows.sequence` in hex.
+    """
 
     def __init__(self, call: Aggregate, *, sequenced: bool = False) -> None:
         super().__init__(call)

@@ -83,7 +83,7 @@ class CollectList(CollectSet):
 
 
 class CollectMap(Collection):
-    """The entries of all maps; the last value of a key wins. The argument is a map of texts."""
+    """The entries of all input maps; the last value of a key wins. The argument's values are already serialized."""
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:
@@ -113,7 +113,7 @@ class CollectMap(Collection):
 
 
 class Attr(Collection):
-    """The value that all rows of the group have; null while they differ. The state counts each text."""
+    """The value that all rows of the group share, or null while they differ. The state counts each distinct value."""
 
     retracts = True
 

@@ -12,7 +12,7 @@ from pipelines.plan.types import BIGINT
 
 
 class Count(Updating):
-    """Its values say whether a row counts. Without an argument every row does."""
+    """COUNT. Its input values are booleans that say whether a row counts. Without an argument every row does."""
 
     commutative = True
     value_type = pa.bool_()
@@ -47,7 +47,7 @@ def counted(before: pa.Array, rows: Rows, counts: pa.BooleanArray | None) -> pa.
 
 
 def running_count(before: pa.Array, rows: Rows, counts: pa.BooleanArray | None) -> pa.Array:
-    """As `counted`, after each row."""
+    """Like `counted`, but returns the count after each row."""
     return pa.array(rows.groups.runs.accumulate(np.add, filled(before, 0), _steps(rows, counts)))
 
 

@@ -15,7 +15,7 @@ from pipelines.plan.types import BOOLEAN, BYTES, STRING
 
 
 class Max(Aggregator):
-    """The state is the result."""
+    """MAX. The state is the largest value so far."""
 
     commutative = True
     _function: ClassVar[str] = "max"
@@ -70,7 +70,7 @@ class Max(Aggregator):
 
 
 class Min(Max):
-    """The state is the result."""
+    """MIN. The state is the smallest value so far."""
 
     _function = "min"
     _ufunc = np.fmin

@@ -17,7 +17,7 @@ from pipelines.plan.types import BIGINT, DOUBLE, PRECISION_MAX, SCALE_MIN_KEPT, 
 
 
 class Sum(Updating):
-    """The state is null until there is a value, and the result is then 0."""
+    """SUM. The state is null until there is a value, and the result of a null state is 0."""
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:
@@ -102,7 +102,7 @@ def summed(before: pa.Array, groups: Groups, values: pa.Array) -> pa.Array:
 
 
 def running_sum(before: pa.Array, rows: Rows) -> pa.Array:
-    """As `summed`, after each row."""
+    """Like `summed`, but returns the sum after each row."""
     runs, values = rows.groups.runs, _signed(rows)
     known = runs.known(before, values)
     if not pa.types.is_decimal(before.type):

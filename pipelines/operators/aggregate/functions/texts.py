@@ -1,6 +1,6 @@
-"""The base of aggregates that keep values.
+"""The base class of aggregates that collect values.
 
-A value is kept as the text that Spark writes for it in JSON, so equal values have equal texts and no digit is lost. A
+Each value is stored as its JSON text, as Spark writes it, so equal values have equal texts and no digit is lost. A
 state is one string: a JSON list or object of such texts. It is parsed once per batch and changed in place.
 """
 
@@ -30,7 +30,11 @@ _PLAIN = (pa.string(), pa.int32(), pa.int64(), pa.bool_())
 
 
 class Collection(Updating):
-    """A subclass says what is kept (`load`, `dump`), how a value changes it (`put`, `take`) and what it means."""
+    """An aggregate whose state is a collection of JSON texts.
+
+    A subclass defines the in-memory collection (`load`, `dump`), how values change it (`put`, `take`) and the result
+    (`shown`).
+    """
 
     retracts: ClassVar[bool] = False
     value_type = pa.string()
@@ -55,7 +59,7 @@ class Collection(Updating):
         return pc.binary_join_element_wise(_BEFORE, json_texts(argument.cast(self.type)), _AFTER, "").fill_null("{}")
 
     def load(self, stored: Any) -> Any:
-        """What is changed in place, from the parsed state; None if there is none."""
+        """Build the mutable collection from the parsed JSON state, which is None for a new group."""
         return stored or []
 
     def dump(self, kept: Any) -> Any:
@@ -71,7 +75,7 @@ class Collection(Updating):
         raise NotImplementedError(f"{self.call.function} cannot retract")
 
     def join(self, kept: Any, stored: Any) -> None:
-        """Add a later parsed state."""
+        """Merge a later parsed state into the collection."""
         for text in stored:
             self.put(kept, text)
 
@@ -80,11 +84,11 @@ class Collection(Updating):
         return self.parsed(stored)
 
     def texts(self, rows: Rows) -> list[str]:
-        """The text of each row's value."""
+        """The JSON text of each row's value."""
         return [text or NULL for text in bare_texts(rows.values).to_pylist()]
 
     def parsed(self, texts: Iterable[str], type_: SqlType | None = None) -> list[Any]:
-        """The values of texts, in the call's type unless another is given."""
+        """Parse JSON texts into Python values of `type_`, by default the call's type."""
         if type_ is None and self.type in _PLAIN:
             return list(json.loads(f"[{','.join(texts)}]"))
         type_ = type_ or parse_type(self.call.type)
@@ -125,5 +129,5 @@ class Collection(Updating):
 
 
 def bare_texts(values: pa.StringArray) -> pa.StringArray:
-    """The texts inside prepared values; empty for null."""
+    """Strip the `{"v":...}` wrapper from prepared values. Null becomes an empty string."""
     return pc.binary_slice(values.cast(pa.binary()), len(_BEFORE), -len(_AFTER)).cast(pa.string())
