@@ -191,7 +191,7 @@ class Dagster:
         box = self.page.get_by_placeholder(re.compile("^ex: |^No matching partitions"))
         box.wait_for()
         self._settle()
-        # Of many partitions, Dagster offers only the newest at first.
+        # If there are many partitions, Dagster offers only the newest at first.
         show_all = self.page.get_by_role("button", name="Show all partitions")
         if show_all.is_visible():
             show_all.click()

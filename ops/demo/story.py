@@ -47,7 +47,7 @@ T = TypeVar("T")
 PIPELINE = "flights"
 # Deployed as one pipeline, so that they share a driver.
 SQL = [job.SCRIPT.with_name(name) for name in ("flights.sql", "flights_weather.sql")]
-# The stage of each pipeline whose batches the kills wait for. Of the join it is the middle stage.
+# The stage of each pipeline whose batches the kills wait for. For the join it is the middle stage.
 VICTIMS = {PIPELINE: f"{compare.JOINED}_2", job.PIPELINE: "days"}
 BATCHES_BEFORE_KILL = 3
 # Far longer than any step takes. It only turns a hang into an error.

@@ -54,7 +54,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
-    # Of a known query, only what is reported about its writes may change.
+    # For a known query, only what is reported about its writes may change.
     reported = {
         query["name"]: {field: query[field] for field in ("writes", "repeated_writes") if query.get(field)}
         for query in job.script["queries"]
