@@ -40,7 +40,7 @@ class PipelineStatus:
     newest_batches: dict[str, int]
     metrics_url: str | None = None
     spark_url: str | None = None
-    # Of a script: where each query runs, where its state is, what its sink guarantees, and how many writes
+    # For a script: where each query runs, where its state is, what its sink guarantees, and how many writes
     # replays have repeated in doubt.
     queries: tuple[dict[str, Any], ...] = ()
 
