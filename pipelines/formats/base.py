@@ -39,7 +39,8 @@ def is_worth_compiling(records: int) -> bool:
 
 
 class Codec:
-    """Converts one layout. A format must implement `read` and `write`; the other methods have defaults.
+    """Converts between bytes and rows for one `Layout`. A format must implement `read` and `write`; the other methods
+    have defaults.
 
     A record's row depends on that record alone, never on its neighbours or on what was read before.
     """
@@ -70,12 +71,15 @@ class Codec:
 
     @classmethod
     def type_of(cls, schema: Schema) -> SqlType:
-        """The inferred type of the first of those. Raises ValueError."""
+        """The inferred type of the first shape from `shapes_of`. Raises ValueError."""
         return inferred_type(next(iter(cls.shapes_of(schema).values())))[0]
 
     @classmethod
     def name_of(cls, schema: Schema, body: bytes) -> str:
-        """Which of those a record is, given what follows its schema id. Empty for the first. Raises ValueError."""
+        """The name, among `shapes_of`, of a record's type, given the bytes after its schema id.
+
+        It is empty for the first type. Raises ValueError.
+        """
         return ""
 
     def own_schema(self) -> Schema:

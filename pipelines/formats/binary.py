@@ -13,7 +13,7 @@ _DECIMAL_BYTES = 16
 
 
 def joined(*pieces: pa.BinaryArray | bytes) -> pa.BinaryArray:
-    """The pieces of each row, one after the other."""
+    """Concatenate the pieces of each row."""
     return pc.binary_join_element_wise(*pieces, b"")
 
 
@@ -29,7 +29,7 @@ def integers(column: pa.Array) -> Ints:
 
 
 def varints(numbers: Ints) -> pa.BinaryArray:
-    """The numbers' 64 bits in groups of seven, the lowest first."""
+    """Encode the numbers as varints: seven bits per byte, lowest first."""
     unsigned = numbers.view(np.uint64)
     sizes = np.searchsorted(_VARINT_LIMITS, unsigned, "right")[:, None] + 1
     places = np.arange(sizes.max(initial=1))
@@ -39,7 +39,7 @@ def varints(numbers: Ints) -> pa.BinaryArray:
 
 
 def double_bytes(column: pa.DoubleArray) -> pa.BinaryArray:
-    """Eight little-endian bytes each. Every NaN has the same."""
+    """Encode doubles as eight little-endian bytes each. All NaNs get the same bytes."""
     values = column.fill_null(0.0).to_numpy()
     matrix = np.where(np.isnan(values), np.nan, values).astype("<f8").view(np.uint8).reshape(-1, 8)
     return where_valid(column, _rows_of(matrix, np.ones(matrix.shape, np.bool_)))
@@ -56,7 +56,10 @@ def unscaled_bytes(column: pa.Decimal128Array) -> pa.BinaryArray:
 
 
 def decimal_buffer(data: npt.NDArray[np.uint8], starts: Ints, sizes: Ints) -> pa.Buffer:
-    """Arrow's form of the unscaled values at these places. None has more than 16 bytes; one without any is zero."""
+    """The Arrow decimal buffer of the unscaled values at these byte ranges.
+
+    Each has at most 16 bytes; an empty one is zero.
+    """
     matrix = np.zeros((len(starts), _DECIMAL_BYTES), np.uint8)
     if sizes.any():
         matrix[(sizes > 0) & (data.take(starts, mode="clip") >= 0x80)] = 0xFF
@@ -76,7 +79,7 @@ def elements(column: pa.ListArray) -> tuple[pa.Array, npt.NDArray[np.int32]]:
 
 
 def concatenated(pieces: pa.BinaryArray, ends: npt.NDArray[np.int32]) -> pa.BinaryArray:
-    """The pieces of each row's elements, one after the other."""
+    """Concatenate the pieces of each row's elements."""
     return pc.binary_join(pa.ListArray.from_arrays(pa.array(ends), pieces), b"")
 
 

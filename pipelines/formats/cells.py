@@ -51,7 +51,7 @@ def bytes_of(raws: pa.BinaryArray) -> tuple[Bytes, Ends]:
 
 
 class Tree:
-    """The nodes of a layout in preorder, behind node 0, whose only cell takes what nobody reads."""
+    """The nodes of a layout in preorder. Node 0 comes first; its only cell receives the values that are discarded."""
 
     def __init__(self, layout: Layout, root: SqlType) -> None:
         self.layout = layout

@@ -59,7 +59,10 @@ def decimal_of(unscaled: bytes, scale: int) -> Decimal:
 
 
 def plain(value: Any, type_: SqlType) -> Any:
-    """The value without those of Connect's forms that need no schema, for the row decoder. Raises ValueError."""
+    """Convert those of Connect's encodings that need no schema into plain values for the row decoder.
+
+    Raises ValueError.
+    """
     if type_.kind == "struct" and type(value) is dict:
         declared = fields_of(type_)
         return {name: _field(name, part, declared.get(str(name).upper())) for name, part in value.items()}
@@ -98,7 +101,7 @@ def entries_of(value: Any) -> list[tuple[Any, Any]] | None:
 
 
 def _number(value: Any, kind: str) -> Any:
-    """Debezium's VariableScaleDecimal has its scale beside its bytes."""
+    """Convert Connect's encodings of a number. Debezium's VariableScaleDecimal holds its scale next to its bytes."""
     if type(value) is dict and value.keys() == {"scale", "value"} and type(value["scale"]) is int:
         unscaled = value["value"]
         if isinstance(unscaled, str) and _BASE64.fullmatch(unscaled):
@@ -112,7 +115,7 @@ def _number(value: Any, kind: str) -> Any:
 
 
 def _time(text: str, kind: str) -> int | str:
-    """The texts of Debezium's zoned and ISO types that the row decoder does not take."""
+    """Convert the strings of Debezium's zoned and ISO time types that the row decoder does not accept."""
     if kind == "time":
         if not _ZONED_TIME.fullmatch(text):
             return text

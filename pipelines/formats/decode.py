@@ -16,9 +16,9 @@ from pipelines.plan import Source
 from pipelines.plan.names import WINDOW_BOUNDS
 
 Decoder = Callable[[Iterable[Records]], Iterator[pa.RecordBatch]]
-# Is given the records of a block, the bad ones among them, how many have a value, and the bytes of all values.
+# Called for each block with the number of records, of bad records and of non-null values, and the values' total bytes.
 Count = Callable[[int, int, int, int], None]
-# Of records, by source partition and offset.
+# Error reasons, by source partition and offset.
 Reasons = Mapping[tuple[int, int], str]
 
 RAW = pa.struct(
@@ -48,16 +48,15 @@ def decoder(
     version1: bool = False,
     used: Collection[str] | None = None,
 ) -> Decoder:
-    """A function from blocks of records, as `records.py` says, to rows.
+    """Build a function that decodes blocks of records (`records.py`) into rows.
 
-    Their columns are the source's, ROWTIME, the window bounds and `PLACES` if it has them, `__error` and `__raw`.
+    The rows have the source's columns, ROWTIME, the window bounds and `PLACES` if the source has them, `__error` and
+    `__raw`. `__raw` holds the original record for each row that may become a dead letter: one with an error, or with a
+    null in one of the columns `raw_if_null`. If `raw_if_null` is None, every row has it.
 
-    `__raw` holds the record as it was read wherever it may have to become a dead letter: on an error, and where one
-    of the columns `raw_if_null` is null. With None it is held for every row. `count` is given the records and the bad
-    ones of every block. Records of `refused`, by partition and offset, are bad for the reason given there.
-
-    With `version1`, records decode as in release 0.1.0. Value columns that are not `used` may come as nulls; they are
-    still checked, so the same records are bad.
+    `count` is called for every block. The poison records in `refused` are marked bad with the reason given there. With
+    `version1`, records decode as in release 0.1.0. Value columns that are not `used` may come as nulls; they are still
+    checked, so the same records are bad.
     """
     if used is not None:
         used = frozenset((*used, *(raw_if_null or ()), source.timestamp or ""))
@@ -89,14 +88,18 @@ def decoder(
 
 
 def _bytes_of(values: pa.BinaryArray) -> int:
-    """Of the values alone: what Arrow has besides for each record would make few values among many nulls look large."""
+    """The total size of the values.
+
+    Arrow's per-row overhead is left out: it would make a few values among many nulls look large.
+    """
     return pc.sum(pc.binary_length(values)).as_py() or 0
 
 
 def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | None, pa.Array | None]:
-    """Values with nulls in place of what is refused, since not even the decoder may see it; which are kept, and why not.
+    """Replace the values of poison records with nulls, because not even the decoder may see them.
 
-    The last two are None where nothing is refused.
+    Returns the values, a mask of the records that are kept, and the reasons. The last two are None without poison
+    records.
     """
     if not refused:
         return records.values, None, None
@@ -106,7 +109,7 @@ def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | No
 
 
 def _raw(topic: str, records: Records, wanted: pa.BooleanArray) -> pa.Array:
-    """The records as they were read where they are wanted, which is mostly nowhere."""
+    """The original records for the `wanted` rows, and null for the others. Usually no row is wanted."""
     if not wanted.true_count:
         return pa.nulls(len(records), RAW)
     columns = [
@@ -139,7 +142,11 @@ KeyDecoder = Callable[[Records, pa.Array | None, pa.Array], tuple[dict[str, pa.A
 
 
 def _key_decoder(source: Source, version1: bool) -> KeyDecoder:
-    """A function from records, which are kept (None: all) and errors to the KEY columns by name and the errors with theirs."""
+    """Build a function that decodes the key columns.
+
+    It takes the records, a mask of those to decode (None for all) and the errors so far. It returns the key columns by
+    name, and the errors including those of the keys.
+    """
     keys = [column for column in source.columns if column.key]
     if not keys:
         return lambda _records, _kept, errors: ({}, errors)
@@ -169,7 +176,10 @@ Times = Callable[[pa.Array, dict[str, pa.Array], pa.Array], tuple[pa.Array, pa.A
 
 
 def _own_times(times: pa.Array, _columns: dict[str, pa.Array], errors: pa.Array) -> tuple[pa.Array, pa.Array]:
-    """Those of the records. Brokers take one without, which has -1; its row would be in no window and no time's order."""
+    """Use the Kafka timestamps as ROWTIME.
+
+    A record without one (-1) is bad: it would belong to no window and have no order.
+    """
     known = pc.greater_equal(times, 0)
     if known.true_count == len(times):
         return times, errors
@@ -177,7 +187,9 @@ def _own_times(times: pa.Array, _columns: dict[str, pa.Array], errors: pa.Array)
 
 
 def row_times(source: Source) -> Times:
-    """A function from the records' times, columns and errors to ROWTIME and the errors with those of the times."""
+    """Build a function that takes the records' timestamps, columns and errors, and returns ROWTIME and the updated
+    errors.
+    """
     if source.timestamp is None:
         return _own_times
     name = source.timestamp

@@ -1,7 +1,7 @@
-"""Result rows to the keys and values of Kafka records, over Arrow columns.
+"""Encodes result rows as the keys and values of Kafka records, over Arrow columns.
 
 A key has two forms. The stored key routes a row to its task and names its state. The output key is what Kafka gets: the
-stored key behind the format's header. So a new schema id never moves a key to another task.
+format's header followed by the stored key. So a new schema id never moves a key to another task.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ HEADER_SIZE = 5
 
 
 class BodyReader(Protocol):
-    """Reads the bodies that one schema has written, as a `Codec` does."""
+    """Decodes the record bodies of one writer schema, with the same methods as a `Codec`."""
 
     def read(self, raw: bytes) -> Row: ...
 
@@ -56,7 +56,7 @@ def schema_ids(raws: pa.BinaryArray) -> Positions:
 
 
 def header_of(layout: Layout, schema: Schema) -> bytes:
-    """Register the schema for the layout's topic, and give the header of its records."""
+    """Register the schema for the layout's topic, and return the header of its records."""
     subject = schemas.subject_of(layout.topic, key=layout.key)
     return b"\0" + schemas.current().register(subject, schema).to_bytes(4, "big")
 
@@ -75,7 +75,10 @@ def pinned_schema(layout: Layout, kind: str) -> Schema | None:
 
 
 def merged(layout: Layout, count: int, parts: Sequence[tuple[Positions, Block | None]]) -> Block:
-    """One block from the blocks of some of its records. The records of no part are undecided."""
+    """Merge blocks that each cover some of the records into one.
+
+    Records that no part covers are left to the row decoder.
+    """
     order, undecided, taken = np.zeros(count, np.int64), np.ones(count, np.bool_), 1
     pieces = [[pa.nulls(1, arrow_type(column.type))] for column in layout.columns]
     for rows, block in parts:
@@ -109,7 +112,7 @@ class FramedCodec(BlockWriter):
         self._readers: dict[Schema, BodyReader | str] = {}
 
     def body_reader(self, schema: Schema) -> BodyReader:
-        """Raises ValueError if the schema cannot be used."""
+        """A reader for the record bodies of this schema. Raises ValueError if the schema cannot be used."""
         raise NotImplementedError
 
     @cached_property

@@ -1,10 +1,10 @@
-"""The KAFKA format of one value, as Kafka's own serializers write it.
+"""The KAFKA format: a single value, as Kafka's own serializers write it.
 
-    INT      4 bytes, two's complement, the highest first
-    BIGINT   8 bytes, the same
-    DOUBLE   8 bytes, IEEE 754, the highest first
+    INT      4 bytes, two's complement, big-endian
+    BIGINT   8 bytes, two's complement, big-endian
+    DOUBLE   8 bytes, IEEE 754, big-endian
     STRING   UTF-8
-    BYTES    as they are
+    BYTES    unchanged
 
 See IntegerSerializer, LongSerializer, DoubleSerializer, StringSerializer and BytesSerializer of kafka-clients.
 """
@@ -35,7 +35,10 @@ Plain = str | bytes | int | float
 
 
 def encode(value: Plain, type_: str) -> bytes:
-    """The bytes of a value, or of a number's text, as the plan's `type_`. Raises ValueError if it does not fit."""
+    """Serialize a value, or a number given as a string, as the plan type `type_`.
+
+    Raises ValueError if it does not fit.
+    """
     try:
         if type_ in _WIDTHS:
             return int(value).to_bytes(_WIDTHS[type_], "big", signed=True)
@@ -47,7 +50,7 @@ def encode(value: Plain, type_: str) -> bytes:
 
 
 def decode(raw: bytes, type_: str) -> Plain:
-    """The value of the bytes. Raises ValueError if there are too many or too few, or the text is no UTF-8."""
+    """Deserialize a value. Raises ValueError if the length is wrong for the type, or a string is not valid UTF-8."""
     if type_ == "string":
         return raw.decode()
     if type_ == "bytes":

@@ -21,7 +21,10 @@ from pipelines.plan.types import SqlType
 
 
 def mismatches(shapes: Sequence[Shape], type_: SqlType, path: str = "") -> Iterator[str]:
-    """What is wrong with the type, if a value has one of these shapes. `path` names it, and is empty for a record."""
+    """Warnings for reading a value of one of these shapes as `type_`.
+
+    `path` names the value, and is empty for a whole record.
+    """
     if type_.kind == "string" or any(shape.kind == ANY for shape in shapes):
         return
     shapes = [each for shape in shapes for each in _alternatives(shape, type_)]

@@ -1,6 +1,6 @@
-"""What a decoder sees of source records: columns of one run of one partition, wherever the records come from.
+"""The decoders' view of source records: a block of consecutive records of one partition, as columns.
 
-A column is made when it is first asked for: most queries never see a key, and offsets matter where order does.
+A column is built on first use, because most queries never read the key, and offsets matter only where order does.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from statestore.columnar.headers import from_pairs
 
 
 class Records(Protocol):
-    """Records in the order of their offsets. Every array has `len` entries."""
+    """A block of records in offset order. Every array has `len` entries."""
 
     def __len__(self) -> int: ...
 
     @property
     def partition(self) -> int:
-        """The source partition of all of them."""
+        """The source partition of all the records."""
         ...
 
     @property
@@ -42,7 +42,7 @@ class Records(Protocol):
 
     @property
     def times(self) -> pa.Int64Array:
-        """Each record's time in ms since the epoch."""
+        """Each record's timestamp in epoch milliseconds."""
         ...
 
     @property
@@ -52,13 +52,13 @@ class Records(Protocol):
 
     @property
     def header_lists(self) -> pa.ListArray | None:
-        """The same as a column; see `statestore.columnar.headers`."""
+        """The headers as an Arrow column; see `statestore.columnar.headers`."""
         ...
 
 
 @dataclass(frozen=True)
 class GivenRecords:
-    """Records of columns that are there: of an archive, or in tests."""
+    """A block of records whose columns are already in memory, as for replayed or sorted records and in tests."""
 
     partition: int
     keys: pa.BinaryArray
@@ -76,15 +76,13 @@ class GivenRecords:
 
 
 def partitions(records: Records) -> pa.Int32Array:
-    """The partition once for each record."""
+    """A column that repeats the partition number for each record."""
     return pa.repeat(pa.scalar(records.partition, pa.int32()), len(records))
 
 
 def keys(records: Records) -> pa.BinaryArray:
-    """The keys, as a column function."""
     return records.keys
 
 
 def offsets(records: Records) -> pa.Int64Array:
-    """The offsets, as a column function."""
     return records.offsets

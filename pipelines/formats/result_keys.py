@@ -16,13 +16,13 @@ _EMPTY: Mapping[str, str | bytes] = {"string": "", "bytes": b""}
 
 
 def decode_key(query: Query, raw: bytes) -> dict[str, Any]:
-    """The group keys of a stored key's bytes, and the bounds of its window."""
+    """Decode a store key into the values of its group keys and the bounds of its window, by name."""
     if query.window is not None:
         raw, start_ms, _ = window.unpack(raw)
         bounds = zip(WINDOW_BOUNDS, (start_ms, window_end(start_ms, query.window.size_ms)), strict=True)
         return decode_key(replace(query, window=None), raw) | dict(bounds)
     values = result_key_codec(query).read_stored(raw)
-    # No group is of null: where DELIMITED has the same for null and an empty value, it is that.
+    # A group key is never null. DELIMITED writes null and an empty value alike, so a decoded null was an empty value.
     return {
         column.name: _EMPTY.get(column.type) if value is None else value
         for column, value in zip(query.group_by, values, strict=True)

@@ -1,4 +1,4 @@
-"""What a parsed value of any format means for a column's type, one value at a time.
+"""Converts parsed values of any format to the types of their columns, one value at a time.
 
 Any JSON value converts to a string, and the text of a number to a number. Field names match in any case, and a missing
 field is null. A value that does not fit raises ValueError or ArithmeticError.
@@ -27,15 +27,15 @@ from pipelines.formats.json.row_writer import dump
 from pipelines.formats.layout import Layout, Row
 from pipelines.plan.types import PRECISION_MAX, SqlType
 
-# As many digits as a decimal may have; Python's own limit is lower.
+# The largest precision of a DECIMAL. Python's default is lower.
 _DIGITS = Context(prec=PRECISION_MAX)
 _BITS = {"int": 31, "date": 31, "time": 31, "bigint": 63, "timestamp": 63}
-# Of any whole number that fits 64 bits. 1e999999999 is a short text, and its digits are not written out.
+# The largest exponent of an integer that fits 64 bits. Checking it first avoids expanding a text such as 1e999999999.
 _EXPONENT_MAX = 18
 
-# Levels of JSON: the record itself is the first. Python's reader needs a bit of its stack for each.
+# The nesting limit of JSON, counting the record itself. Python's parser uses stack space for each level.
 DEPTH_MAX = 500
-# Of a whole number that is read as an int. Of one that has more Python refuses to, since it takes so long.
+# Python's limit on the digits of an int parsed from a string. A longer integer is parsed as a Decimal.
 _INT_DIGITS_MAX = 4_300
 _TEXT = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 _LEVEL = re.compile(rb"[\[\]{}]")
@@ -73,13 +73,14 @@ def _columns(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
 
 
 def exact_json(raw: bytes) -> Any:
-    """What the text says, with every digit. Raises ValueError for what is no JSON, or has more than `DEPTH_MAX` levels.
+    """Parse JSON without losing digits. Raises ValueError if it is invalid or has more than `DEPTH_MAX` levels.
 
-    An object in which fields are given twice is a `_Doubled`.
+    An object with duplicate field names is returned as a `_WithDuplicates`.
     """
     if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX and _depth(raw) > DEPTH_MAX:
         raise ValueError(f"more than {DEPTH_MAX} levels of nesting")
-    # Given bytes, it would take UTF-16 and half pairs of surrogates, too. A byte order mark may be ignored (RFC 8259).
+    # Decode first: on bytes, `json` would also accept UTF-16 and unpaired surrogates. RFC 8259 allows ignoring a byte
+    # order mark.
     text = raw.decode("utf-8-sig")
     if _MINUS_ZERO.search(text):
         return _OF_ODD_NUMBERS.decode(text)
@@ -94,7 +95,7 @@ def exact_json(raw: bytes) -> Any:
 
 
 def _depth(raw: bytes) -> int:
-    """How many levels are open at most, if it is JSON."""
+    """The deepest nesting level, assuming that the text is valid JSON."""
     depth = most = 0
     for bracket in _LEVEL.findall(_TEXT.sub(b"", raw)):
         depth += 1 if bracket in b"[{" else -1
@@ -103,19 +104,19 @@ def _depth(raw: bytes) -> int:
 
 
 class _Doubled(dict[str, Any]):
-    """An object in which fields are given `twice`: it may stand where nothing is read, or only its other fields are."""
+    """A JSON object with duplicate field names, listed in `twice`. It is an error only if a duplicate field is read."""
 
     def __init__(self, pairs: list[tuple[str, Any]]) -> None:
         super().__init__(pairs)
         self.twice = {name for name, times in Counter(name for name, _ in pairs).items() if times > 1}
 
     def items(self) -> NoReturn:
-        """Raises ValueError: who reads it whole, as JSON's writer, reads the doubled fields."""
+        """Raise ValueError: reading the whole object, as the JSON writer does, would read the duplicate fields."""
         raise ValueError("a field is given twice")
 
 
 class _MinusZero(int):
-    """-0, which is a whole number, and as a DOUBLE has its sign, as with Arrow's reader."""
+    """The integer -0, which keeps its sign when it is converted to DOUBLE, as with Arrow's reader."""
 
     def __float__(self) -> float:
         return -0.0
@@ -128,7 +129,7 @@ class FineTime(int):
 
     @classmethod
     def of(cls, ticks: int, per_millisecond: int) -> FineTime:
-        """The time of so many ticks."""
+        """The time of `ticks`, given the number of ticks per millisecond."""
         found = cls(ticks)
         found.milliseconds = ticks // per_millisecond
         return found
@@ -151,7 +152,7 @@ def _written(text: str) -> Decimal:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A hook of JSON's reader."""
+    """The JSON parser's `object_pairs_hook`, which detects duplicate field names."""
     fields = dict(pairs)
     return fields if len(fields) == len(pairs) else _Doubled(pairs)
 
@@ -167,7 +168,7 @@ def _odd_number(text: str) -> int | Decimal:
 
 
 _JSON = json.JSONDecoder(parse_float=_written, parse_constant=_no_constant, object_pairs_hook=_object)
-# Asked of every whole number it takes its time.
+# Slower than `_JSON`, because it calls a hook for every integer. It is used only for -0 and for very long integers.
 _OF_ODD_NUMBERS = json.JSONDecoder(
     parse_float=_written, parse_constant=_no_constant, object_pairs_hook=_object, parse_int=_odd_number
 )
@@ -193,7 +194,7 @@ def _fields(value: Any, names: Sequence[str], types: Sequence[SqlType], version1
 
 
 def _given(value: dict[str, Any], name: str, spellings: list[str]) -> Any:
-    """What is given under the name: under the first of these spellings that has a value."""
+    """The first non-null value among the record's `spellings` of a field name, trying the usual spellings first."""
     if len(spellings) < 2:  # nothing to choose
         return value[spellings[0]] if spellings else None
     in_order = (*usual_spellings(name), *sorted(spellings))
@@ -201,15 +202,15 @@ def _given(value: dict[str, Any], name: str, spellings: list[str]) -> Any:
 
 
 def usual_spellings(name: str) -> list[str]:
-    """How a field is mostly written: as the statement says, in lower, in upper case; each once.
+    """The usual spellings of a field name, without duplicates: as declared, in lower case, and in upper case.
 
-    Without what is another name: the lower case of `ẞ` is written `SS` in upper case.
+    A spelling that would be a different name is left out: the lower case of `ẞ` is written `SS` in upper case.
     """
     return [each for each in dict.fromkeys([name, name.lower(), name.upper()]) if each.upper() == name.upper()]
 
 
 def fitted(value: Any, type_: SqlType, version1: bool = False) -> Any:
-    """The JSON value as the type takes it."""
+    """Convert a parsed JSON value to the type. Raises ValueError or ArithmeticError if it does not fit."""
     if value is None:
         return None
     kind = type_.kind
@@ -224,7 +225,7 @@ def fitted(value: Any, type_: SqlType, version1: bool = False) -> Any:
     if kind == "double":
         return _double(value)
     if kind == "decimal":
-        return _whole_decimal(value, type_.precision, type_.scale)
+        return _exact_decimal(value, type_.precision, type_.scale)
     if kind == "bytes":
         return value if isinstance(value, bytes) else _bytes(value)
     return _nested(value, type_, version1)
@@ -262,7 +263,7 @@ def _rounded_text(value: Any) -> str:
 
 
 def _encodable(text: str) -> str:
-    """The text itself. Raises ValueError for half a pair of surrogates, which JSON can say and UTF-8 cannot."""
+    """Return the string. Raises ValueError for an unpaired surrogate, which JSON can express but UTF-8 cannot."""
     text.encode()
     return text
 
@@ -288,20 +289,24 @@ def _number(value: Any) -> Any:
 
 
 def _plain(text: str) -> str:
-    """The text of a number. Python reads some as numbers that Java does not: digits with `_` between them, or of other scripts."""
+    """Strip a number's text. Rejects what Python would parse but Java would not: underscores and non-ASCII digits."""
     if "_" in text or not text.isascii():
         raise ValueError(f"{text!r} is no number")
     return text.strip()
 
 
 def _double(value: Any) -> float:
-    """The number, or the text of one, as a DOUBLE: infinite where it is too large. Raises ValueError for anything else."""
+    """Convert a number or numeric string to a DOUBLE, which is infinite on overflow.
+
+    Raises ValueError for anything else.
+    """
     plain = _number(value)
     try:
         number = float(plain)
     except OverflowError:
         return math.inf if plain > 0 else -math.inf
-    # Java knows these words in one spelling, Python in any, and `inf` too. Digits may be too many for a finite number.
+    # Java accepts only the spellings NaN and Infinity; Python accepts any case, and `inf`. Digits that overflow are
+    # valid.
     if isinstance(plain, str) and not math.isfinite(number) and not _NOT_FINITE.fullmatch(plain):
         raise ValueError(f"{plain!r} is no number")
     return number
@@ -321,7 +326,7 @@ def _integer(value: Any, kind: str) -> int:
 
 
 def _integer_text(text: str, kind: str) -> int:
-    """A text as an integer or a time. It may be a whole number such as `3.0`, or for a time, ISO 8601."""
+    """Parse a string as an integer or a time. It may be an integer such as `3.0`, or for a time, ISO 8601."""
     try:
         return _integer(text, kind)
     except ValueError as error:
@@ -337,15 +342,18 @@ def _integer_text(text: str, kind: str) -> int:
 
 
 def _iso_time(text: str, kind: str) -> int:
-    """A timestamp without an offset is in UTC. Digits below a millisecond are dropped."""
+    """Parse an ISO 8601 date, time or timestamp.
+
+    The default zone is UTC, and digits below a millisecond are dropped.
+    """
     if kind == "date":
         return (date.fromisoformat(text) - _EPOCH.date()).days
     moment = datetime.combine(_EPOCH, time.fromisoformat(text)) if kind == "time" else datetime.fromisoformat(text)
     return ((moment if moment.tzinfo else moment.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
 
 
-def _whole_decimal(value: Any, precision: int, scale: int) -> Decimal:
-    """The number, or the text of one, with so many digits behind the point. Raises ValueError where digits would be lost."""
+def _exact_decimal(value: Any, precision: int, scale: int) -> Decimal:
+    """Convert a number or numeric string to DECIMAL(precision, scale). Raises ValueError if digits would be lost."""
     number = Decimal(str(_number(value)))
     fit = number.quantize(Decimal(1).scaleb(-scale), ROUND_HALF_UP, _DIGITS)
     if fit != number or len(fit.as_tuple().digits) > precision:

@@ -29,7 +29,7 @@ _UNKNOWN_S, _UNKNOWN_MAX = 30.0, 10_000
 
 
 class Schemas(Protocol):
-    """See `SchemaRegistry`."""
+    """A source of schemas, with the methods of `SchemaRegistry`."""
 
     def by_id(self, schema_id: int) -> Schema | None: ...
 
@@ -106,7 +106,7 @@ def connect(settings: Settings) -> None:
 
 @contextmanager
 def using(schemas: Schemas) -> Iterator[None]:
-    """Use these schemas in this thread for a while."""
+    """Use these schemas in this thread, within the block."""
     token = _override.set(schemas)
     try:
         yield

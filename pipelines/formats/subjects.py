@@ -11,12 +11,12 @@ from pipelines.formats.base import Format
 from pipelines.formats.shapes import Shape
 from statestore.kafka.schema_registry import PROTOBUF
 
-# Gives the keys and values of some of a topic's newest records, newest first.
+# Returns the keys and values of some of a topic's newest records, newest first.
 Sample = Callable[[str], Sequence[tuple[bytes | None, bytes | None]]]
 
 
 def no_sample(_topic: str) -> list[tuple[bytes | None, bytes | None]]:
-    """For callers without Kafka."""
+    """A `Sample` that returns no records, for callers without Kafka."""
     return []
 
 
@@ -31,7 +31,10 @@ class RecordType:
 
 @dataclass(frozen=True)
 class TopicSchemas:
-    """One side of a topic. The methods raise ValueError for a schema that the format cannot use."""
+    """The schemas of a topic's keys or of its values.
+
+    The methods raise ValueError for a schema that the format cannot use.
+    """
 
     form: Format
     topic: str
@@ -110,5 +113,5 @@ class TopicSchemas:
 
 
 def listed(types: Sequence[RecordType]) -> str:
-    """Their names, for a message."""
+    """The names of the first ten types, for a message."""
     return ", ".join(repr(each.name[:100]) for each in types[:10]) + ", ..." * (len(types) > 10)

@@ -107,7 +107,10 @@ def _has_zone(found: list[str]) -> bool:
 
 
 def time_reader(pattern: str | None) -> Callable[[Any], int]:
-    """A function from a column's value to ms since 1970, which are not negative. Both raise ValueError."""
+    """Build a function that converts a column's value to non-negative epoch milliseconds.
+
+    An invalid pattern raises ValueError here, and an invalid value raises it in that function.
+    """
     parse = int if pattern is None else _parser(pattern)
 
     def read(value: Any) -> int:

@@ -3,7 +3,7 @@
     tumbling, hopping   key, start (8 bytes)
     session             key, end (8 bytes), start (8 bytes)
 
-Bounds are ms since 1970, big-endian. The end of a tumbling or hopping window is its start and the size, which the reader
+Bounds are epoch ms, big-endian. The end of a tumbling or hopping window is its start plus the size, which the reader
 has to know. See WindowKeySchema and SessionKeySchema of kafka-streams.
 """
 
@@ -24,7 +24,7 @@ def bounds_size(source: Source) -> int:
 
 
 def split_key(raw: bytes, source: Source) -> tuple[bytes, int, int]:
-    """Key, start and end. Raises ValueError if the bytes are too few."""
+    """Split a windowed key into key, window start and window end. Raises ValueError if it is too short."""
     if len(raw) < bounds_size(source):
         raise ValueError(f"{len(raw)} bytes are no key with a window")
     if source.window_type == SESSION:

@@ -1,4 +1,4 @@
-"""A writer's schema, rewritten to read the same bytes as the declared types mean them.
+"""Rewrites a writer's Avro schema so that the same bytes decode into the declared column types.
 
 Both decoders read with the rewritten schema. A branch of a union becomes a record of one field, which takes no more
 bytes. A number that is a time gets `FACTORS`, and a record gets the `DEFAULTS` of the fields that it lacks.
@@ -33,7 +33,10 @@ LOGICAL_READERS[f"record-{DEFAULTS}"] = lambda value, schema, _: value | (schema
 
 
 def adapted(writer: Parsed, type_: SqlType, pinned: Parsed | None = None) -> Parsed:
-    """`type_` is that of the whole value. `pinned` is the version whose defaults and aliases apply."""
+    """Rewrite the writer's schema for `type_`, the type of the whole value.
+
+    `pinned` is the schema version whose defaults and aliases apply.
+    """
     root = _Adapter(writer, pinned).part(writer.record["fields"][0]["type"], type_, pinned and pinned.root)
     return _with_root(writer, root)
 
@@ -47,7 +50,7 @@ class _Adapter:
         self._writer, self._pinned, self._shapes = writer, pinned, AvroShapes(writer)
 
     def part(self, schema: Any, type_: SqlType, newer: Any) -> Any:
-        """`newer` is the same part of the pinned schema, or None."""
+        """Rewrite one part of the schema. `newer` is the same part of the pinned schema, or None."""
         part = self._writer.resolved(schema)
         union = part if part["type"] == "union" else {"branches": [schema]}
         branches = self._shapes.branches(union)
@@ -116,7 +119,7 @@ class _Adapter:
         return {**part, "fields": fields} | ({"logicalType": DEFAULTS, DEFAULTS: defaults} if defaults else {})
 
     def _default(self, field: _Part, type_: SqlType) -> Any:
-        """What a record with the field's default would give. A default that does not fit its own type is none."""
+        """The column value for the field's default. A default that does not fit the field's own type is ignored."""
         assert self._pinned is not None
         if field.get(DEFAULT) is None:
             return None

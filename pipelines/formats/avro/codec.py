@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 
 
 class AvroCodec(FramedCodec):
-    """See the head of this module."""
+    """The AVRO format: records in Confluent's wire format, with fields matched to columns by name."""
 
     def own_schema(self) -> Schema:
         return schema_of(self.root, self.layout.schema_name, raw=self._writes_raw)
 
     @property
     def _writes_raw(self) -> bool:
-        """Confluent's serializers write bare bytes without their length."""
+        """Whether the value is bare bytes or a decimal, which Confluent's serializers write without a length prefix."""
         return self.root.kind in ("bytes", "decimal") and not self.layout.is_original
 
     def body_reader(self, schema: Schema) -> _Reader:
@@ -56,7 +56,7 @@ class AvroCodec(FramedCodec):
 
 
 class _Reader:
-    """Reads what one schema has written."""
+    """Decodes the records of one writer schema."""
 
     def __init__(self, schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> None:
         _require_bounded(schema)
@@ -123,7 +123,7 @@ def _require_bounded(schema: Parsed) -> None:
 
 
 def _optional(column: pa.Array) -> pa.BinaryArray:
-    """The values as a union of null and their type."""
+    """Encode the values as an Avro union of null and their type."""
     return binary.joined(b"\x02", _encoded(column)).fill_null(b"\0")
 
 

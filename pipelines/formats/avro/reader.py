@@ -42,13 +42,13 @@ _PLAIN = {"boolean": scanner.BOOLEAN, "float": scanner.FLOAT, "double": scanner.
 
 
 def reader_of(schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> BlockReader | None:
-    """None if only the row decoder can read the layout."""
+    """A block reader for this schema and layout, or None if only the row decoder can read them."""
     root = root_type(layout, types)
     return None if root is None else BlockReader(schema, Tree(layout, root))
 
 
 class BlockReader:
-    """Reads the bodies that one schema has written."""
+    """Decodes blocks of record bodies of one writer schema."""
 
     def __init__(self, schema: Parsed, tree: Tree) -> None:
         self._schema, self._tree = schema, tree
@@ -61,7 +61,7 @@ class BlockReader:
     def read(self, raws: pa.BinaryArray) -> Block:
         """See `Codec.read_block`."""
         data, ends = bytes_of(raws)
-        # Cells point into the data, so enum symbols and defaults go behind it.
+        # Cells point into the data, so enum symbols and defaults are appended to it.
         sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
         symbols = (len(data) + sizes.cumsum() - sizes) << 32 | sizes << 1
         if self._symbols:
@@ -210,7 +210,7 @@ class BlockReader:
         if target.precision <= SHORT_DECIMAL and 0 <= added <= target.precision:
             self._emit(scanner.DECIMAL, node, size, 10 ** (target.precision - added), 10**added)
         elif target.precision > SHORT_DECIMAL and not added:
-            # So many bytes cannot hold a value beyond the precision.
+            # A value of at most this many bytes cannot exceed the precision.
             self._emit(scanner.BYTES, node, size, (10**target.precision).bit_length() // 8)
         else:
             self._emit(scanner.UNSURE)

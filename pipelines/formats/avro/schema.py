@@ -27,7 +27,7 @@ TIMES = {
     for unit, ticks in (("millis", 1), ("micros", 1_000), ("nanos", 1_000_000))
 } | {f"{_OURS}date": (t.DATE, 1)}
 DECIMAL = f"{_OURS}decimal"
-# The attribute of a field with its default. Under its own name, fastavro would reject a schema with a bad one.
+# The attribute that holds a field's default. It is renamed because fastavro rejects a schema with an invalid `default`.
 DEFAULT = f"{_OURS}default"
 RAW = f"{_OURS}raw"
 _WRITTEN = {
@@ -67,7 +67,7 @@ class Parsed:
 
 
 def parsed(schema: Schema) -> Parsed:
-    """Raises ValueError if it is not a valid Avro schema."""
+    """Parse a registered schema. Raises ValueError if it is not valid Avro."""
     if schema.type != AVRO:
         raise ValueError(f"it is of type {schema.type}, not AVRO")
     named: dict[str, Any] = {}

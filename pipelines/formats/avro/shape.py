@@ -22,14 +22,14 @@ _PRIMITIVES = {
 
 
 class AvroShapes:
-    """Gives the shape of each part of one schema."""
+    """Derives the `Shape` of each part of one Avro schema."""
 
     def __init__(self, schema: Parsed) -> None:
         self._schema = schema
         self._records: dict[str, Shape] = {}
 
     def of(self, schema: Any) -> Shape:
-        """Raises ValueError or TypeError for malformed attributes."""
+        """The shape of a part of the schema. Raises ValueError or TypeError for malformed attributes."""
         part = self._schema.resolved(schema)
         kind = part["type"]
         if kind == "union":

@@ -33,7 +33,10 @@ _PREFERRED = {"int": "int", "bigint": "long", "double": "double", "string": "str
 
 
 def writer(schema: Schema, root: SqlType, lone: str) -> Write:
-    """`lone` names the only column, if it stands alone; it may then be a record's field. Raises `Mismatch`."""
+    """Build a writer for the schema.
+
+    `lone` names the only column if it is not wrapped; it may then match a record's field. Raises `Mismatch`.
+    """
     named: dict[str, Any] = {}
     try:
         for each in (*schema.imported().values(), schema):

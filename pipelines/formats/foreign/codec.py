@@ -19,9 +19,10 @@ from statestore.kafka.schema_registry import AVRO, PROTOBUF, Schema
 
 
 class ForeignCodec(Codec):
-    """Reads as `own` does. It registers no schema: `header` names the one to write with, unless `template` is given.
+    """A codec that reads like `own` and writes like the topic's other producers.
 
-    Writing raises ValueError for a value that the schema does not allow.
+    It registers no schema: `header` names the one to write with, unless `template` is given. Writing raises ValueError
+    for a value that the schema does not allow.
     """
 
     def __init__(self, own: Codec, header: bytes, template: str = "") -> None:
@@ -48,7 +49,10 @@ class ForeignCodec(Codec):
 
     @cached_property
     def writer(self) -> Write | None:
-        """None if `own` writes the same bytes, which it does much faster. Raises `Mismatch`."""
+        """The function that writes with the topic's schema, or None if the much faster `own` writes the same bytes.
+
+        Raises `Mismatch`.
+        """
         if self._template:
             return json_keys.writer(self._template, self.root)
         if self.is_own_schema:

@@ -121,7 +121,7 @@ def _key_encoding(target: Source, own: Codec, raws: Sequence[bytes], *, strict: 
 
 
 def _first_key_encoding(target: Source, own: Codec, schema_type: str) -> tuple[bytes, str]:
-    """For a topic without keys so far."""
+    """The header and template to use for a topic that has no keys yet."""
     declared, problems = key_codec(target), []
     for header in _latest(own, schema_type, []) if schema_type else ():
         try:
@@ -145,7 +145,7 @@ def _serialized(codec: Codec, row: list[object]) -> bytes | None:
 
 
 def _header(raw: bytes | None, schema_type: str) -> bytes:
-    """Empty if the record has none that names a registered schema."""
+    """The record's wire format header; empty if it has none that names a registered schema."""
     with suppress(ValueError):
         if raw and schema_type and schema_id(raw) < 2**31 and schemas.current().by_id(schema_id(raw)) is not None:
             if schema_type != PROTOBUF:

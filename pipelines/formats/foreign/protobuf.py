@@ -35,7 +35,7 @@ _PLAIN = {"boolean": Field.TYPE_BOOL, "string": Field.TYPE_STRING, "bytes": Fiel
 
 
 def shape(message: Any, open_: tuple[str, ...] = ()) -> object:
-    """Equal for messages that differ only in the case of names."""
+    """A comparable description of a message, equal for messages that differ only in the case of names."""
     if message is None or message.full_name in open_:
         return None
     inner = (*open_, message.full_name)
@@ -54,7 +54,7 @@ def shape(message: Any, open_: tuple[str, ...] = ()) -> object:
 
 
 def writer(message: Any, root: SqlType) -> Write:
-    """`message` is a descriptor. Raises `Mismatch`."""
+    """Build a writer for the message descriptor. Raises `Mismatch`."""
     convert, make = _message(message, root, ""), GetMessageClass(message)
     return lambda value: make(**convert(value)).SerializeToString(deterministic=True)
 
@@ -168,7 +168,7 @@ def message_of(schema: Schema, header: bytes) -> Any:
 
 
 def message_name(header: bytes) -> str:
-    """The full name of that message; empty if there is none."""
+    """The full name of the message that a record's header names; empty if there is none."""
     schema = schemas.current().by_id(schema_id(header))
     with suppress(Mismatch):
         return "" if schema is None else str(message_of(schema, header).full_name)

@@ -79,7 +79,7 @@ class JsonCodec(Codec):
             pairs = zip(expressions, self.layout.columns, strict=True)
             fields = ", ".join(f"{expression} AS `{column.field}`" for expression, column in pairs)
             return f"CAST(to_json(struct({fields}), {_WITH_NULLS}) AS BINARY)"
-        # Spark writes only objects, so the value is cut out from behind `{"v":`.
+        # Spark writes only objects, so the value is wrapped in `{"v":...}` and cut out again.
         text = f"to_json(struct({expressions[0]} AS v), {_WITH_NULLS})"
         bare = f"substring({text}, 6, length({text}) - 6)"
         return f"CASE WHEN ({expressions[0]}) IS NOT NULL THEN CAST({bare} AS BINARY) END"

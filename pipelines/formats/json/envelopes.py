@@ -31,7 +31,7 @@ _SCHEMAS_MAX = 32
 
 @dataclass(frozen=True)
 class _Envelope:
-    """With `unwraps`, the reader takes the payload; otherwise the whole record."""
+    """One known envelope prefix. With `unwraps`, its reader takes the payload; otherwise the whole record."""
 
     header: bytes
     reader: TypedReader
@@ -46,7 +46,7 @@ class Envelopes:
         self._known: list[_Envelope] = []
 
     def read(self, raw: bytes) -> Row | None:
-        """None if the record is ordinary JSON."""
+        """Decode an envelope. Returns None if the record is ordinary JSON."""
         if (envelope := self._of(raw)) is None:
             return None
         if not envelope.unwraps:

@@ -125,5 +125,5 @@ class JsonCells(Cells):
 
 
 def ready() -> None:
-    """Load the scanner's machine code before anybody waits for it."""
+    """Load the JIT-compiled scanner in advance."""
     BlockReader(Layout((Column("T", "t", "string"),)), parse_type("struct<`t`:string>")).read(pa.array([b'{"t":""}']))

@@ -1,6 +1,7 @@
-"""JSON of single values, as the results in Kafka have it (Spark's `to_json`).
+"""Writes single values as JSON in the format of result records, which is that of Spark's `to_json`.
 
-decimal   a number with all its digits      bytes   in base64      a double that is no number   "NaN", "Infinity", "-Infinity"
+A decimal is a number with all its digits, and bytes are base64. Non-finite doubles are the strings "NaN", "Infinity"
+and "-Infinity".
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def dump(value: Any) -> str:
-    """The text, in characters as they are. Raises `TypeError` for a value that JSON has no form of."""
+    """The value as JSON, without escaping non-ASCII characters.
+
+    Raises `TypeError` for a value that JSON cannot represent.
+    """
     match value:
         case Decimal():
             return f"{value:f}"

@@ -24,7 +24,7 @@ _MALFORMED = (TypeError, AttributeError, KeyError, OverflowError, RecursionError
 
 
 def embedded_shape(schema: Any) -> Shape:
-    """The shape of the `schema` beside a `payload`. Raises ValueError if it is not Connect's."""
+    """The shape of the `schema` in a schema-and-payload envelope. Raises ValueError if it is not a Connect schema."""
     try:
         return _embedded(schema)
     except _MALFORMED as error:

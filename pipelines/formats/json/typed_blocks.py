@@ -33,7 +33,7 @@ class _HasUnion(Exception):
 
 
 def reader_of(shape: Shape, pinned: Shape, layout: Layout, types: Sequence[SqlType]) -> TypedBlockReader | None:
-    """None if only the row decoder can read the layout."""
+    """A block reader for this shape and layout, or None if only the row decoder can read them."""
     root = root_type(layout, types)
     try:
         return None if root is None else TypedBlockReader(shape, pinned, layout, root)
@@ -42,7 +42,7 @@ def reader_of(shape: Shape, pinned: Shape, layout: Layout, types: Sequence[SqlTy
 
 
 class TypedBlockReader:
-    """Nodes are numbered as in `cells.Tree`."""
+    """Decodes blocks of JSON records with a known schema. Nodes are numbered as in `cells.Tree`."""
 
     def __init__(self, shape: Shape, pinned: Shape, layout: Layout, root: SqlType) -> None:
         self._numbers = count(ROOT)

@@ -1,4 +1,4 @@
-"""The JSON_SR format: JSON behind a schema id. Records are not validated against their schema."""
+"""The JSON_SR format: JSON prefixed with a schema id. Records are not validated against their schema."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _SCALARS: dict[str, dict[str, Any]] = {
 
 
 class JsonSchemaCodec(JsonCodec):
-    """See the head of this module."""
+    """The codec of JSON_SR: JSON in Confluent's wire format."""
 
     def __init__(self, layout: Layout) -> None:
         super().__init__(layout)
@@ -67,7 +67,9 @@ class JsonSchemaCodec(JsonCodec):
         return not self.layout.is_original and bool(self.layout.schema_id or any(map(_depends_on_schema, self.types)))
 
     def _by_id(self, its_id: int) -> TypedReader | None:
-        """None to read the record as plain JSON, which also serves if its schema is unknown or cannot be used."""
+        """The reader for a schema id, or None to read plain JSON, as is done if the schema is unknown or cannot be
+        used.
+        """
         if not self._needs_schema or its_id >= 2**31 or (schema := schemas.current().by_id(its_id)) is None:
             return None
         if schema not in self._typed:

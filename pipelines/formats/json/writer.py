@@ -1,4 +1,4 @@
-"""JSON texts of columns, byte for byte as Spark's `to_json` writes them."""
+"""Writes Arrow columns as JSON, byte for byte as Spark's `to_json` does."""
 
 from __future__ import annotations
 
@@ -25,18 +25,21 @@ Places = npt.NDArray[np.int64]
 _ESCAPES = {code: f"\\u{code:04X}" for code in range(0x20)}
 _ESCAPES |= {ord(char): f"\\{letter}" for char, letter in zip('"\\\b\f\n\r\t', '"\\bfnrt', strict=True)}
 _MINUS, _ZERO, _NULL, _BACKSLASH = ord("-"), np.uint64(ord("0")), b"null", ord("\\")
-# Of 64 bits.
+# The most digits of a 64-bit integer.
 _DIGITS_MAX = 19
 _ONE, _TEN = np.uint64(1), np.uint64(10)
 _SPECIAL = r'["\\\x00-\x1f]'
-# Of each byte how long it is when it is written, and the letter behind the backslash where that is two.
+# For each byte, its escaped length, and the letter that follows the backslash if it is escaped.
 _SIZES = np.array([len(_ESCAPES.get(byte, ".")) for byte in range(256)], np.int64)
 _LETTERS = np.array([ord(_ESCAPES.get(byte, "..")[1]) for byte in range(256)], np.uint8)
 _HEX = np.frombuffer(b"0123456789ABCDEF", np.uint8)
 
 
 def json_objects(fields: Sequence[tuple[str, pa.Array]]) -> pa.BinaryArray:
-    """One object a row, of these fields in this order, at least one. A null is written as `null`."""
+    """One JSON object per row, with these fields in this order.
+
+    There must be at least one. A null is written as `null`.
+    """
     count = len(fields[0][1])
     columns = [_column(f'{"," if at else "{"}"{name.translate(_ESCAPES)}":', c) for at, (name, c) in enumerate(fields)]
     ends = np.zeros(count + 1, np.int64)
@@ -53,49 +56,49 @@ def json_objects(fields: Sequence[tuple[str, pa.Array]]) -> pa.BinaryArray:
 
 
 @dataclass(frozen=True)
-class _Wholes:
-    """A column of whole numbers as it is written, with what stands in front of each."""
+class _Integers:
+    """An integer column to write. `before` is the text that precedes each value."""
 
     before: Bytes
     numbers: Places
     nulls: Bools
 
     def measure(self, sizes: Places) -> None:
-        """Add how long each is."""
-        _measure_wholes(self.before, self.numbers, self.nulls, sizes)
+        """Add each row's output length to `sizes`."""
+        _measure_integers(self.before, self.numbers, self.nulls, sizes)
 
     def write(self, places: Places, text: Bytes) -> None:
-        """Write each at its place, and move the place behind it."""
-        _write_wholes(self.before, self.numbers, self.nulls, places, text)
+        """Write each row's output at its offset in `places`, and advance that offset."""
+        _write_integers(self.before, self.numbers, self.nulls, places, text)
 
 
 @dataclass(frozen=True)
 class _Texts:
-    """A column of JSON texts, with what stands in front of each. None is null."""
+    """A column of JSON texts to write, without nulls. `before` is the text that precedes each value."""
 
     before: Bytes
     texts: pa.BinaryArray
 
     def measure(self, sizes: Places) -> None:
-        """Add how long each is."""
+        """Add each row's output length to `sizes`."""
         _measure_texts(self.before, held(self.texts), sizes)
 
     def write(self, places: Places, text: Bytes) -> None:
-        """Write each at its place, and move the place behind it."""
+        """Write each row's output at its offset in `places`, and advance that offset."""
         _write_texts(self.before, held(self.texts), places, text)
 
 
-def _column(before: str, column: pa.Array) -> _Wholes | _Texts:
+def _column(before: str, column: pa.Array) -> _Integers | _Texts:
     piece = fixed(np.frombuffer(before.encode(), np.uint8))
     if not pa.types.is_integer(column.type):
         return _Texts(piece, pc.coalesce(json_texts(column), "null").cast(pa.binary()))
     numbers = column.fill_null(0).cast(pa.int64()).to_numpy()
-    return _Wholes(piece, fixed(numbers), fixed(nulls_of(column)))
+    return _Integers(piece, fixed(numbers), fixed(nulls_of(column)))
 
 
 @inlined
 def _magnitude(number: int) -> Any:
-    """Without its sign, and without one: the smallest number's is no signed one."""
+    """The absolute value as an unsigned integer, because that of the smallest int64 does not fit a signed one."""
     return np.uint64(number) if number >= 0 else np.uint64(-(number + 1)) + _ONE
 
 
@@ -109,7 +112,7 @@ def _digits(number: Any) -> int:
 
 
 @compiled
-def _measure_wholes(before: Bytes, numbers: Places, nulls: Bools, sizes: Places) -> None:
+def _measure_integers(before: Bytes, numbers: Places, nulls: Bools, sizes: Places) -> None:
     for row in range(len(numbers)):
         if nulls[row]:
             sizes[row] += len(before) + len(_NULL)
@@ -118,7 +121,7 @@ def _measure_wholes(before: Bytes, numbers: Places, nulls: Bools, sizes: Places)
 
 
 @compiled
-def _write_wholes(before: Bytes, numbers: Places, nulls: Bools, places: Places, text: Bytes) -> None:
+def _write_integers(before: Bytes, numbers: Places, nulls: Bools, places: Places, text: Bytes) -> None:
     start, piece = text.ctypes.data, before.ctypes.data
     for row in range(len(numbers)):
         at = places[row]
@@ -161,7 +164,7 @@ def _write_texts(before: Bytes, texts: Field, places: Places, text: Bytes) -> No
 
 
 def json_texts(column: pa.Array) -> pa.StringArray:
-    """The text of every value; null for null."""
+    """The JSON text of every value. Nulls stay null."""
     kind = column.type
     if pa.types.is_string(kind) or pa.types.is_large_string(kind):
         column = column.cast(pa.string())
@@ -187,7 +190,7 @@ def _objects(column: pa.StructArray) -> pa.StringArray:
 
 
 def _collections(column: pa.ListArray) -> pa.StringArray:
-    """Arrays or maps."""
+    """The JSON texts of arrays or maps."""
     if not len(column):
         return pa.array([], pa.string())
     ends = column.offsets.to_numpy()
@@ -199,7 +202,7 @@ def _collections(column: pa.ListArray) -> pa.StringArray:
 
 
 def _escaped(column: pa.StringArray) -> pa.StringArray:
-    """The texts as they stand between quotation marks."""
+    """Escape the strings for JSON, without adding the quotation marks."""
     _, raw, written = column.buffers()
     ends = fixed(np.frombuffer(raw, np.int32)[column.offset : column.offset + len(column) + 1])
     data = fixed(np.frombuffer(written, np.uint8))
@@ -220,7 +223,7 @@ def _measure_escaped(data: Bytes, ends: Ends, sizes: Places) -> None:
 
 @compiled
 def _write_escaped(data: Bytes, ends: Ends, text: Bytes) -> None:
-    """All texts, one after the other."""
+    """Write all strings, escaped and concatenated, to `text`."""
     to = 0
     for at in range(ends[0], ends[-1]):
         byte = data[at]
@@ -236,7 +239,7 @@ def _write_escaped(data: Bytes, ends: Ends, text: Bytes) -> None:
 
 
 def _size(places: Places) -> int:
-    """How many bytes end at the last of these places. Raises `InvariantBroken` if a column cannot hold them."""
+    """The total size, which is the last offset. Raises `InvariantBroken` if it is too large for an Arrow column."""
     size = int(places[-1])
     if size > np.iinfo(np.int32).max:
         raise InvariantBroken("results exceed the 2 GiB limit of an Arrow column", bytes=size)
@@ -244,5 +247,5 @@ def _size(places: Places) -> int:
 
 
 def ready() -> None:
-    """Have the machine code of all loops."""
+    """Compile all of this module's loops, or load them from the cache."""
     json_objects([("n", pa.array([1])), ("t", pa.array(['"']))])

@@ -65,7 +65,7 @@ class MessageReader:
 
     @cached_property
     def _handler(self) -> Any:
-        """None if the row decoder must read every record."""
+        """The ptars handler that decodes blocks, or None if the row decoder must read every record."""
         import ptars
 
         if not self._message.fields or _is_recursive(self._message, ()):
@@ -219,7 +219,7 @@ def _times(column: pa.StructArray, kind: str, declared: str) -> pa.Int64Array:
 
 
 def _decimals(column: pa.StructArray, kind: pa.DataType) -> pa.Array:
-    """Each value states its own scale."""
+    """Convert a column of Confluent's Decimal messages, each of which states its own scale."""
     unscaled, _, scales = column.flatten()
     _, offsets, content = unscaled.buffers()
     ends = np.frombuffer(offsets, np.int32)[unscaled.offset : unscaled.offset + len(column) + 1].astype(np.int64)

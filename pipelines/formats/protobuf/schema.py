@@ -83,7 +83,7 @@ def file_of(schema: Schema) -> tuple[Any, Any]:
 
 
 def _parsed(text: str, imports: dict[str, Any]) -> Any:
-    """A registry returns a schema as a descriptor in base64, or as source text."""
+    """Parse a schema from the registry, which is either a descriptor in base64 or source text."""
     try:
         return File.FromString(base64.b64decode(text, validate=True))
     except (ValueError, DecodeError):
