@@ -1,4 +1,4 @@
-"""The SQL front end: ksqlDB's dialect becomes trees (`tree.py`), and these `pipelines.plan` values."""
+"""The SQL front end: parses ksqlDB's dialect into syntax trees (`parser`), and plans those as `pipelines.plan` values."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,7 @@
-"""What is wrong with a text of SQL, and where.
+"""Errors in SQL text, with their positions.
 
-Inside this package a rule raises `Refusal` with an offset into the text. `parse_pipeline` alone turns it into
-`SqlError`, which knows line and column. Nothing else leaves the package.
+Inside this package, a check raises `Refusal` with an offset into the text. The entry points, such as `parse_pipeline`,
+convert it to `SqlError`, which has a line and a column. Their callers see only `SqlError`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LINE_LENGTH_MAX = 120
 
 
 class Refusal(Exception):
-    """A rule that the text breaks. `at` is the offset of the first character that is to blame."""
+    """A validation error in SQL text. `at` is the offset of the first offending character."""
 
     def __init__(self, at: int, message: str, hint: str | None = None, code: Code = Code.INVALID_STATEMENT) -> None:
         super().__init__(message)
@@ -54,7 +54,7 @@ class SqlError(ValueError):
         self.hint = hint
 
     def __str__(self) -> str:
-        """Position and reason, the line, a caret under the place, and the hint if there is one."""
+        """The position and message, the source line with a caret under the error, and the hint if there is one."""
         first = max(0, self.column - 1 - LINE_LENGTH_MAX * 2 // 3)
         shown = "".join(c if c.isprintable() else " " for c in self.source_line[first : first + LINE_LENGTH_MAX])
         gutter = " " * len(str(self.line))
@@ -69,7 +69,7 @@ class SqlError(ValueError):
 
 
 def locate(text: str, refusal: Refusal) -> SqlError:
-    """`refusal` with its offset turned into line, column and line text. Lines end at a newline."""
+    """Convert a `Refusal` to a `SqlError` by turning its offset into a line, a column and the line's text."""
     at = min(max(refusal.at, 0), len(text))
     start = text.rfind("\n", 0, at) + 1
     end = text.find("\n", at)
@@ -92,7 +92,7 @@ def invalid_input(code: Code, message: str, *, hint: str, **fields: object) -> I
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """A hint that names the known name most like `name`, if one is near enough."""
+    """A "did you mean" hint with the known name that is most similar to `name`; None if none is close."""
     by_upper = {k.upper(): k for k in known}
     found = difflib.get_close_matches(name.upper()[:300], by_upper, n=1, cutoff=0.6)
     return f"did you mean {by_upper[found[0]]}?" if found else None

@@ -20,7 +20,7 @@ from pipelines.plan.budget import STEP, spend, work_budget
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 
-# Of a pipeline file, or of one statement after variables are substituted.
+# The most characters in a pipeline file, or in one statement after variables are substituted.
 SCRIPT_LENGTH_MAX = 1_000_000
 TOKENS_MAX = 100_000
 # Characters that variables may add to one script, over all its statements.
@@ -29,7 +29,8 @@ QUERIES_MAX = 1_000
 COLUMNS_MAX = 2_000
 # Fields and element types within one type, at all levels.
 TYPE_PARTS_MAX = 10_000
-# Levels of a type, written or built by expressions: every result can be declared as a source.
+# The nesting limit of a type, whether declared or built by expressions, so that every result can be declared as a
+# source.
 TYPE_DEPTH_MAX = 40
 # An expression may expand to this many characters of Spark SQL, or to this multiple of its own length if that is more.
 EXPANDED_LENGTH_MAX, EXPANSION_FACTOR_MAX = 40_000, 50

@@ -1,4 +1,4 @@
-"""Names in SQL: which words are reserved, how a name is read, how it is written for Spark."""
+"""Names in SQL: reserved words, and how names are parsed, validated and quoted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.spaces.base import OWN_SPACES
 
 HASH_LENGTH = 8
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-# Names that need no quotes either; what reads as a number is none.
+# A name that starts with digits needs no quotes either, unless it would parse as a number.
 DIGIT_NAME = re.compile(r"(?![0-9]+[eE][0-9]+$)[0-9]+[A-Za-z_][A-Za-z0-9_]*")
 PLAN_NAME = re.compile(r"[a-z0-9_]+")
 TOPIC_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
@@ -29,7 +29,7 @@ _INTERNAL = re.compile(
     re.IGNORECASE,
 )
 
-# Words with a place in the grammar. A column of such a name is written in back-quotes.
+# Keywords of the grammar. A column with such a name must be back-quoted.
 RESERVED = frozenset(
     [
         "AND",
@@ -85,13 +85,16 @@ RESERVED = frozenset(
     ]
 )
 
-# ksqlDB gives every row these columns; a column of one's own may not be called so.
+# ksqlDB's system columns. A user's column cannot have one of these names.
 PSEUDO_COLUMNS = frozenset({ROWTIME, "ROWPARTITION", "ROWOFFSET", *WINDOW_BOUNDS})
 
 
 @dataclass(frozen=True)
 class Name:
-    """A name at offset `at`: `text` is upper case unless it was back-quoted, `written` is as the statement has it."""
+    """A name at offset `at`.
+
+    `text` is upper case unless it was back-quoted; `written` is its spelling in the statement.
+    """
 
     text: str
     written: str = field(compare=False)
@@ -99,7 +102,7 @@ class Name:
 
 
 def read_name(written: str, *, quoted: bool, at: int) -> Name:
-    """The name that the characters `written` stand for. Refuses what no name may be."""
+    """Parse an identifier. Raises a validation error if it is invalid, or reserved and not quoted."""
     if quoted:
         if not written or len(written) > NAME_LENGTH_MAX:
             raise reject(Code.INVALID_NAME, at, f"a name must have 1 to {NAME_LENGTH_MAX} characters")
@@ -122,7 +125,10 @@ def read_name(written: str, *, quoted: bool, at: int) -> Name:
 
 
 def column_name(name: Name) -> str:
-    """The name as a column's, which must not be one of ksqlDB's own columns."""
+    """Check that a name can be used for a column, and return its text.
+
+    System and internal column names are rejected.
+    """
     if name.text.upper() in PSEUDO_COLUMNS:
         raise reject(Code.RESERVED_NAME, name.at, f"{name.text} is the name of a system column", "choose another name")
     require_free(name.text, name.at)
@@ -136,15 +142,16 @@ def require_free(name: str, at: int) -> None:
 
 
 def written_name(text: str) -> str:
-    """The name as a statement has it: in back-quotes unless it reads the same without."""
+    """The name as SQL text, back-quoted if necessary."""
     plain = NAME.fullmatch(text) and text == text.upper() and text not in RESERVED
     return text if plain else f"`{text}`"
 
 
 def plan_word(text: str) -> str:
-    """A word of `PLAN_NAME` for a stream's or table's name: other characters give way to `_` and a hash of them all.
+    """Convert a stream's or table's name to one that matches `PLAN_NAME`, for use in topics and paths.
 
-    So does a word that no store may be called.
+    If it has other characters, they become `_` and a hash of the name is appended. Reserved store names get the hash
+    too.
     """
     word = text.lower()
     if PLAN_NAME.fullmatch(word) and word not in OWN_SPACES:
@@ -154,7 +161,7 @@ def plan_word(text: str) -> str:
 
 
 def topic_name(topic: str, at: int) -> str:
-    """The topic, if Kafka accepts it as a name."""
+    """Return the topic name, or raise a validation error if Kafka would reject it."""
     if not TOPIC_NAME.fullmatch(topic) or topic in (".", ".."):
         raise reject(
             Code.INVALID_NAME,

@@ -1,4 +1,4 @@
-"""Names and text as Spark SQL has them."""
+"""Re-exports the quoting functions of `pipelines.plan.quoting`."""
 
 from pipelines.plan.quoting import quote, string_literal
 

@@ -12,7 +12,7 @@ CASE_HINT = "rename one; names that differ only in case count as the same name"
 
 
 def named_type(written: TypeName) -> SqlType:
-    """The type that a statement calls so."""
+    """Resolve a type's syntax tree to a `SqlType`. Rejects unknown types and invalid parameters."""
     name, arguments, at = written.word, written.numbers, written.at
     if name in NESTED:
         return _named_nested(written)
@@ -53,7 +53,7 @@ def _named_nested(written: TypeName) -> SqlType:
 
 
 def check_type(type_: SqlType, at: int) -> SqlType:
-    """The type, if it is within the limits."""
+    """Return the type, or raise a validation error if it exceeds the size limits."""
     if type_.parts > TYPE_PARTS_MAX:
         raise type_too_large(at)
     if type_.depth > TYPE_DEPTH_MAX:

@@ -1,4 +1,4 @@
-"""CAST between any two types as Spark SQL text, explicit or implied, with ksqlDB's results."""
+"""Generates Spark SQL for explicit and implicit casts, with ksqlDB's results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pipelines.sql.expressions.trees import (
 from pipelines.sql.quoting import quote, string_literal
 from pipelines.sql.types import BIGINT, DATE, DOUBLE, STRING, TIMESTAMP, SqlType
 
-# What Spark would read without a year is the clock's: `today`, and an hour alone. A batch may run twice.
+# Require a year. Spark completes `today` or a bare time from the clock, which would differ when a batch is retried.
 _YEAR = "^\\\\s*[-+]?[0-9]{4}"
 
 DAY_MS = constant(86_400_000, BIGINT)
@@ -23,9 +23,10 @@ TIMESTAMP_PATTERN = "yyyy-MM-dd'T'HH:mm:ss.SSS"
 
 @metered
 def cast_text(text: str, source: SqlType, target: SqlType, depth: int = 0) -> str:
-    """The expression `text` of type `source` as `target`; what does not convert is null.
+    """Spark SQL that casts the expression `text` from `source` to `target`. A value that cannot be converted becomes
+    null.
 
-    Which pairs ksqlDB has is `types.castable`'s question. `depth` numbers the variables of nested lambdas.
+    `types.castable` decides which casts are allowed. `depth` numbers the variables of nested lambdas.
     """
     found = text if source == target else _cast(text, source, target, depth)
     return sealed(found, target, [text], f"CAST to {target.kind.upper()}") if isinstance(text, Expression) else found
@@ -87,8 +88,8 @@ def _shown(text: str, type_: SqlType, depth: int) -> str:
 def _from_string(text: str, target: SqlType) -> str:
     match target.kind:
         case "boolean":
-            told = f"(startswith('true', lower({text})) OR startswith('yes', lower({text})))"
-            return f"CASE WHEN {text} IS NOT NULL THEN {told} AND {text} <> '' END"
+            is_true = f"(startswith('true', lower({text})) OR startswith('yes', lower({text})))"
+            return f"CASE WHEN {text} IS NOT NULL THEN {is_true} AND {text} <> '' END"
         case "int" | "bigint":
             return applied("parse_integer", target, text, value=target.ddl.upper())
         case "timestamp":
@@ -98,7 +99,7 @@ def _from_string(text: str, target: SqlType) -> str:
         case "time":
             return f"CAST(unix_millis(CAST(concat('1970-01-01T', {text}) AS TIMESTAMP)) AS INT)"
         case "decimal":
-            # The JVM writes out the digits of 1e-999999999, which ends its process.
+            # The JVM would expand all digits of 1e-999999999, and crash.
             return (
                 f"CASE WHEN NOT {text} RLIKE '[eE][-+]?0*[1-9][0-9]{{3}}' THEN CAST({text} AS {target.ddl.upper()}) END"
             )
@@ -125,7 +126,7 @@ def _nested(text: str, source: SqlType, target: SqlType, depth: int) -> str:
 
 @metered
 def comparable(text: str, type_: SqlType, depth: int = 0) -> str:
-    """A value as it can be compared with another of its type: a map, wherever in it, as its entries, ordered by key."""
+    """Spark SQL for a comparable form of a value: each map in it becomes an array of its entries, sorted by key."""
     if "map<" not in type_.spark:
         return text
     e = f"__m{depth}"

@@ -1,8 +1,9 @@
-"""How the values of a list become one type: the items of ARRAY, the values of MAP, the results of CASE, and IN.
+"""Coerces a list of values to one type: the items of ARRAY, the values of MAP, the results of CASE, and the operands of
+IN.
 
-Numbers become the type that holds all of them, structs the one that has all fields. A literal string beside numbers,
-booleans or times is read as one of them, and is refused if it is none; what is beside a string is a string if it is a
-literal. NULL takes any type.
+Numbers widen to a type that holds them all, and structs to one with all their fields. A string literal among numbers,
+booleans or times is parsed as that type, and rejected if it is invalid. A number or boolean literal among strings
+becomes a string. NULL takes any type.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
 
-# Beyond any DOUBLE. The digits of a number in a string are written out, and '1e999999999' has a billion.
+# Larger than the exponent of any DOUBLE. A number in a string is expanded, and '1e999999999' has a billion digits.
 EXPONENT_MAX = 1_000
 Literal = Callable[[str], Value]
 
 
 def coerced(values: Sequence[Value], nodes: Sequence[Node], number: Literal) -> tuple[list[Value], SqlType]:
-    """The values, literal strings read as what they stand beside, and the type of all; kind null if all are NULL.
+    """Convert literals to the type of the other values. Returns the values and their common type, null if all are NULL.
 
-    `number` makes the value of a number's text.
+    `number` compiles the text of a number literal.
     """
     others = [v.type for v in values if v.type.kind != "null" and v.words is None]
-    beside = others[0] if others else STRING
-    read = [_read(value, beside, number) if value.words is not None else value for value in values]
-    if beside == STRING:
-        read = [_told(value, node) for value, node in zip(read, nodes, strict=True)]
+    other_type = others[0] if others else STRING
+    read = [_read(value, other_type, number) if value.words is not None else value for value in values]
+    if other_type == STRING:
+        read = [_literal_as_string(value, node) for value, node in zip(read, nodes, strict=True)]
     type_ = read[0].type
     for value in read[1:]:
         found = common(type_, value.type)
@@ -54,7 +55,7 @@ def coerced(values: Sequence[Value], nodes: Sequence[Node], number: Literal) -> 
 
 
 def fitted(node: Node, wanted: SqlType) -> Node:
-    """The tree of a list, a map or a struct with literal strings in it read as the type that is wanted there."""
+    """Rewrite the string literals inside an ARRAY, MAP or STRUCT constructor as literals of the type `wanted` there."""
     match node:
         case Paren():
             return replace(node, inner=fitted(node.inner, wanted))
@@ -82,8 +83,8 @@ def _inner(node: Node, wanted: SqlType) -> Node:
     return Sign("-", bare, at=node.at) if words.startswith("-") else bare
 
 
-def _told(value: Value, node: Node) -> Value:
-    """A literal number or truth as the string that it is written as."""
+def _literal_as_string(value: Value, node: Node) -> Value:
+    """Convert a number or boolean literal to a string of its text. Other values are unchanged."""
     bare = unwrapped(node)
     literal = isinstance(bare, Number | Truth) or (
         isinstance(bare, Sign) and isinstance(unwrapped(bare.operand), Number)
@@ -121,10 +122,10 @@ def _number(words: str, at: int, beside: SqlType) -> Decimal:
 
 
 def _truth(words: str, at: int) -> bool:
-    told = next((word for word in ("true", "yes", "false", "no") if words and word.startswith(words.lower())), None)
-    if told is None:
+    matched = next((word for word in ("true", "yes", "false", "no") if words and word.startswith(words.lower())), None)
+    if matched is None:
         raise _invalid(words, at, BOOLEAN)
-    return told in ("true", "yes")
+    return matched in ("true", "yes")
 
 
 def _invalid(words: str, at: int, beside: SqlType) -> Refusal:

@@ -1,11 +1,11 @@
-"""Expressions: from syntax trees to the typed trees of a plan, each with its Spark SQL text.
+"""Compiles expressions from syntax trees to the typed trees of a plan, each with its Spark SQL.
 
-Two kinds of rows are computed over. `RowExpressions` reads the source's columns (WHERE, GROUP BY, arguments of
-aggregates); the result's expressions, in `aggregation.py`, read group keys and aggregates.
+`RowExpressions` reads the source's columns (WHERE, GROUP BY, arguments of aggregates). `ResultExpressions`, in
+`planner/aggregation.py`, reads group keys and aggregates.
 
-A comparison with NULL is false in ksqlDB and NULL in Spark. Where a condition only lets rows through (WHERE, HAVING,
-WHEN, under AND and OR) both mean the same, and the text is the plain comparison; elsewhere it is wrapped in
-`coalesce(…, false)`. Parameter `lets_through` says which of the two a condition is.
+A comparison with NULL is false in ksqlDB and NULL in Spark. In a filter (WHERE, HAVING, WHEN, also under AND and OR)
+both have the same effect, so the plain comparison is generated. Elsewhere it is wrapped in `coalesce(…, false)`. The
+parameter `lets_through` is true for a condition that is used as a filter.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ from pipelines.sql.types import (
 for family in (TEXT, BYTE_FUNCTIONS, JSON, MATH, COLLECTIONS, TIMES):
     register(family)
 
-# What every row of a source has besides its columns.
+# The system columns that every source row has.
 ROW_COLUMNS = {ROWTIME: BIGINT, "ROWPARTITION": INT, "ROWOFFSET": BIGINT}
 # What EXPLAIN calls the syntax that can need Spark.
 _CONSTRUCTS = {"ArrayOf": "ARRAY[]", "MapOf": "MAP()", "Like": "LIKE with a computed pattern"}
@@ -110,9 +110,10 @@ LAMBDA_HINT = "only TRANSFORM, FILTER and REDUCE take lambdas"
 
 
 class Expressions:
-    """Renders a tree. Subclasses say what columns and aggregates are.
+    """Compiles syntax trees. Subclasses define how columns and aggregates are resolved.
 
-    `bound` are the names that lambda functions give, `depth` how many of those there were, `place` is the clause.
+    `bound` holds the lambda parameters in scope, `depth` counts the lambdas compiled so far, and `place` names the
+    clause.
     """
 
     def __init__(self) -> None:
@@ -132,7 +133,7 @@ class Expressions:
         raise NotImplementedError
 
     def known(self, node: Node) -> Value | None:
-        """The value of a tree that is a column of the rows as a whole, such as a group key."""
+        """The value of a subtree that is already available as a column, such as a group key; otherwise None."""
         return None
 
     def require_allowed(self, call: CallNode) -> None:
@@ -154,7 +155,7 @@ class Expressions:
         )
 
     def boolean(self, node: Node, what: str) -> str:
-        """The text of a condition that lets rows through; `what` names it in the error."""
+        """Compile a filter condition to Spark SQL. `what` names the clause in the error if it is not a BOOLEAN."""
         value = self.value(node, lets_through=True)
         if value.type != BOOLEAN:
             raise reject(
@@ -166,11 +167,11 @@ class Expressions:
         return value.text
 
     def coerced(self, values: Sequence[Value], nodes: Sequence[Node]) -> tuple[list[Value], SqlType]:
-        """The values with one type that holds all of them."""
+        """Coerce the values to a common type; see `coercion.coerced`."""
         return coerced(values, nodes, lambda text: signed_literal(text, 0))
 
     def value(self, node: Node, *, lets_through: bool = False) -> Value:
-        """The typed text of the tree, within the limits."""
+        """Compile a tree to a typed expression, and enforce the size limits."""
         spend(STEP, node.at)
         siblings, self._operands = self._operands, []
         try:
@@ -266,7 +267,7 @@ class Expressions:
 
     @staticmethod
     def unknown_function(name: str, at: int) -> Refusal:
-        """Why there is no such function."""
+        """The error for an unknown function, with a hint."""
         if name in OTHER_SPELLINGS:
             return reject(Code.UNKNOWN_FUNCTION, at, f"unknown function {name}", f"write {OTHER_SPELLINGS[name]}")
         hint = nearest(name, [*SCALARS, *AGGREGATES, *TABLE_FUNCTIONS, *udf.registered(), "CAST"])
@@ -324,7 +325,10 @@ class Expressions:
 
     @staticmethod
     def _comparable(left: Value, right: Value, *, ordered: bool) -> tuple[Value, Value]:
-        """The two as they can be compared: a string beside a time is read as one, a date as its midnight."""
+        """Coerce two operands for a comparison.
+
+        Compared with a time, a string is parsed, and a date becomes its midnight.
+        """
         for value in (left, right):
             if value.type == NULL:
                 raise reject(
@@ -453,7 +457,7 @@ class Expressions:
 
 
 def _with_unit(arguments: tuple[Node, ...]) -> tuple[Node, ...]:
-    """Arguments of which the first is a unit of time, a word of its own there."""
+    """Turn a first argument that is a time unit keyword, which the parser reads as a column, into a string literal."""
     match arguments:
         case (Column(name=name, source=None, at=at), *rest) if name.text.upper() in UNITS:
             return (Text(name.text, at=at), *rest)
@@ -461,17 +465,17 @@ def _with_unit(arguments: tuple[Node, ...]) -> tuple[Node, ...]:
 
 
 def _as_entries(value: Value, type_: SqlType) -> Value:
-    """An array, a map or a struct as it can be compared: a map as its entries, ordered by key."""
+    """Cast an array, map or struct to a comparable form, in which a map is its entries sorted by key."""
     return Value(comparable(value.cast(type_), type_), type_, value.at)
 
 
 def negated(value: Value, is_negated: bool) -> Value:
-    """The condition, or NOT of it."""
+    """The condition, wrapped in NOT if `is_negated`."""
     return Value(predicate("not", value.text), BOOLEAN, value.at) if is_negated else value
 
 
 def misplaced_bound(name: str, at: int) -> Refusal:
-    """Why the start or the end of a window may not stand here."""
+    """The error for WINDOWSTART or WINDOWEND where the row has no window."""
     return reject(
         Code.MISPLACED_WINDOW_BOUND,
         at,
@@ -493,15 +497,15 @@ def unknown_qualifier(qualifier: str, alias: str, at: int) -> Refusal:
 
 
 def condition(text: str, at: int, lets_through: bool) -> Value:
-    """A comparison, false instead of NULL where the difference shows."""
+    """A comparison as a BOOLEAN value. NULL becomes false, unless it is used as a filter (`lets_through`)."""
     return Value(text if lets_through else predicate("coalesce", text, FALSE), BOOLEAN, at)
 
 
 class RowExpressions(Expressions):
-    """Expressions over the rows of a source. `alias` is the name that may stand before a column.
+    """Compiles expressions over the rows of a source. `alias` is the name that may qualify a column.
 
-    `places` is whether any of them asks for a record's partition or offset. `tables` are the table functions that
-    SELECT calls, where it may.
+    `places` records whether any of them reads ROWPARTITION or ROWOFFSET. `tables` collects the table function calls of
+    SELECT; it is None where they are not allowed.
     """
 
     def __init__(self, source: Source, alias: str) -> None:
@@ -513,7 +517,7 @@ class RowExpressions(Expressions):
         self.types = {column.name: parse_type(column.type) for column in (*source.columns, *source.headers)}
 
     def named(self, node: Column) -> str:
-        """The column's name, which is the source's or ROWTIME."""
+        """Resolve a column reference to the name of a source or system column, or raise a validation error."""
         name, at = node.name.text, node.at
         if node.source is not None and node.source.text != self.alias:
             raise unknown_qualifier(node.source.text, self.alias, at)

@@ -1,7 +1,7 @@
-"""When ksqlDB cannot compute a lambda function's body: arithmetic with NULL, or by zero, fails there.
+"""Reproduces when the body of a lambda fails in ksqlDB: on arithmetic with NULL, or on division by zero.
 
-One failure makes the whole call NULL, and what is around it, not one item. What takes NULL by itself (functions, CASE,
-comparisons) does not fail; an item of ARRAY, MAP or STRUCT that fails is NULL.
+One failure makes the whole call and the expression around it NULL, not just one element. Constructs that handle NULL
+themselves (functions, CASE, comparisons) do not fail. A failing element of an ARRAY, MAP or STRUCT constructor is NULL.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def failure(node: Node, over: Expressions) -> str | None:
-    """The condition under which the tree fails, True or False and never NULL; None for one that cannot."""
+    """Spark SQL for the condition under which the tree fails, which is never NULL; None if the tree cannot fail."""
     match node:
         case ArrayOf() | MapOf() | StructOf() | Lambda():
             return None
@@ -49,7 +49,10 @@ def failure(node: Node, over: Expressions) -> str | None:
 
 
 def _parts(node: Node, over: Expressions) -> str | None:
-    """One of the parts below fails. Arithmetic of arithmetic is NULL itself if its part is."""
+    """The condition under which any child fails.
+
+    Nested arithmetic needs no check of its own, because NULL propagates.
+    """
     within = isinstance(node, Binary) and node.operator in ARITHMETIC
     found = None
     for child in children(node):
@@ -59,7 +62,7 @@ def _parts(node: Node, over: Expressions) -> str | None:
 
 
 def _of_lambda_call(node: Call, over: Expressions) -> str | None:
-    """It fails if it is NULL though what it is of is not."""
+    """The failure condition of a nested lambda call: its result is NULL although its collection is not."""
     operand = node.arguments[0]
     fails = any(isinstance(part, Binary | Sign) for part in walk(node))
     own = f"({over.value(operand).text} IS NOT NULL AND {over.value(node).text} IS NULL)" if fails else None
@@ -67,14 +70,14 @@ def _of_lambda_call(node: Call, over: Expressions) -> str | None:
 
 
 def _chain(node: Connective, operands: list[Node], over: Expressions) -> str | None:
-    """Of AND what is behind a false condition is not computed, of OR what is behind a true one."""
+    """The failure condition of AND or OR, which short-circuit: operands after the deciding one cannot fail."""
     first, *rest = operands
     own = failure(first, over)
-    behind = _chain(node, rest, over) if rest else None
-    if behind is None:
+    later = _chain(node, rest, over) if rest else None
+    if later is None:
         return own
     holds = f"coalesce({over.value(first).text}, false)"
-    return _either(own, f"({holds if node.word == 'AND' else f'NOT {holds}'} AND {behind})")
+    return _either(own, f"({holds if node.word == 'AND' else f'NOT {holds}'} AND {later})")
 
 
 def _case(branches: list[When], default: Node | None, over: Expressions) -> str | None:

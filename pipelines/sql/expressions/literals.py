@@ -18,7 +18,7 @@ NUMBER_LENGTH_MAX = 100
 
 
 def number_literal(text: str, *, negative: bool, at: int) -> Value:
-    """A number: int, else bigint; with a point decimal; with an exponent double."""
+    """Compile a number literal: INT if it fits and otherwise BIGINT, DECIMAL with a point, and DOUBLE with an exponent."""
     sign = "-" if negative else ""
     if len(text) > NUMBER_LENGTH_MAX:
         raise reject(Code.NUMBER_OUT_OF_RANGE, at, f"the number has more than {NUMBER_LENGTH_MAX} digits", "round it")
@@ -55,7 +55,7 @@ def number_literal(text: str, *, negative: bool, at: int) -> Value:
 
 
 def like_pattern(pattern: str, escape: str | None, at: int) -> str:
-    """The pattern with Spark's escape character, the backslash. ksqlDB has none unless ESCAPE names it."""
+    """Rewrite a LIKE pattern for Spark's escape character, the backslash. ksqlDB has none unless ESCAPE names one."""
     out, index = "", 0
     while index < len(pattern):
         char = pattern[index]
@@ -76,7 +76,10 @@ def like_pattern(pattern: str, escape: str | None, at: int) -> str:
 
 
 def computed_pattern(text: str, escape: str | None) -> str:
-    """What stands behind LIKE for a pattern that is computed. Before other characters the escape character is nothing."""
+    """Spark SQL for a LIKE pattern that is not a literal.
+
+    The escape character is dropped unless it precedes `%`, `_` or itself.
+    """
     if escape is None:
         return f"replace({text}, '\\\\', '\\\\\\\\')"
     mark = re.escape(escape)
@@ -85,5 +88,5 @@ def computed_pattern(text: str, escape: str | None) -> str:
 
 
 def signed_literal(text: str, at: int) -> Value:
-    """The number that the text is."""
+    """Compile a number literal that may have a sign."""
     return number_literal(text.lstrip("-+"), negative=text[:1] == "-", at=at)

@@ -1,4 +1,4 @@
-"""Arrays, maps, structs and lambda functions: from trees to typed Spark SQL text."""
+"""Compiles arrays, maps, structs and lambda functions to typed Spark SQL."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LAMBDAS = ("TRANSFORM", "FILTER", "REDUCE")
 
 
 def build_nested(node: Node, over: Expressions) -> Value | None:
-    """The value of a node of this file's, None for any other."""
+    """Compile a subscript, a field access, or an ARRAY, MAP or STRUCT constructor. Returns None for any other node."""
     match node:
         case Index():
             return _index(node, over)
@@ -98,7 +98,7 @@ def _map(node: MapOf, over: Expressions) -> Value:
     items, value = over.coerced(values, node.values)
     if value.kind == "null":
         raise untyped(items[0].at, "a MAP whose values are all NULL")
-    # A key that is null is the text `null`, as JSON writes it.
+    # A null key becomes the string `null`, as in JSON.
     names = (k.text if k.words is not None else f"coalesce({k.text}, 'null')" for k in keys)
     pairs = (f"{name}, {v.cast(value)}" for name, v in zip(names, items, strict=True))
     return Value(f"map({', '.join(pairs)})", map_of(STRING, value), node.at)
@@ -160,7 +160,7 @@ def build_lambda_call(node: Call, over: Expressions) -> Value:
 
 
 def _unless_failed(text: str, operand: Value, lambdas: list[Lambda], over: Expressions) -> str:
-    """The text, or NULL where a lambda function fails for one of the items or entries."""
+    """Wrap the expression so that it is NULL if a lambda fails for any element or entry."""
     over.depth += 1
     item = f"__v{over.depth}_0"
     names, items = [item], operand.text
@@ -172,7 +172,10 @@ def _unless_failed(text: str, operand: Value, lambdas: list[Lambda], over: Expre
 
 
 def _transformed_map(node: Call, operand: Value, lambdas: list[Lambda], over: Expressions) -> Value:
-    """TRANSFORM of a map: both functions take an entry as it was. NULL where two new keys are the same or one is NULL."""
+    """TRANSFORM of a map.
+
+    Both lambdas get the original entry. The result is NULL if a new key is NULL or a duplicate.
+    """
     over.depth += 1
     entry = f"__v{over.depth}_0"
     bodies = [_bound_body(each, [f"{entry}.key", f"{entry}.value"], operand.type.inner, over) for each in lambdas]
@@ -188,7 +191,7 @@ def _transformed_map(node: Call, operand: Value, lambdas: list[Lambda], over: Ex
 
 
 def _listed(names: list[str]) -> str:
-    """The names as Spark has them: one stands alone."""
+    """A lambda's parameter list in Spark SQL. A single parameter has no parentheses."""
     return names[0] if len(names) == 1 else f"({', '.join(names)})"
 
 
@@ -214,14 +217,14 @@ def _reduce(node: Call, operand: Value, rest: tuple[Node, ...], over: Expression
 
 
 def _body(node: Lambda, types: tuple[SqlType, ...], over: Expressions) -> tuple[list[str], Value]:
-    """The names that the lambda function's own stand for in Spark's, and its body."""
+    """Compile a lambda. Returns the generated parameter names for Spark, and the body."""
     over.depth += 1
     names = [f"__v{over.depth}_{number}" for number in range(len(types))]
     return names, _bound_body(node, names, types, over)
 
 
 def _bound_body(node: Lambda, texts: list[str], types: tuple[SqlType, ...], over: Expressions) -> Value:
-    """The body with the function's names standing for `texts`."""
+    """Compile a lambda's body with its parameters bound to the expressions `texts`."""
     return _bound(node, texts, types, over, lambda body, expressions: expressions.value(body))
 
 
@@ -232,7 +235,7 @@ def _bound(
     over: Expressions,
     made: Callable[[Node, Expressions], _Made],
 ) -> _Made:
-    """What is made of the body while the function's names stand for `texts`."""
+    """Call `made` on a lambda's body while its parameters are bound to the expressions `texts`."""
     if len(node.names) != len(types):
         raise reject(
             Code.WRONG_ARGUMENT_COUNT,

@@ -1,7 +1,7 @@
-"""A literal string beside ROWTIME, WINDOWSTART or WINDOWEND: the moment that it begins, in ms.
+"""Converts a string literal that is compared with ROWTIME, WINDOWSTART or WINDOWEND to epoch milliseconds.
 
-`2020`, `2020-02`, `2020-02-10`, each also with `T` and a time of as many parts as are given, and behind it `Z` or a
-zone like `+0100`. Without a zone it is UTC.
+It may be `2020`, `2020-02` or `2020-02-10`, optionally followed by `T`, a full or partial time, and `Z` or an offset
+such as `+0100`. It stands for the start of that period. The default zone is UTC.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HINT = "write '2026-03-14', '2026-03-14T09:30:00.000' or '2026-03-14T09:30+0100'
 
 
 def with_moments(nodes: Sequence[Node], values: Sequence[Value]) -> list[Value]:
-    """The values that are compared; if one of them is a row's own time, literal strings are read as moments."""
+    """Convert the string literals among a comparison's operands to times, if one operand is ROWTIME or a window bound."""
     if not any(_is_time(node) and value.type == BIGINT for node, value in zip(nodes, values, strict=True)):
         return list(values)
     return [value if value.words is None else _moment(value, value.words) for value in values]

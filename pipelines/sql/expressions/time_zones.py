@@ -1,6 +1,7 @@
-"""Letters of a time pattern that show the zone: its name `VV`, its short name `z`, its offset `X`, `x` or `Z`.
+"""Formats the zone letters of a time pattern: the zone id `VV`, its short name `z`, and its offset `X`, `x` or `Z`.
 
-Spark shows a moment of another zone as if that were UTC, so these letters are computed here from the moment's offset.
+To format a timestamp in another zone, it is shifted and formatted as UTC. Spark would then print UTC for these letters,
+so they are computed here from the offset.
 """
 
 from __future__ import annotations
@@ -16,18 +17,21 @@ from pipelines.sql.functions.registry import Value
 from pipelines.sql.quoting import string_literal
 
 _ZONE = re.compile(r"VV|z{1,3}|X{1,3}|x{1,3}|Z{1,3}")
-# Listing them reads hundreds of files.
+# Cached, because listing the zones reads hundreds of files.
 _regions = cache(available_timezones)
 _YEARS, _MONTHS = range(1970, 2038), (1, 7)
 
 
 def shows_zone(pattern: str) -> bool:
-    """Whether the pattern has a letter of this file's."""
+    """Whether the pattern has a zone letter."""
     return any(_ZONE.fullmatch(token) for token in tokens(pattern))
 
 
 def zoned_text(moment: str, ms: str, pattern: str, zone: Value) -> str:
-    """`moment`, which shows the zone's clock, in the pattern. `ms` is the moment itself."""
+    """Spark SQL that formats a timestamp in a zone.
+
+    `ms` is the instant, and `moment` is that instant shifted to local time.
+    """
     offset = f"CAST((unix_millis({moment}) - {ms}) div 60000 AS INT)"
     texts, plain = [], ""
     for token in tokens(pattern):
@@ -60,7 +64,7 @@ def _zone(letters: str, offset: str, zone: Value) -> str:
 
 
 def _short_name(offset: str, zone: str) -> str:
-    """The newest name that the zone has had at each offset."""
+    """Spark SQL that maps an offset to the most recent abbreviation that the zone has had at that offset."""
     spend(STEP * len(_YEARS))
     names: dict[int, str] = {}
     for year in _YEARS:

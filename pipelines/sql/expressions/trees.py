@@ -35,7 +35,7 @@ def sealed(text: str, type_: SqlType, parts: Iterable[str], function: str) -> Ex
 
 
 def column_of(name: str, type_: SqlType) -> Expression:
-    """A column."""
+    """A reference to a column."""
     return Expression(column(name, type_.spark))
 
 

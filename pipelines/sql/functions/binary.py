@@ -18,8 +18,8 @@ from pipelines.sql.expressions.trees import (
 from pipelines.sql.functions.registry import Call, Scalar, Value, at_most
 from pipelines.sql.types import BIGINT, BYTES, DOUBLE, INT, STRING, SqlType, array_of
 
-# How text in an encoding is read as bytes, and bytes are written in one. As in Java, what ASCII has not is a question
-# mark in bytes, and what is no character a replacement character in text, where Spark would fail.
+# Spark SQL templates that convert text in each encoding to bytes, and back. As in Java, a non-ASCII character becomes
+# `?` and an invalid byte becomes U+FFFD; Spark alone would fail on them.
 _READ = {
     "hex": "CASE WHEN length({0}) % 2 = 0 THEN unhex({0}) END",
     "utf8": "encode({0}, 'UTF-8')",
@@ -33,7 +33,7 @@ _WRITE = {
     # Spark starts a new line every 76 characters.
     "base64": "replace(base64({0}), '\\r\\n', '')",
 }
-# `0x…`, to which a digit may be missing, `x'…'` and plain digits are hex to ENCODE.
+# ENCODE accepts hex as `0x…`, which may have an odd number of digits, as `x'…'`, or as plain digits.
 _HEX_DIGITS = (
     "CASE WHEN {0} LIKE '0x%' THEN concat(repeat('0', length({0}) % 2), substring({0}, 3)) "
     "WHEN {0} RLIKE '^[xX]\\'.*\\'$' THEN substring({0}, 3, length({0}) - 3) ELSE {0} END"

@@ -175,7 +175,7 @@ COLLECTIONS: dict[str, Scalar] = {
     "AS_MAP": Scalar(2, 2, _as_map),
     "ENTRIES": Scalar(2, 2, _entries),
     "MAP_KEYS": Scalar(1, 1, _map_part("map_keys", 0)),
-    # Where both have a key, the second's value counts.
+    # If both maps have a key, the second map's value wins.
     "MAP_UNION": Scalar(2, 2, _together("map", "map_concat", "map()")),
     "MAP_VALUES": Scalar(1, 1, _map_part("map_values", 1)),
     "SLICE": Scalar(3, 3, _slice),

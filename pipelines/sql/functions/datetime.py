@@ -27,7 +27,7 @@ DAY = 86_400_000
 # Spark's own timestamp, which occurs only inside an expression.
 _INSTANT = SqlType("instant")
 _DAY_NAME = string_literal(f"(?i)(?<![a-z])(?:{'|'.join(DAY_NAMES)})(?![a-z])")
-# Of a computed pattern: an optional section with a zone, and quoted text.
+# Regular expressions for a pattern that is not a literal: an optional section with a zone, and quoted text.
 _OPTIONAL_ZONE, _QUOTED = string_literal(r"\[[^\[\]]*[XxZOVz][^\[\]]*\]"), string_literal("'[^']*'")
 
 
@@ -50,7 +50,7 @@ def _format_timestamp(kind: str) -> Callable[[Call], Value]:
         moment = applied("timestamp_millis", _INSTANT, ms)
         if len(call.arguments) > 2:
             zone = call.want(2, "string")
-            # Moved so that UTC shows the zone's clock.
+            # Shift the instant, so that formatting it as UTC shows the zone's local time.
             moment = applied("from_utc_timestamp", _INSTANT, moment, zone.text)
             if pattern.words is not None and shows_zone(pattern.words):
                 return call.result(zoned_text(moment, ms, pattern.words, zone), STRING)

@@ -148,7 +148,7 @@ JSON: dict[str, Scalar] = {
     "JSON_CONCAT": Scalar(1, None, _concat),
     "JSON_ITEMS": Scalar(1, 1, _items_of),
     "JSON_KEYS": shaped("json_object_keys({0})", STRINGS, "string"),
-    # A string is there without its quotes.
+    # A string value comes without its quotes.
     "JSON_RECORDS": shaped("from_json({0}, 'map<string,string>')", map_of(STRING, STRING), "string"),
     "TO_JSON_STRING": Scalar(1, 1, _to_json),
 }

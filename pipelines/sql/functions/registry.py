@@ -40,30 +40,33 @@ from pipelines.sql.types import (
 
 # Called without arguments, these give a random value, or the batch's processing time.
 RANDOM, CLOCK = ("RANDOM", "UUID"), ("UNIX_DATE", "UNIX_TIMESTAMP")
-# Names that other dialects have for them.
+# Function names of other dialects, with what to write instead.
 OTHER_SPELLINGS = {
     **dict.fromkeys(("CURRENT_TIMESTAMP", "LOCALTIMESTAMP", "NOW"), "FROM_UNIXTIME(UNIX_TIMESTAMP())"),
     **dict.fromkeys(("CURRENT_TIME", "LOCALTIME"), "CAST(FROM_UNIXTIME(UNIX_TIMESTAMP()) AS TIME)"),
     "CURRENT_DATE": "FROM_DAYS(UNIX_DATE())",
     "RAND": "RANDOM()",
 }
-# Below this, a double's whole part is exact as a bigint; above, a double has no digits after the point.
+# Below this, a double's integer part is exact as a bigint. Above it, a double has no fraction.
 DOUBLE_WHOLE = 9.0e15
 TEXT_LENGTH_MAX = 20_000
 
 
 def at_most(value: str, limit: int, what: str, *, count: str = "") -> str:
-    """The value, an error of the record where it, or the `count` that comes of it, is larger: all memory ends all records.
+    """Spark SQL that returns `value`, but fails the record if it, or the `count` derived from it, exceeds the limit.
 
-    As an argument: Spark computes what is constant in branches, too, that are never taken.
+    Running out of memory instead would stop all records. Pass the result as the function's argument and do not guard
+    the call with CASE, because Spark folds constants even in branches that are never taken.
     """
     return f"CASE WHEN {count or value} > {limit} THEN raise_error('{what} is limited to {limit}') ELSE {value} END"
 
 
 @dataclass(frozen=True)
 class Value:
-    """An expression with its type; see `expressions.trees` for `text`. `literal` is the number if it is a literal whole number, `words` the
-    text if it is a literal string."""
+    """A compiled expression with its type; see `expressions.trees` for `text`.
+
+    `literal` is its value if it is an integer literal, and `words` if it is a string literal.
+    """
 
     text: str
     type: SqlType
@@ -72,12 +75,12 @@ class Value:
     words: str | None = None
 
     def cast(self, to: SqlType) -> str:
-        """The text with type `to`."""
+        """The expression in Spark SQL, cast to the type `to`."""
         return cast_text(self.text, self.type, to)
 
 
 def column_value(name: str, type_: SqlType, at: int) -> Value:
-    """A column of the rows."""
+    """A reference to a column."""
     return Value(column_of(name, type_), type_, at)
 
 
@@ -107,11 +110,14 @@ class Call:
     arguments: tuple[Value, ...]
 
     def want(self, index: int, kind: str) -> Value:
-        """Argument `index` (from 0) of a `kind` of KINDS. A literal NULL is one of any kind."""
+        """The argument at `index`, from 0, checked to be of a `kind` in `KINDS`.
+
+        A NULL literal is cast to a scalar kind.
+        """
         value = self.arguments[index]
         if value.type.kind == "null" and kind in NULLS:
             return Value(value.cast(NULLS[kind]), NULLS[kind], value.at)
-        if value.type == STRING and kind in ("timestamp", "date", "time"):  # ksqlDB reads a string as one here
+        if value.type == STRING and kind in ("timestamp", "date", "time"):  # ksqlDB casts a string implicitly here
             return Value(value.cast(NULLS[kind]), NULLS[kind], value.at)
         if not KINDS[kind](value.type):
             wanted = f"an {kind}" if kind[0] in "aei" else f"a {kind}"
@@ -119,7 +125,7 @@ class Call:
         return value
 
     def result(self, text: str, type_: SqlType) -> Value:
-        """The call's value."""
+        """The call's result, given its Spark SQL and type."""
         return Value(sealed(text, type_, (each.text for each in self.arguments), self.name), type_, self.at)
 
 
@@ -294,9 +300,10 @@ def _as_value(call: Call) -> Value:
 
 
 def shaped(template: str, type_: SqlType | None, *kinds: str) -> Scalar:
-    """A function whose text is the template with its arguments at `{0}`, `{1}`, …, and whose result has the type.
+    """Define a function by a Spark SQL template with its arguments at `{0}`, `{1}`, …, and its result type.
 
-    Without a type it is that of the first argument. A kind of `double` is any number, computed with as a double.
+    Without `type_`, the result has the first argument's type. The kind `double` accepts any number and casts it to
+    DOUBLE.
     """
 
     def build(call: Call) -> Value:
@@ -310,7 +317,7 @@ def shaped(template: str, type_: SqlType | None, *kinds: str) -> Scalar:
 
 @dataclass(frozen=True)
 class Scalar:
-    """How a function is called and written; `most` is None for any number of arguments."""
+    """A scalar function: its least and most number of arguments, and its compiler. `most` is None for no limit."""
 
     least: int
     most: int | None
@@ -345,12 +352,12 @@ SCALARS: dict[str, Scalar] = {
 
 
 def register(functions: dict[str, Scalar]) -> None:
-    """Add the functions of another file."""
+    """Add a family of functions to `SCALARS`."""
     SCALARS.update(functions)
 
 
 def call_scalar(call: Call) -> Value:
-    """The call as a value. The function is one of SCALARS; its number of arguments is checked here."""
+    """Check the number of arguments and compile a call of one of the `SCALARS`."""
     scalar = SCALARS[call.name]
     count = len(call.arguments)
     if count < scalar.least or (scalar.most is not None and count > scalar.most):

@@ -8,9 +8,9 @@ from pipelines.sql.functions.registry import Call, Scalar, Value, shaped
 from pipelines.sql.types import INT, STRING, array_of, map_of
 
 STRINGS = array_of(STRING)
-# What ksqlDB's MASK puts in place of upper case, lower case, digits and all else.
+# The default replacements of ksqlDB's MASK for upper case, lower case, digits and all other characters.
 MASKS = ("X", "x", "n", "-")
-# Escapes of characters, two of them for those beyond the first 65,536.
+# Patterns for Unicode escapes. A character beyond the first 65,536 is a surrogate pair of two.
 _UNIT, _HIGH, _LOW = (
     "(?i:[0-9a-ce-f][0-9a-f]{3}|d[0-7][0-9a-f]{2})",
     "(?i:d[89ab][0-9a-f]{2})",
@@ -24,7 +24,7 @@ def _chr(call: Call) -> Value:
     value = call.arguments[0]
     if value.type == STRING:
         units = f"replace(lower({value.text}), '\\\\u', '')"
-        # A pattern for all of them would need a stack as deep as the text is long.
+        # Matching all escapes with one repeated group would need a stack as deep as the text is long.
         is_code = f"{value.text} <> '' AND regexp_replace({value.text}, '{ESCAPED}', '') = ''"
         return call.result(f"CASE WHEN {is_code} THEN {_utf16(units)} END", STRING)
     number = call.want(0, "integer").text
@@ -78,7 +78,7 @@ def _nth(text: str, part: str, start: str, count: str) -> str:
     after = (
         f"CASE WHEN __at < 0 OR locate({part}, {text}, __at + 1) = 0 THEN -1 ELSE locate({part}, {text}, __at + 1) END"
     )
-    # Constant arguments are computed whatever the condition says.
+    # Clamp the count here too, because Spark folds constant arguments even in a branch that is not taken.
     most = f"least({count}, length({text}) + 1)"
     found = f"aggregate(sequence(1, {most}), {start} - 1, (__at, __n) -> {after}, __at -> greatest(__at, 0))"
     return f"CASE WHEN {count} BETWEEN 1 AND length({text}) + 1 THEN {found} ELSE 0 END"

@@ -1,4 +1,4 @@
-"""Tokens to the tree of CREATE: a stream or table over a topic, or one that a query fills."""
+"""Parses CREATE and ALTER: a stream or table over a topic, or one that a query writes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pipelines.sql.parser.types import read_type
 
 
 def read_create(cursor: Cursor, at: int) -> Statement:
-    """CREATE [OR REPLACE] [SOURCE] STREAM|TABLE [IF NOT EXISTS] name …; the cursor stands behind CREATE."""
+    """Parse CREATE [OR REPLACE] [SOURCE] STREAM|TABLE [IF NOT EXISTS] name …, with the cursor after CREATE."""
     if cursor.accept("TYPE"):
         return _create_type(cursor, at)
     or_replace = cursor.accept("OR", "REPLACE")
@@ -78,7 +78,7 @@ def _create_type(cursor: Cursor, at: int) -> Statement:
 
 
 def read_alter(cursor: Cursor, at: int) -> Statement:
-    """ALTER STREAM|TABLE name ADD [COLUMN] column TYPE, …; the cursor stands behind ALTER."""
+    """Parse ALTER STREAM|TABLE name ADD [COLUMN] column TYPE, …, with the cursor after ALTER."""
     kind = cursor.word()
     if kind not in ("STREAM", "TABLE"):
         hint = nearest(kind, ["STREAM", "TABLE"])
@@ -95,7 +95,7 @@ def read_alter(cursor: Cursor, at: int) -> Statement:
 
 
 def read_columns(cursor: Cursor, kind: str) -> tuple[ColumnDef, ...]:
-    """The parenthesised columns."""
+    """Parse the parenthesised column list."""
     cursor.expect_type(TokenType.L_PAREN, "( and the columns")
     columns = [_column(cursor, kind)]
     while cursor.accept_type(TokenType.COMMA):
@@ -129,7 +129,7 @@ def _column(cursor: Cursor, kind: str) -> ColumnDef:
 
 
 def read_properties_if_any(cursor: Cursor) -> Properties | None:
-    """WITH (name = value, …), None if WITH does not come next."""
+    """Parse WITH (name = value, …). Returns None if the next word is not WITH."""
     at = cursor.at
     if not cursor.accept("WITH"):
         return None

@@ -1,7 +1,7 @@
-"""ksqlDB's words as a dialect of sqlglot, which cuts the text into tokens.
+"""A sqlglot dialect that tokenizes ksqlDB's SQL.
 
-sqlglot's parser is not used: it accepts more than ksqlDB has (`CASE WHEN a 1 END`, adjacent strings, a statement it
-does not know as opaque text) and other precedences. The reading is in `read_*.py`, on these tokens.
+sqlglot's parser is not used. It has other precedences, and accepts more than ksqlDB does: `CASE WHEN a 1 END`, adjacent
+strings, and unknown statements as opaque text. The other modules of this package parse the tokens.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class Ksql(Dialect):
     """A tokenizer with few keywords."""
 
     class Tokenizer(tokens.Tokenizer):
-        """Words without a place in expressions stay plain words, so that `date` or `year` can name a column."""
+        """Only words that expressions need are keywords, so that `date` or `year` can name a column."""
 
         IDENTIFIERS: ClassVar[list[str | tuple[str, str]]] = ["`", '"']
         QUOTES: ClassVar[list[tuple[str, str] | str]] = ["'"]

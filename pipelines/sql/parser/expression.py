@@ -1,6 +1,7 @@
-"""Tokens to trees of expressions, by precedence: OR, AND, NOT, predicates, `||`, `+ -`, `* / %`, signs, operands.
+"""Parses expressions. From lowest to highest precedence: OR, AND, NOT, predicates, `||`, `+ -`, `* / %`, signs,
+operands.
 
-Comparisons do not chain, as in ksqlDB. What sqlglot or standard SQL would accept beyond ksqlDB is refused at its place.
+Comparisons do not chain, as in ksqlDB. Syntax that only sqlglot or standard SQL has is rejected with its position.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ COMPARISONS = {
     TokenType.GT: ">",
     TokenType.GTE: ">=",
 }
-# Weakest first; operands of one level group from the left.
+# Binary operators, lowest precedence first. All are left-associative.
 LEVELS: tuple[dict[TokenType, str], ...] = (
     {TokenType.DPIPE: "||"},
     {TokenType.PLUS: "+", TokenType.DASH: "-"},
@@ -66,7 +67,7 @@ NAMES = (TokenType.VAR, TokenType.IDENTIFIER)
 
 
 def read_expression(cursor: Cursor) -> Node:
-    """The expression at the cursor, which goes past it."""
+    """Parse the expression at the cursor, and advance past it."""
     if cursor.token is None:
         raise cursor.unexpected("an expression")
     start = cursor.at
@@ -93,14 +94,14 @@ Reading = Callable[[], Node]
 
 
 class _Reader:
-    """Reads one expression; what follows it is the caller's."""
+    """A recursive descent parser for one expression. It stops at the first token that is not part of it."""
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
         self.depth = 0
 
     def condition(self) -> Node:
-        """The weakest level: OR, then AND."""
+        """Parse the lowest precedence levels: OR, then AND."""
         return self._chain("OR", TokenType.OR, lambda: self._chain("AND", TokenType.AND, self._predicate))
 
     def _chain(self, word: str, kind: TokenType, below: Reading) -> Node:
@@ -132,7 +133,7 @@ class _Reader:
         return self._range(left, at)
 
     def _range(self, left: Node, at: int) -> Node:
-        """[NOT] BETWEEN, IN or LIKE behind `left`, or `left` alone."""
+        """Parse [NOT] BETWEEN, IN or LIKE after `left`. Returns `left` if none follows."""
         cursor = self.cursor
         negated = cursor.accept_type(TokenType.NOT) is not None
         if cursor.accept_type(TokenType.BETWEEN):
@@ -174,7 +175,7 @@ class _Reader:
         return node
 
     def _followed(self, node: Node, at: int) -> Node:
-        """The operand with the `[index]` and `->field` behind it."""
+        """Parse any `[index]` and `->field` suffixes of the operand."""
         cursor = self.cursor
         while True:
             if cursor.accept_type(TokenType.L_BRACKET):
@@ -290,7 +291,10 @@ class _Reader:
         return StructOf(tuple(names), tuple(values), at=at)
 
     def _lambda(self) -> Node | None:
-        """`x => body` or `(x, y) => body` at the cursor, None if there is something else."""
+        """Parse `x => body` or `(x, y) => body`.
+
+        Returns None, and leaves the cursor unchanged, if no lambda is there.
+        """
         cursor, start, at = self.cursor, self.cursor.index, self.cursor.at
         names: list[Name] = []
         if cursor.accept_type(TokenType.L_PAREN):
@@ -315,7 +319,7 @@ class _Reader:
         return found
 
     def _arguments(self) -> tuple[Node, ...]:
-        """Arguments of a call whose parenthesis is open; a lone `*` is `Star`."""
+        """Parse a call's arguments, with the cursor after the opening parenthesis. A lone `*` is `Star`."""
         cursor, at = self.cursor, self.cursor.at
         if cursor.accept_type(TokenType.R_PAREN):
             return ()

@@ -1,7 +1,7 @@
-"""Expressions and types as trees of our own, with the offset of their first character.
+"""The syntax trees of expressions and types. Each node has the offset of its first character.
 
-Two trees are equal when they mean the same text: offsets do not count, nor does the way a name was written. Trees are
-made by `parser/expression.py`, printed by `printer.py`, and given a meaning by `expressions/compiler.py` and `aggregation.py`.
+Equality ignores offsets and the way a name was spelled. `parser/expression.py` builds the trees, `printer.py` prints
+them, and `expressions/compiler.py` and `planner/aggregation.py` compile them.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class IsNull(Node):
 
 @dataclass(frozen=True)
 class Between(Node):
-    """Both bounds are included."""
+    """[NOT] BETWEEN. Both bounds are inclusive."""
 
     operand: Node
     low: Node
@@ -132,7 +132,7 @@ class Between(Node):
 
 @dataclass(frozen=True)
 class In(Node):
-    """One of a list."""
+    """[NOT] IN with a list of values."""
 
     operand: Node
     items: tuple[Node, ...]
@@ -141,7 +141,7 @@ class In(Node):
 
 @dataclass(frozen=True)
 class Like(Node):
-    """A pattern of `%` and `_`."""
+    """[NOT] LIKE, with an optional ESCAPE character."""
 
     operand: Node
     pattern: Node
@@ -185,7 +185,7 @@ class Cast(Node):
 
 @dataclass(frozen=True)
 class Index(Node):
-    """`operand[index]` of an array, from 1 or from the end by negative numbers, or of a map."""
+    """`operand[index]` of a map or an array. Array indexes count from 1, or from the end if negative."""
 
     operand: Node
     index: Node
@@ -248,7 +248,7 @@ class Call(Node):
 
 
 def children(node: Node) -> Iterator[Node]:
-    """The parts directly below."""
+    """The node's direct children."""
     for part in fields(node):
         value = getattr(node, part.name)
         if isinstance(value, Node):
@@ -258,7 +258,7 @@ def children(node: Node) -> Iterator[Node]:
 
 
 def walk(node: Node) -> Iterator[Node]:
-    """The node and every part below it."""
+    """The node and all its descendants."""
     left = [node]
     while left:
         part = left.pop()
@@ -267,7 +267,7 @@ def walk(node: Node) -> Iterator[Node]:
 
 
 def height(node: Node) -> int:
-    """Levels of the tree. A chain of one connective is one level."""
+    """The height of the tree. A chain of ANDs or of ORs is one level."""
     highest, left = 0, [(node, 1)]
     while left:
         part, level = left.pop()

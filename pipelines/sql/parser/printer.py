@@ -1,7 +1,7 @@
-"""Trees to text. What is printed is read back as an equal tree, and equal trees print alike.
+"""Prints syntax trees as canonical SQL. Parsing the output gives an equal tree, and equal trees print the same.
 
-One line, one space where one is needed, words in upper case, names in back-quotes only where they need them, a column
-of CREATE as it was written, because that is its name in JSON.
+The output is one line, with single spaces, upper-case keywords, and back-quotes only where a name needs them. A column
+of CREATE keeps its spelling, because that is its field name in JSON.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tokens to the tree of a query: SELECT … FROM … [WINDOW] [WHERE] [GROUP BY] [PARTITION BY] [HAVING] [EMIT] [LIMIT]."""
+"""Parses a query: SELECT … FROM … [WINDOW] [WHERE] [GROUP BY] [PARTITION BY] [HAVING] [EMIT] [LIMIT]."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pipelines.sql.parser.tree import (
 )
 from pipelines.sql.parser.types import whole_number
 
-# Words that end a clause and say what is not here.
+# Keywords of unsupported clauses, with their error messages.
 UNSUPPORTED = {
     "CROSS": "CROSS JOIN is not supported",
     "EXCEPT": "EXCEPT is not supported",
@@ -54,14 +54,17 @@ SOURCES_MAX = 32
 
 
 def unexpected(cursor: Cursor, expected: str) -> Refusal:
-    """Why the token at the cursor is not what may come here."""
+    """The error for an unexpected token at the cursor, with a specific message for an unsupported or misplaced clause."""
     if message := UNSUPPORTED.get(cursor.word()):
         return reject(Code.UNSUPPORTED_FEATURE, cursor.at, message)
     return cursor.unexpected(expected, MISPLACED.get(cursor.word()))
 
 
 def read_select(cursor: Cursor, *, wanted: str = ";") -> Select:
-    """The query at the cursor, up to the statement's end. `wanted` names the clause that must follow WHERE."""
+    """Parse the query from the cursor to the end of the statement.
+
+    `wanted` names the clause expected after WHERE, for errors.
+    """
     at = cursor.at
     if cursor.word() == "WITH" and cursor.word(2) == "AS":
         raise reject(Code.UNSUPPORTED_FEATURE, at, "WITH ... AS is not supported", "put the subquery in FROM")
@@ -131,7 +134,7 @@ def _item(cursor: Cursor) -> Item | AllColumns:
 
 
 def _alias(cursor: Cursor, *following: str) -> Name | None:
-    """A name behind AS or alone, but not one of the words `following` that begin the next clause."""
+    """Parse an optional alias, with or without AS. The words `following` begin the next clause and are not aliases."""
     if cursor.accept("AS") or (cursor.at_name() and cursor.word() not in following):
         return cursor.name("an alias")
     return None
@@ -161,17 +164,17 @@ def _from(cursor: Cursor, *, is_joined: bool) -> tuple[From, Node | None]:
     query = _subquery(cursor) if cursor.is_type(TokenType.L_PAREN) else None
     name = cursor.relation("a stream") if query is None else Name("SUBQUERY", "subquery", at)
     as_of = read_expression(cursor) if is_joined and cursor.accept("FOR", "SYSTEM_TIME", "AS", "OF") else None
-    _refuse_other_joins(cursor)
+    _reject_other_joins(cursor)
     alias = _alias(cursor, "GROUP", "EMIT")
     if is_joined and as_of is None and cursor.accept("FOR", "SYSTEM_TIME", "AS", "OF"):
         as_of = read_expression(cursor)
-    _refuse_other_joins(cursor)
+    _reject_other_joins(cursor)
     if cursor.is_type(TokenType.COMMA):
         raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, "a list of sources is not supported", "write JOIN ... ON")
     return From(name, alias, query, at=at), as_of
 
 
-def _refuse_other_joins(cursor: Cursor) -> None:
+def _reject_other_joins(cursor: Cursor) -> None:
     word = cursor.word()
     if word in OTHER_JOINS and cursor.word(1) in (*JOINS, "JOIN"):
         raise reject(Code.UNSUPPORTED_FEATURE, cursor.at, f"{word} JOIN is not supported", OTHER_JOINS[word])
@@ -194,7 +197,7 @@ def _join(cursor: Cursor) -> Join:
     kind = next((word for word in JOINS if cursor.accept(word)), "FULL" if cursor.word() == "OUTER" else "INNER")
     if kind != "INNER":
         cursor.accept("OUTER")
-    _refuse_other_joins(cursor)
+    _reject_other_joins(cursor)
     cursor.expect("JOIN")
     source, as_of = _from(cursor, is_joined=True)
     within: tuple[Duration, ...] | None = None
@@ -209,7 +212,7 @@ def _join(cursor: Cursor) -> Join:
         grace = _duration(cursor) if cursor.accept("GRACE", "PERIOD") else None
     cursor.expect("ON")
     condition = read_expression(cursor)
-    _refuse_other_joins(cursor)
+    _reject_other_joins(cursor)
     return Join(kind, source, condition, within, grace, as_of, at=at)
 
 
@@ -229,7 +232,9 @@ def _clause(cursor: Cursor, word: str) -> Clause | None:
 
 
 def _is_list(cursor: Cursor) -> bool:
-    """Whether a parenthesis opens here and its own comma stands in it: `(a, b)`, and not `(a + b) * c`."""
+    """Whether the cursor is at a parenthesised list such as `(a, b)`, as opposed to an expression such as `(a + b) *
+    c`.
+    """
     depth = 0
     for ahead in range(len(cursor.tokens) - cursor.index):
         depth += cursor.next_is(TokenType.L_PAREN, ahead=ahead) - cursor.next_is(TokenType.R_PAREN, ahead=ahead)
@@ -241,7 +246,7 @@ def _is_list(cursor: Cursor) -> bool:
 
 
 def _emit(cursor: Cursor) -> tuple[str | None, int]:
-    """What stands behind EMIT, and the offset where it stands or would stand."""
+    """Parse an optional EMIT clause. Returns CHANGES, FINAL or None, and the offset where that word is or would be."""
     if not cursor.accept("EMIT"):
         return None, cursor.at
     at = cursor.at
@@ -259,7 +264,7 @@ def _limit(cursor: Cursor) -> int | None:
 
 
 def _window(cursor: Cursor) -> Window:
-    """WINDOW TUMBLING (SIZE 1 HOUR, RETENTION 7 DAYS, GRACE PERIOD 10 MINUTES) and its two relatives."""
+    """Parse a TUMBLING, HOPPING or SESSION window, such as WINDOW TUMBLING (SIZE 1 HOUR, GRACE PERIOD 10 MINUTES)."""
     at = cursor.at
     cursor.expect("WINDOW")
     kind = cursor.word()

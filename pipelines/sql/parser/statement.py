@@ -1,4 +1,4 @@
-"""Tokens to the tree of a statement. Each reader below takes the cursor behind the statement's first word."""
+"""Parses statements. Each function in `READERS` is called with the cursor after the statement's first word."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ NOT_YET = {
 
 
 def read_statement(cursor: Cursor) -> Statement:
-    """The statement of the cursor, which must hold nothing else."""
+    """Parse one statement, which must use all of the cursor's tokens."""
     at, word = cursor.at, cursor.word()
     reader = READERS.get(word)
     if word in NOT_YET:

@@ -1,7 +1,7 @@
-"""A script as statements, each with the text it was read from.
+"""Splits a script into statements, substitutes variables and parses each statement.
 
-Variables are ksqlDB's: `DEFINE name = 'value';` makes `${name}` stand for the value in every later statement, inside
-of strings and outside. An offset into a text with values in it is led back to the place in the script.
+Variables work as in ksqlDB: after `DEFINE name = 'value';`, `${name}` is replaced by the value in every later
+statement, both inside and outside strings. Error offsets are mapped back from the substituted text to the script.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from pipelines.sql.parser.statement import read_statement
 from pipelines.sql.parser.tokens import BOM, PIECE, read_statements, too_long
 from pipelines.sql.parser.tree import Define, Statement
 
-# Offset in the piece, offset in the script, and whether both move on together.
+# An offset in the substituted statement, the matching offset in the script, and whether the text from there is
+# unchanged.
 Place = tuple[int, int, bool]
 # Skipped as a whole: trying again at each of its characters would take quadratic time.
 _UNREADABLE = re.compile(r"[0-9.]+")
@@ -27,9 +28,9 @@ VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 
 @dataclass(frozen=True)
 class Parsed:
-    """A statement, its text with variables replaced, and the line of the script it begins in.
+    """A parsed statement, its text with variables replaced, and the line of the script on which it begins.
 
-    Offsets in the tree count from `start` characters before the text.
+    `start` is the offset, as the tree counts them, of the first character of `text`.
     """
 
     statement: Statement
@@ -39,9 +40,10 @@ class Parsed:
 
 
 def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -> Iterator[Parsed]:
-    """The statements one by one, so that the ones before an error can run. DEFINE changes `variables` on the way.
+    """Yield the statements one at a time, so that those before an error can run. DEFINE updates `variables` as it is
+    read.
 
-    Raises SqlError, and nothing else, at the statement that is wrong, with the place in `text`.
+    Raises only `SqlError`, with the position in `text`, on reaching an invalid statement.
     """
     known = {} if variables is None else variables
     text = text.removeprefix(BOM)
@@ -107,7 +109,7 @@ def _defines(text: str, at: int) -> bool:
 
 
 def parse_statement(text: str) -> Parsed:
-    """The one statement of the text. Raises SqlError for none or more than one."""
+    """Parse a text with exactly one statement. Raises `SqlError` if it has none or several."""
     if len(text) > SCRIPT_LENGTH_MAX:
         raise locate(text, too_long(SCRIPT_LENGTH_MAX))
     found = list(islice(parse_script(text), 2))
@@ -118,7 +120,7 @@ def parse_statement(text: str) -> Parsed:
 
 
 def is_complete(text: str) -> bool:
-    """Whether the text ends with a semicolon that ends a statement, or holds none: then a shell may run it."""
+    """Whether the text's last statement ends with a semicolon, or there is no statement. A shell can then run it."""
     return all(ended for _, _, ended in _pieces(text))
 
 
@@ -130,9 +132,9 @@ def _define(statement: Define, variables: MutableMapping[str, str]) -> None:
 
 
 def _pieces(text: str) -> Iterator[tuple[int, int, bool]]:
-    """Start and end of each statement, and whether its semicolon ends it, which it then includes.
+    """Yield each statement's start and end offset, and whether it ends with a semicolon, which the range then includes.
 
-    What does not lex belongs to the piece it stands in; a string, name or comment without end takes all that is left.
+    Text that cannot be tokenized stays in its statement. An unterminated string, name or comment extends to the end.
     """
     start = at = len(BOM) if text.startswith(BOM) else 0
     empty = True
@@ -150,7 +152,10 @@ def _pieces(text: str) -> Iterator[tuple[int, int, bool]]:
 
 
 def _substituted(text: str, start: int, end: int, variables: MutableMapping[str, str]) -> tuple[str, list[Place]]:
-    """The piece with its variables replaced, and where its parts came from. Refuses an unknown variable."""
+    """The statement with its variables replaced, and a map back to offsets in the script.
+
+    Rejects an unknown variable.
+    """
     out, places, at = "", [], start
     if text[start:end].lstrip()[:6].upper() != "DEFINE":
         for match in VARIABLE.finditer(text, start, end):
@@ -177,11 +182,14 @@ def _substituted(text: str, start: int, end: int, variables: MutableMapping[str,
 
 
 def _original(places: list[Place], at: int, end: int) -> int:
-    """The offset in the script that the offset `at` of a piece stands for; within a value, where its `${` stands."""
+    """Map an offset in a substituted statement back to the script.
+
+    An offset inside a variable's value maps to its `${`.
+    """
     begins, from_, moves = max((place for place in places if place[0] <= at), default=places[0])
     return min(from_ + (at - begins if moves else 0), end)
 
 
 def count_statements(text: str) -> int:
-    """How many statements the text holds, whatever they say."""
+    """The number of statements in the text, valid or not."""
     return sum(bool(text[start:end].strip(" \t\r\n;")) for start, end, _ in _pieces(text))

@@ -1,7 +1,7 @@
-"""A text of SQL as tokens and statements.
+"""Tokenizes SQL text and splits it into statements.
 
-sqlglot's tokenizer makes the tokens. Before it, one pass over the characters refuses what this dialect does not have
-(so that nothing is read as another dialect would read it), with its position.
+sqlglot's tokenizer makes the tokens. A first pass rejects, with its position, any text that is not valid in this
+dialect, so that sqlglot cannot read it by the rules of another.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def too_long(at: int) -> Refusal:
 
 
 def check_characters(text: str) -> None:
-    """Refuses the first character that starts nothing of this dialect, and a text that is too long."""
+    """Reject a text that is too long, or at the first character that does not start a token of this dialect."""
     if len(text) > SCRIPT_LENGTH_MAX:
         raise too_long(SCRIPT_LENGTH_MAX)
     at = tokens = 0
@@ -75,7 +75,7 @@ def check_characters(text: str) -> None:
 
 @dataclass
 class Cursor:
-    """A place in the tokens of one statement. `end` is the offset where the statement stops."""
+    """A position in the tokens of one statement. `end` is the offset at which the statement ends."""
 
     tokens: list[Token]
     end: int
@@ -93,7 +93,7 @@ class Cursor:
 
     @property
     def shown(self) -> str:
-        """The token at the cursor as an error names it."""
+        """The token at the cursor, formatted for an error message."""
         return show(self.token)
 
     def unexpected(self, expected: str, hint: str | None = None) -> Refusal:
@@ -101,24 +101,24 @@ class Cursor:
         return reject(Code.SYNTAX_ERROR, self.at, f"expected {expected}, found {self.shown}", hint)
 
     def word(self, ahead: int = 0) -> str:
-        """The word at the cursor in upper case, empty if there is something else."""
+        """The word `ahead` of the cursor in upper case; empty if that token is not an unquoted word."""
         index = self.index + ahead
         return word_of(self.tokens[index]) if index < len(self.tokens) else ""
 
     def accept(self, *words: str) -> bool:
-        """Goes past `words` if exactly they come next."""
+        """Consume `words` if they come next, in this order. Returns whether they did."""
         if any(self.word(ahead) != word for ahead, word in enumerate(words)):
             return False
         self.index += len(words)
         return True
 
     def expect(self, word: str) -> None:
-        """Goes past `word` or refuses what is there instead."""
+        """Consume `word`, or raise a syntax error."""
         if not self.accept(word):
             raise self.unexpected(word)
 
     def accept_type(self, kind: TokenType) -> Token | None:
-        """Goes past a token of this kind if there is one."""
+        """Consume and return the next token if it is of this kind; otherwise return None."""
         token = self.token
         if token is None or token.token_type != kind:
             return None
@@ -126,7 +126,7 @@ class Cursor:
         return token
 
     def expect_type(self, kind: TokenType, what: str) -> Token:
-        """Goes past a token of this kind or refuses what is there instead."""
+        """Consume and return a token of this kind, or raise a syntax error that says `what` was expected."""
         token = self.accept_type(kind)
         if token is None:
             raise self.unexpected(what)
@@ -146,7 +146,7 @@ class Cursor:
         return is_name(self.token)
 
     def name(self, what: str) -> Name:
-        """Goes past a name or refuses what is there instead."""
+        """Consume and return a name, or raise a syntax error that says `what` was expected."""
         token = self.token
         if token is None or (token.token_type != TokenType.IDENTIFIER and not word_of(token)):
             raise self.unexpected(what)
@@ -154,7 +154,7 @@ class Cursor:
         return read_name(token.text, quoted=token.token_type == TokenType.IDENTIFIER, at=token.start)
 
     def relation(self, what: str) -> Name:
-        """As `name`, for a stream or table that may have its pipeline's name and a dot before it."""
+        """Like `name`, for a stream or table, which may be qualified as `pipeline.name`."""
         first = self.name(what)
         if self.accept_type(TokenType.DOT) is None:
             return first
@@ -176,7 +176,7 @@ def is_name(token: Token | None) -> bool:
 
 
 def show(token: Token | None) -> str:
-    """The token as an error names it."""
+    """Format a token for an error message."""
     if token is None:
         return "the end of the statement"
     if token.token_type == TokenType.STRING:
@@ -185,7 +185,7 @@ def show(token: Token | None) -> str:
 
 
 def _joined(tokens: list[Token], text: str) -> list[Token]:
-    """The tokens, a number that runs into a word with it as one word: `1st` is a name."""
+    """Merge each number with a word that directly follows it, so that `1st` is a name."""
     joined: list[Token] = []
     for token in tokens:
         before = joined[-1] if joined else None
@@ -199,11 +199,11 @@ def _joined(tokens: list[Token], text: str) -> list[Token]:
 
 
 def read_statements(text: str) -> list[Cursor]:
-    """The statements of the text, without empty ones."""
+    """Tokenize the text, and return a cursor for each statement that is not empty."""
     check_characters(text)
     try:
         tokens = Ksql().tokenize(text)
-    except Exception as error:  # the tokenizer is foreign: whatever it raises is about the text
+    except Exception as error:  # sqlglot may raise anything for bad input
         raise reject(Code.SYNTAX_ERROR, 0, f"the text cannot be tokenized: {error}") from error
     tokens = _joined(tokens, text)
     statements: list[Cursor] = []

@@ -1,7 +1,6 @@
-"""Statements as trees of our own: what the text says, before anything of it is looked up.
+"""The syntax trees of statements, before any name is resolved.
 
-A statement that is in the grammar and has no meaning here yet (a window, a join) is still a tree wherever the reader
-knows it: what cannot be done is refused by the planner, with the tree's offsets.
+A statement that parses is a tree even if it cannot be run. The planner rejects it then, using the tree's offsets.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ FINAL = "FINAL"
 
 @dataclass(frozen=True)
 class Property(Node):
-    """`name = value` of a WITH; the name in upper case, a number with its sign."""
+    """`name = value` in a WITH clause. The name is in upper case, and a number includes its sign."""
 
     name: str
     value: Text | Number | Truth | Null
@@ -28,7 +27,7 @@ class Property(Node):
 
 @dataclass(frozen=True)
 class Properties(Node):
-    """WITH (…). A statement without it has None."""
+    """A WITH (…) clause."""
 
     items: tuple[Property, ...]
 
@@ -37,7 +36,7 @@ class Properties(Node):
 class ColumnDef(Node):
     """A column of CREATE: `role` is empty, KEY, PRIMARY KEY or HEADERS; `header` names one header of HEADER('…').
 
-    `field` is the name as written, which is looked for in JSON values.
+    `field` is the name as written, which is looked up in JSON values.
     """
 
     name: Name
@@ -84,7 +83,7 @@ class RowNumber(Node):
 
 @dataclass(frozen=True)
 class Duration(Node):
-    """`10 MINUTES`: the unit in upper case and the singular."""
+    """A duration such as `10 MINUTES`. `unit` is upper case and singular."""
 
     count: int
     unit: str
@@ -100,7 +99,7 @@ UNITS_MS = {"MILLISECOND": 1, "SECOND": 1_000, "MINUTE": 60_000, "HOUR": 3_600_0
 
 @dataclass(frozen=True)
 class Window(Node):
-    """WINDOW TUMBLING, HOPPING or SESSION. `size` is a session's gap; `advance` is of HOPPING alone."""
+    """WINDOW TUMBLING, HOPPING or SESSION. For a session, `size` is the gap. Only HOPPING has `advance`."""
 
     kind: str
     size: Duration
@@ -111,7 +110,7 @@ class Window(Node):
 
 @dataclass(frozen=True)
 class Join(Node):
-    """`kind` is INNER, LEFT, RIGHT or FULL. `within` has one duration, or those before and after."""
+    """A JOIN. `kind` is INNER, LEFT, RIGHT or FULL. `within` has one duration, or two for before and after."""
 
     kind: str
     source: From
@@ -130,9 +129,9 @@ class Clause(Node):
 
 @dataclass(frozen=True)
 class Select(Node):
-    """A query. `emit` is CHANGES, FINAL or None (a pull query); `end` is the offset behind its last token.
+    """A query. `emit` is CHANGES, FINAL, or None for a pull query.
 
-    `tail_at` is where GROUP BY stands or would stand.
+    `tail_at` is the offset where GROUP BY is or would be.
     """
 
     items: tuple[Item | AllColumns, ...]
@@ -178,7 +177,7 @@ class CreateSource(Statement):
 
 @dataclass(frozen=True)
 class AlterSource(Statement):
-    """ALTER STREAM or TABLE: columns that are added behind the others."""
+    """ALTER STREAM or TABLE, with the columns to append."""
 
     kind: str
     name: Name
@@ -236,7 +235,7 @@ class CreateType(Statement):
 
 @dataclass(frozen=True)
 class DropType(Statement):
-    """DROP TYPE. What was defined with it stays."""
+    """DROP TYPE. Streams and tables that were defined with the type are not affected."""
 
     name: Name
     if_exists: bool

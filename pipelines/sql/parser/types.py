@@ -1,4 +1,4 @@
-"""Tokens to the tree of a type: `DECIMAL(10, 2)`, `MAP<STRING, ARRAY<INT>>`, `STRUCT<a INT, b STRING>`."""
+"""Parses types, such as `DECIMAL(10, 2)`, `MAP<STRING, ARRAY<INT>>` and `STRUCT<a INT, b STRING>`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pipelines.sql.parser.tokens import Cursor
 
 
 def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
-    """The type at the cursor, which goes past it. Whether there is such a type is the planner's question."""
+    """Parse the type at the cursor, and advance past it. The planner checks whether the type exists."""
     at, word = cursor.at, cursor.word()
     if cursor.is_type(TokenType.IDENTIFIER):
         return TypeName(cursor.name("a type").text, at=at)
@@ -35,7 +35,7 @@ def read_type(cursor: Cursor, depth: int = 0) -> TypeName:
 
 
 def read_numbers(cursor: Cursor) -> tuple[int, ...] | None:
-    """`(10, 2)`, None if no parenthesis comes next."""
+    """Parse type parameters such as `(10, 2)`. Returns None if the next token is not a parenthesis."""
     if not cursor.accept_type(TokenType.L_PAREN):
         return None
     numbers: list[int] = []
@@ -47,7 +47,7 @@ def read_numbers(cursor: Cursor) -> tuple[int, ...] | None:
 
 
 def whole_number(text: str, at: int, *, digits: int = 9) -> int:
-    """The value of a literal of at most so many digits."""
+    """Parse an unsigned integer literal of at most `digits` digits."""
     if not (text.isascii() and text.isdigit()) or len(text) > digits:
         raise reject(Code.INVALID_LITERAL, at, f"expected an integer of at most {digits} digits, found {text[:50]}")
     return int(text)

@@ -17,7 +17,10 @@ from pipelines.sql.types import NULL, SqlType
 
 
 class AggregateCall:
-    """`row_value` compiles an argument over the source's rows. `shared` adds an aggregate to the plan and names it."""
+    """One aggregate call being planned.
+
+    `row_value` compiles an argument over the source's rows. `shared` adds an aggregate to the plan and names it.
+    """
 
     def __init__(
         self, node: Call, row_value: Callable[[Node], Value], shared: Callable[[Aggregate], Aggregate]

@@ -29,7 +29,7 @@ def has_aggregate(node: Node) -> bool:
 
 
 def require_undoable(select: Select) -> None:
-    """Refuse aggregates of a table that cannot take back what a row counted for before it changed."""
+    """Reject aggregates that cannot retract. A table's aggregation must retract the old value of a changed row."""
     wrong = [call for call in _calls(select) if not aggregator_class(call.function).retracts]
     if wrong:
         message = f"{wrong[0].function} cannot aggregate a table: it cannot retract the old value of a changed row"
@@ -66,7 +66,7 @@ class ResultExpressions(Expressions):
         return tuple(self.entries.values())
 
     def key(self, node: Node) -> GroupKey | None:
-        """The group key that the tree is, None if it is none."""
+        """The group key that equals this expression, or None."""
         spend(node.length * 4, node.at)
         if has_aggregate(node) or any(self.is_bound(part) or self._is_parameter(part) for part in walk(node)):
             return None
@@ -108,7 +108,7 @@ class ResultExpressions(Expressions):
         return Value(sealed(result.text, result.type, call.results, node.function), result.type, node.at)
 
     def _shared(self, wanted: Aggregate) -> Aggregate:
-        """The aggregate that is like this one apart from its name, made if there is none."""
+        """The plan's aggregate that equals `wanted` apart from its name. It is added and named if it is new."""
         spend(len(wanted.argument or ""))
         return self.entries.setdefault(wanted, replace(wanted, name=f"A{len(self.entries)}"))
 

@@ -1,4 +1,4 @@
-"""What statements may name: streams and tables, by name. The planner asks; who keeps the definitions answers."""
+"""The catalogue interface, through which the planner looks up streams and tables by name."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from pipelines.sql.names import Name
 
 @dataclass(frozen=True)
 class Relation:
-    """A stream or table. `kind` is STREAM or TABLE; `source` is how its topic is read, its key columns included.
+    """A stream or table. `kind` is STREAM or TABLE, and `source` says how to read its topic, including its key columns.
 
-    `key_format` is `kafka`, `json`, or empty for records without a key that anybody reads. `sql` is the statement that
-    made it, and `query` names the query that fills it, empty for a topic that others write. CREATE SOURCE makes it
+    `key_format` is a format name, or empty if the key is not read. `sql` is the statement that created it. `query`
+    names the query that writes it, and is empty for a topic that other producers write. CREATE SOURCE makes it
     `read_only`.
     """
 
@@ -32,7 +32,7 @@ class Relation:
 
 
 class Catalogue(Protocol):
-    """The definitions at one moment. Names are as the statements mean them: upper case unless back-quoted."""
+    """A snapshot of the stream and table definitions. Names are normalized: upper case unless they were back-quoted."""
 
     def find(self, name: str) -> Relation | None:
         """The relation of this name, if there is one."""
@@ -48,7 +48,7 @@ class Relations:
         self._relations = {relation.name: relation for relation in relations}
 
     def add(self, relation: Relation) -> None:
-        """Add, or replace the one of its name."""
+        """Add a relation, replacing any of the same name."""
         self._relations[relation.name] = relation
 
     def find(self, name: str) -> Relation | None:
@@ -56,12 +56,12 @@ class Relations:
         return self._relations.get(name)
 
     def names(self) -> Iterable[str]:
-        """All names, in the order in which they came."""
+        """All names, in insertion order."""
         return tuple(self._relations)
 
 
 def require(catalogue: Catalogue, name: Name, what: str = "stream or table") -> Relation:
-    """The relation that a statement names. Refuses an unknown name with the nearest known one."""
+    """Look up a relation that a statement names. An unknown name is rejected, with the closest known one as a hint."""
     found = catalogue.find(name.text)
     if found is None:
         raise reject(

@@ -16,7 +16,7 @@ from pipelines.sql.planner.catalog import Relation
 
 
 def check_clauses(select: Select, kind: str, relation: Relation) -> None:
-    """`kind` is that of the result, and `relation` what the query reads."""
+    """Reject clauses that the query cannot have. `kind` is that of its result, and `relation` is what it reads."""
     is_table = select.group_by is not None or relation.kind == TABLE
     if relation.windowed and not relation.source.window_type:
         raise reject(

@@ -105,7 +105,7 @@ def define(statement: CreateSource) -> Relation:
 
 
 def read_timestamp(properties: Properties, columns: tuple[Column, ...]) -> tuple[str | None, str | None]:
-    """Column and format of ROWTIME, as TIMESTAMP and TIMESTAMP_FORMAT give them."""
+    """The ROWTIME column and its pattern, from the properties TIMESTAMP and TIMESTAMP_FORMAT; None where not set."""
     given, pattern = text_property(properties, "TIMESTAMP"), text_property(properties, "TIMESTAMP_FORMAT")
     if given is None:
         if pattern is not None:
@@ -152,7 +152,10 @@ def read_timestamp(properties: Properties, columns: tuple[Column, ...]) -> tuple
 
 
 def read_columns(columns: tuple[ColumnDef, ...], statement: CreateSource) -> tuple[Column, ...]:
-    """The columns: at most one key, which a table must have, and no two names that differ only in case."""
+    """Check and convert the column definitions.
+
+    A table needs a primary key, and names must differ in more than case.
+    """
     read: list[Column] = []
     seen: set[str] = set()
     for definition in columns:

@@ -1,6 +1,6 @@
-"""ksqlDB's settings that stand for what the WITH of a CREATE leaves out.
+"""Applies ksqlDB's session settings as defaults for the properties that a statement's WITH clause omits.
 
-They become part of the statement's text, so that what is kept of it depends on no session.
+The defaults are written into the statement's text, so that the stored statement does not depend on a session.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ _Tree = TypeVar("_Tree")
 
 
 def with_defaults(parsed: Parsed, settings: Mapping[str, str]) -> str:
-    """The text of `defaulted`."""
+    """The statement's text with the defaults applied; see `defaulted`."""
     changed = defaulted(parsed.statement, settings)
     return parsed.text if changed == parsed.statement else print_tree(changed)
 
 
 def defaulted(statement: Statement, settings: Mapping[str, str]) -> Statement:
-    """The statement with what the settings say where its WITH says nothing."""
+    """The statement with the settings added as properties that its WITH clause does not set."""
     if not isinstance(statement, CreateSource | CreateAs | InsertSelect):
         return statement
-    if statement.properties is None and isinstance(statement, CreateSource):  # it is refused as it is
+    # the planner rejects it for the missing WITH
+    if statement.properties is None and isinstance(statement, CreateSource):
         return statement
     limits = _limits(settings)
     changed = _limited(statement, limits) if limits else statement
@@ -52,7 +53,7 @@ def defaulted(statement: Statement, settings: Mapping[str, str]) -> Statement:
 def _missing(
     statement: CreateSource | CreateAs | InsertSelect, given: set[str], settings: Mapping[str, str]
 ) -> dict[str, str]:
-    """Properties that the settings say and WITH does not."""
+    """The properties that the settings provide and the WITH clause does not set."""
     missing = {}
     is_query = not isinstance(statement, CreateSource)
     if is_query and settings.get(OFFSET_RESET) == "latest" and "AUTO_OFFSET_RESET" not in given:
@@ -72,13 +73,13 @@ def _missing(
 
 
 def _limits(settings: Mapping[str, str]) -> dict[str, str]:
-    """How many values each of the collecting aggregates keeps, where a setting says so."""
+    """The size limit of COLLECT_LIST and COLLECT_SET, for each that has a setting."""
     said = {name: settings.get(setting, "") for setting, name in LIMITS.items()}
     return {name: limit for name, limit in said.items() if limit.isdecimal() and int(limit) > 0}
 
 
 def _limited(part: _Tree, limits: Mapping[str, str]) -> _Tree:
-    """The tree with the limits behind the one argument of the aggregates that they are of."""
+    """The tree with the limit added as a second argument to each one-argument call of these aggregates."""
     if isinstance(part, tuple):
         return tuple(_limited(each, limits) for each in part)  # type: ignore[return-value]
     if not is_dataclass(part) or isinstance(part, type):

@@ -79,7 +79,7 @@ def can_be_late(rows: Node) -> bool:
 
 
 def needs_flow(select: Select, catalogue: Catalogue, options: FlowOptions) -> bool:
-    """Whether one `Query` cannot do it."""
+    """Whether the query needs a flow, because a single `Query` cannot express it."""
     if select.joins or select.source.query is not None or row_numbers(select):
         return True
     if select.group_by is None:
@@ -98,7 +98,7 @@ def result_kind(select: Select, catalogue: Catalogue) -> str:
 
 
 class FlowPlanner:
-    """`target` is what errors call the result."""
+    """Plans the nodes of one flow. `target` names the result in errors."""
 
     def __init__(self, catalogue: Catalogue, options: FlowOptions, target: str) -> None:
         self.catalogue, self.options, self.target = catalogue, options, target
@@ -122,7 +122,10 @@ class FlowPlanner:
         return self._from(select, None)[2]
 
     def _from(self, select: Select, outer: Select | None) -> tuple[Select, str, Rows]:
-        """The rows after joins and ranking, the rest of the query, and the name by which it may call them."""
+        """Plan the FROM clause.
+
+        Returns the rest of the query, the alias of the rows, and the rows after joins and ranking.
+        """
         sides = [self._source(each, select) for each in (select.source, *(join.source for join in select.joins))]
         if row_numbers(select):
             rest, rows = plan_rank(select, *sides[0], outer, self.options.ttl_ms)

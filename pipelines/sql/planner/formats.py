@@ -1,4 +1,4 @@
-"""How keys and values are written: the formats of a WITH, with ksqlDB's defaults and limits."""
+"""Reads and checks the key and value formats of a WITH clause, with ksqlDB's defaults and limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pipelines.sql.error import reject
 from pipelines.sql.planner.properties import Given, Properties, one_of, read_format, text_property
 from pipelines.sql.types import SqlType, parse_type
 
-# What WRAP_SINGLE_VALUE is where a session's setting says it: bare, if there is one column and the format has the choice.
+# The value of WRAP_SINGLE_VALUE that a session setting inserts: unwrap if there is one column and the format allows it.
 BARE_IF_SINGLE = "single"
 _PLAIN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _SCHEMA_NAMES, _NULLABLE = ("SCHEMA_FULL_NAME", "AVRO_SCHEMA_FULL_NAME"), "PROTOBUF_NULLABLE_REPRESENTATION"
@@ -30,7 +30,7 @@ _DELIMITERS = {"SPACE": " ", "TAB": "\t"}
 
 @dataclass(frozen=True)
 class Formats:
-    """See `plan.Source`. An empty format is not given."""
+    """The format options of a stream or table; see `plan.Source`. An empty format is one that was not set."""
 
     key: str = ""
     value: str = ""
@@ -55,7 +55,7 @@ def schema_options(of: Formats | Source) -> dict[str, Any]:
 
 
 def read_formats(properties: Properties, inherited: Formats) -> Formats:
-    """What a WITH says; a query's result has its source's formats where it says nothing."""
+    """The formats that a WITH clause sets. Those that it omits are `inherited`, for a query from its source."""
     both = properties.get("FORMAT")
     for name in ("KEY_FORMAT", "VALUE_FORMAT"):
         if both is not None and name in properties:
@@ -79,7 +79,7 @@ def read_formats(properties: Properties, inherited: Formats) -> Formats:
 
 
 def _schema_name(properties: Properties, side: str) -> str:
-    """The two properties mean the same."""
+    """The schema name for KEY or VALUE, from SCHEMA_FULL_NAME or its synonym AVRO_SCHEMA_FULL_NAME; empty if not set."""
     given = [name for name in (f"{side}_{each}" for each in _SCHEMA_NAMES) if name in properties]
     if len(given) > 1:
         message = f"{given[0]} cannot be combined with {given[1]}"
@@ -94,9 +94,10 @@ def _schema_name(properties: Properties, side: str) -> str:
 def checked(
     formats: Formats, columns: Sequence[Column], properties: Properties, at: int, what: str, *, computed: bool
 ) -> Formats:
-    """The formats if the columns can be written in them. `what` is stream or table, `at` where columns are named.
+    """Check that the formats can hold the columns, and return the effective formats.
 
-    A `computed` relation without keys takes no key format; a stream that is read has one for the queries over it.
+    `what` is "stream" or "table", and `at` is the offset of the columns. A `computed` relation without key columns
+    cannot set a key format. A source can, because the queries over it inherit it.
     """
     keys = [column for column in columns if column.key]
     values = [column for column in columns if not column.key]

@@ -29,7 +29,7 @@ DAY_MS = 86_400_000
 
 @dataclass(frozen=True)
 class Computation:
-    """What a SELECT computes, whatever its topic is called. `columns` are the result's, as a reader of it sees them."""
+    """What a SELECT computes, independent of its output topic. `columns` are the result's, as its readers see them."""
 
     where: str | None
     keys: tuple[GroupKey, ...]
@@ -58,7 +58,7 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
     where = rows.boolean(select.where, "WHERE") if select.where is not None else None
     rows.place = "GROUP BY"
     groups = [(rows.value(node), node) for node in select.group_by.expressions]
-    _refuse_twice(groups, "GROUP BY")
+    _reject_duplicates(groups, "GROUP BY")
     rows.place = "SELECT"
     windowed = select.window is not None
     if not any(
@@ -97,7 +97,7 @@ def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Com
     return Computation(where, keys, places, result.aggregates, having, tuple(outputs), tuple(columns), window)
 
 
-def _refuse_twice(groups: list[tuple[Value, Node]], clause: str) -> None:
+def _reject_duplicates(groups: list[tuple[Value, Node]], clause: str) -> None:
     seen: set[str] = set()
     for value, node in groups:
         if value.text in seen:
@@ -108,7 +108,10 @@ def _refuse_twice(groups: list[tuple[Value, Node]], clause: str) -> None:
 def _check_items(
     items: tuple[Item, ...], groups: list[tuple[Value, Node]], rows: RowExpressions, *, windowed: bool
 ) -> None:
-    """Refuse items that are neither grouped nor aggregated before anything is said of keys."""
+    """Reject items that are neither grouped nor aggregated.
+
+    This runs first, so that it is reported before errors in keys.
+    """
     plain = {value.text: GroupKey("", value.text, value.type.spark) for value, _ in groups}
     for item in items:
         result = ResultExpressions(rows, plain, windowed=windowed)
@@ -116,14 +119,14 @@ def _check_items(
 
 
 def typed(value: Value) -> Value:
-    """The value, unless it is a bare NULL."""
+    """Return the value, or raise a validation error if it is an untyped NULL."""
     if value.type.kind == "null":
         raise untyped(value.at)
     return value
 
 
 def _items(select: Select, rows: RowExpressions) -> tuple[Item, ...]:
-    """The items, `*` replaced by the source's columns, which GROUP BY has to name then."""
+    """The SELECT items with `*` expanded to the source's columns, which must then be in GROUP BY."""
     items: list[Item] = []
     for item in select.items:
         items += (
@@ -147,7 +150,11 @@ def expanded(item: tree.AllColumns, rows: RowExpressions, columns: Iterable[Colu
 
 
 def plan_window(window: tree.Window, *, is_final: bool = False) -> Window:
-    """The window with its defaults: grace is 24 h, less a fixed size, or 0 if it `is_final`; retention is size and grace."""
+    """Plan a window and apply the defaults.
+
+    The default grace period is 24 hours minus the size, 24 hours for sessions, and 0 with EMIT FINAL (`is_final`). The
+    default retention is the size plus the grace period.
+    """
     size = window.size.ms
     advance = window.advance.ms if window.advance is not None else size
     if size < 1:
@@ -177,7 +184,7 @@ def plan_window(window: tree.Window, *, is_final: bool = False) -> Window:
 def name_columns(items: tuple[Item, ...], rows: RowExpressions, bounds: tuple[str, ...] = ()) -> list[str]:
     """A name for each item of SELECT: the alias, the column's own, or the next free KSQL_COL_n.
 
-    `bounds` are columns that are there besides the rows' own, and need an alias.
+    `bounds` are the window bound columns that are also available. They need an alias.
     """
     given: list[str | None] = []
     taken: set[str] = set()
@@ -208,7 +215,7 @@ def name_columns(items: tuple[Item, ...], rows: RowExpressions, bounds: tuple[st
 
 
 def _free_field(name: str, taken: set[str]) -> str:
-    """A struct's field gives its name; a second one of that name is numbered."""
+    """The column name for a selected struct field: the field's name, with a number appended if that is taken."""
     numbered = (name if n == 0 else f"{name}_{n}" for n in range(10**9))
     return next(each for each in numbered if each.upper() not in taken)
 

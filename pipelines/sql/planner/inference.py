@@ -150,7 +150,7 @@ class _Source:
         return self._side(key=key).record_types(name, read_schema_id(self.properties, "KEY" if key else "VALUE"))
 
     def _chosen(self, *, key: bool) -> list[RecordType]:
-        """`_record_types`, with its error as that of the statement."""
+        """Call `_record_types`, and report its error as an error in the statement."""
         try:
             return self._record_types(key=key)
         except ValueError as error:
@@ -200,7 +200,7 @@ class _Source:
         }
 
     def _record_type(self, side: TopicSchemas) -> RecordType | None:
-        """None for a key without a schema."""
+        """The record type of the topic's keys or values; None for a key without a schema."""
         at, what, found = self.statement.columns_at, "KEY" if side.key else "VALUE", self._chosen(key=side.key)
         if len(found) > 1:
             message = f"the {what.lower()}s of topic '{self.topic}' may be any of {listed(found)}"

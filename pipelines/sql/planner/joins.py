@@ -195,7 +195,7 @@ class _Joiner:
         self.keeps = (join.kind in ("LEFT", "FULL"), join.kind in ("RIGHT", "FULL"))
 
     def joined(self, pairs: list[Pair], retention_ms: int, early: list[nodes.Node]) -> _Side:
-        """`early` are conditions that a stream's rows may be held to before the join."""
+        """Plan the join. `early` are conditions that may already filter a stream's rows before the join."""
         kind, join, left = self._kind(pairs), self.join, self.left
         if kind == flow.TABLE_TABLE:
             pairs = [pairs[at] for at in left.key_order([pair.left for pair in pairs], by_fields=True) or ()]

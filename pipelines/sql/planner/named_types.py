@@ -1,6 +1,6 @@
-"""Types that statements have named, and what stands for their names in statements that follow.
+"""Expands the type names that CREATE TYPE has defined.
 
-A name is replaced by its type before anything is planned, so what was defined with it does not change when it goes.
+A name is replaced by its type before planning, so dropping a type does not affect what was defined with it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ OWN = frozenset((*BY_NAME, *NESTED, "DECIMAL"))
 
 @planning_budget()
 def with_types(tree: _Tree, types: Types) -> _Tree:
-    """The tree with its named types replaced, at their places."""
+    """The tree with its named types expanded. Each expansion keeps the offset of the name."""
     return _replaced(tree, types) if types else tree
 
 
@@ -46,6 +46,6 @@ def _replaced(part: Any, types: Types) -> Any:
 
 
 def _placed(type_: TypeName, at: int) -> TypeName:
-    """The type as if all of it stood at `at`."""
+    """The type with all its offsets set to `at`."""
     names = tuple(replace(name, at=at) for name in type_.names)
     return replace(type_, at=at, inner=tuple(_placed(inner, at) for inner in type_.inner), names=names)

@@ -1,4 +1,4 @@
-"""A file of statements as a pipeline."""
+"""Plans a file of SQL statements as a pipeline."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ OTHER_STATEMENTS = {
 class Pipeline:
     """Streams and queries that are deployed together, in the order of the text.
 
-    `queries` are those of one `Query`. `plans` has them and the stages of all flows, each after what it reads.
+    `queries` are the single-`Query` plans. `plans` has those and the stages of all flows, each after what it reads.
 
     targets: by query, the stream of each INSERT INTO that no query of the file creates.
     unsized: the queries whose statements leave out the number of partitions.
@@ -105,7 +105,7 @@ def notices_of(text: str) -> list[str]:
 
 
 class _Reader:
-    """Reads statement after statement and remembers what they define."""
+    """Plans the statements in order, and keeps track of what they define."""
 
     def __init__(self, pipeline: str, default_tasks: int, editions: Editions) -> None:
         self.pipeline = pipeline
@@ -176,7 +176,7 @@ class _Reader:
             if statement.if_not_exists:
                 return
             raise reject(Code.ALREADY_EXISTS, name.at, f"{name.text} is defined twice", "choose another name")
-        # A file is deployed as a whole, so these words must not make it another plan.
+        # A file is deployed as a whole, so OR REPLACE and IF NOT EXISTS must not change its plans.
         statement = replace(statement, or_replace=False, if_not_exists=False)
         if isinstance(statement, CreateAs):
             self._create_as(statement)
@@ -246,7 +246,9 @@ class _Reader:
         self.places.append(at)
 
     def _check_topic(self, query: Query, at: int) -> None:
-        """A result topic is nobody else's: two writers would mix their records, a reader would feed on itself."""
+        """Reject a result topic that is reserved or in use: two writers would mix their records, and an input would
+        form a loop.
+        """
         topic = query.output_topic
         if topic.startswith("_"):
             raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is reserved because it starts with _", TOPIC_HINT)
@@ -273,7 +275,7 @@ class _Reader:
             targets.add(plan.target)
 
     def _check_own_topics(self) -> None:
-        """When all queries are known: a result among the state of any of them would be read as state."""
+        """Reject a result topic that is one of the pipeline's internal topics. Call it once all queries are known."""
         stages = [plan.name for plan in self.plans] + [stage.name for stage, _ in self.sinks]
         own = names.own_topics(self.pipeline, stages)
         own |= {plan.output.topic for plan in self.plans if isinstance(plan, Stage) and plan.output.internal}
@@ -288,7 +290,7 @@ class _Reader:
 
 
 def _check_words(cursor: Cursor) -> None:
-    """Refuse at once what a file that is its own definition does not hold."""
+    """Reject statements that a pipeline file cannot contain, by their keywords and before parsing them."""
     at, word = cursor.at, cursor.word()
     if word not in ("CREATE", "INSERT", "SET", "UNSET"):
         if word in NOT_YET:

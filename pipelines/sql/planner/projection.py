@@ -1,4 +1,4 @@
-"""SELECT without GROUP BY: every row that WHERE lets through is a result of its own."""
+"""Plans SELECT without GROUP BY: every row that passes WHERE is a result."""
 
 from __future__ import annotations
 
@@ -97,7 +97,10 @@ def _require_keys(wanted: list[tuple[Value, int]], found: dict[str, GroupKey], s
 
 
 def _keys(select: Select, rows: RowExpressions) -> list[tuple[Value, int]]:
-    """What the result is keyed by: PARTITION BY, else the source's keys; empty for no key. And where that is said."""
+    """The result's key expressions with their offsets: PARTITION BY, or else the source's key columns.
+
+    Empty for no key.
+    """
     clause = select.partition_by
     if clause is None:
         keys = [column for column in rows.source.columns if column.key]
@@ -109,8 +112,10 @@ def _keys(select: Select, rows: RowExpressions) -> list[tuple[Value, int]]:
 
 
 def _expanded(select: Select, rows: RowExpressions, wanted: list[tuple[Value, int]]) -> tuple[Item, ...]:
-    """The items, `*` replaced by what PARTITION BY computes and by the source's columns: its keys are first, or last
-    where the result has others."""
+    """The SELECT items with `*` expanded to the expressions that PARTITION BY computes, then the source's columns.
+
+    The source's key columns come first among those, or last if the query has PARTITION BY.
+    """
     items: list[Item] = []
     moved = select.partition_by is not None
     ordered = sorted(rows.source.columns, key=lambda column: column.key if moved else not column.key)
@@ -131,7 +136,7 @@ def _expanded(select: Select, rows: RowExpressions, wanted: list[tuple[Value, in
 
 
 def _free_name(node: Node, rows: RowExpressions) -> Name | None:
-    """A name for a column that every row has, which cannot keep its own."""
+    """A generated KSQL_COL_n name if the node is a system column, whose name a result cannot use; otherwise None."""
     bare = unwrapped(node)
     if not isinstance(bare, ColumnNode) or bare.name.text not in PSEUDO_COLUMNS:
         return None

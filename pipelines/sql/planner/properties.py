@@ -64,7 +64,10 @@ REPLICAS_MAX = 32_767
 
 @dataclass(frozen=True)
 class Given:
-    """One property: its value (a string, a whole number as int, any other literal as None) and where it stands."""
+    """One property, with the offsets of its name and value.
+
+    The value is a string, an integer, or None for any other literal.
+    """
 
     value: str | int | None
     at: int
@@ -75,7 +78,7 @@ Properties = dict[str, Given]
 
 
 def check_properties(properties: TreeProperties | None, known: tuple[str, ...]) -> Properties:
-    """The properties of a WITH by name. Only names in `known` pass, each once."""
+    """The properties of a WITH clause by name. Rejects duplicates, and names that are not in `known`."""
     found: Properties = {}
     for item in properties.items if properties is not None else ():
         if item.name not in known:
@@ -160,7 +163,7 @@ def read_from_latest(properties: Properties) -> bool:
 
 
 def _integer(properties: Properties, name: str, least: int, most: int) -> int | None:
-    """ksqlDB scripts also write numbers in quotes."""
+    """An integer property within the bounds; None if it is not given. It may be quoted, as in ksqlDB scripts."""
     found = properties.get(name)
     if found is None:
         return None
@@ -175,7 +178,7 @@ def _integer(properties: Properties, name: str, least: int, most: int) -> int | 
 
 
 def read_window(properties: Properties) -> tuple[str, int]:
-    """WINDOW_TYPE in lower case, empty if it is not given, and WINDOW_SIZE in ms, which sessions have not."""
+    """WINDOW_TYPE in lower case, or empty if it is not given, and WINDOW_SIZE in ms, or 0 for sessions."""
     type_, size = text_property(properties, "WINDOW_TYPE"), text_property(properties, "WINDOW_SIZE")
     if type_ is None:
         if size is not None:
@@ -239,12 +242,12 @@ def read_emission(properties: Properties) -> str:
 
 
 def read_on_error(properties: Properties) -> str:
-    """ON_ERROR: what becomes of a record with which an expression fails. Empty if it is not given."""
+    """ON_ERROR: what happens to a record on which an expression fails. Empty if it is not given."""
     return one_of(properties, "ON_ERROR", ON_ERRORS)
 
 
 def one_of(properties: Properties, name: str, allowed: tuple[str, ...]) -> str:
-    """A text in lower case, which must be one of these; empty if it is not given."""
+    """A string property in lower case, which must be one of `allowed`; empty if it is not given."""
     found = text_property(properties, name)
     if found is None:
         return ""

@@ -1,4 +1,4 @@
-"""From the tree of a statement to a plan: names are looked up in a catalogue, expressions become typed trees."""
+"""Plans CREATE … AS and INSERT INTO: resolves names in a catalogue, and compiles expressions to typed trees."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from statestore.spaces.base import OWN_SPACES
 
 @dataclass(frozen=True)
 class Planned:
-    """A query and the relation that it fills, which for INSERT INTO is the one it was before.
+    """A planned query and the relation that it writes. For INSERT INTO, that is the existing target.
 
     If the query needs a `flow`, `query` is only its last step. `is_sized`: the statement has PARTITIONS.
     """
@@ -76,7 +76,7 @@ def plan_create(
     editions: Editions = NONE_DEPLOYED,
     transient: bool = False,
 ) -> Planned:
-    """The plan of CREATE … AS. `topic` is the result's unless KAFKA_TOPIC is given; `tasks` those of a table.
+    """The plan of CREATE … AS. `topic` is the default result topic, and `tasks` the task count of a stateful query.
 
     `transient` is as in `FlowOptions`.
     """
@@ -207,7 +207,10 @@ def _timestamp(properties: Properties, computed: Computation) -> str | None:
 def plan_insert(
     statement: InsertSelect, catalogue: Catalogue, *, name: str, tasks: int = 1, editions: Editions = NONE_DEPLOYED
 ) -> Planned:
-    """The plan of INSERT INTO … SELECT; `name` is the query's unless QUERY_ID is given, and `tasks` those of a flow."""
+    """Plan INSERT INTO … SELECT.
+
+    `name` is the query's name unless QUERY_ID is given, and `tasks` the task count of a flow.
+    """
     target = require(catalogue, statement.name, "stream")
     require_writable(target, statement.name.at)
     if target.kind == TABLE:
@@ -267,7 +270,7 @@ def plan_insert(
 
 
 def _in_order_of(target: Source, computed: Computation) -> Computation:
-    """The keys and outputs in the order of the target's columns, by which some formats go."""
+    """The keys and outputs in the order of the target's columns, because some formats are positional."""
     names = [column.name for column in target.columns]
     keys = tuple(sorted(computed.keys, key=lambda each: names.index(each.name)))
     return replace(
@@ -282,14 +285,14 @@ def _in_base64(key_format: str, computed: Computation) -> bool:
 
 
 def _typed(outputs: tuple[Output, ...], form: str, columns: Sequence[Column]) -> tuple[Output, ...]:
-    """The outputs with their types where the format has to know them."""
+    """The outputs, with their types set if the format needs them."""
     types = {column.name: column.type for column in columns}
     known = {name: kind for name, kind in types.items() if FORMATS[form].needs_type(kind)}
     return tuple(replace(each, type=known.get(each.name, each.type)) for each in outputs)
 
 
 def _widened(computed: Computation, target: Relation) -> tuple[Output, ...]:
-    """The outputs in the types of the target, which may be wider."""
+    """The outputs cast to the target's column types, which may be wider."""
     found = {column.name: column.type for column in computed.columns}
     wanted = {column.name: column.type for column in target.source.columns}
     return tuple(
@@ -299,12 +302,15 @@ def _widened(computed: Computation, target: Relation) -> tuple[Output, ...]:
 
 
 def plan_name(name: Name) -> str:
-    """The name of the query that makes it: lower case, and part of topics, groups and folders."""
+    """The name of the query that writes a stream or table.
+
+    It is lower case, and used in topic, group and folder names.
+    """
     return plan_word(name.text)
 
 
 def _given_name(name: str, at: int) -> str:
-    """The name that QUERY_ID gives."""
+    """Validate a QUERY_ID, and return it in lower case."""
     if not PLAN_NAME.fullmatch(name.lower()):
         raise reject(Code.INVALID_NAME, at, f"QUERY_ID may contain only letters, digits and _, not '{name[:50]}'")
     if name.lower() in OWN_SPACES:
@@ -339,7 +345,7 @@ def _compute(
 
 
 def _require_same(columns: Sequence[Column], target: Relation, statement: InsertSelect) -> None:
-    """The result must have the target's columns: names, which are keys, and types that are the same or narrower."""
+    """Require the target's columns: the same names and key columns, with the same or narrower types."""
     found = {column.name: column for column in columns}
     wanted = {column.name: column for column in target.source.columns}
     at = statement.query.at

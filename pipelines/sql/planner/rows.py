@@ -51,7 +51,7 @@ class Rows:
         return replace(self, kind=kind) if self.appends else self
 
     def with_places(self, at: int) -> Rows:
-        """With ROWPARTITION and ROWOFFSET, which only a topic has."""
+        """The rows with ROWPARTITION and ROWOFFSET added, which only a topic has."""
         if not isinstance(self.node, Read):
             message = "ROWPARTITION and ROWOFFSET are columns of a topic, not of a join or a subquery"
             raise reject(Code.UNKNOWN_COLUMN, at, message, "qualify them with a source, or select them in the subquery")

@@ -34,7 +34,10 @@ _TUNING = {
 
 @dataclass(frozen=True)
 class _Property:
-    """`values` are the allowed ones, in lower case; otherwise `pattern` says which are, and `allowed` says it in words."""
+    """A session property.
+
+    `values` lists the allowed values in lower case. Without it, `pattern` matches them and `words` describes them.
+    """
 
     meaning: str
     default: str = ""
@@ -47,7 +50,7 @@ class _Property:
         return self.words or ", ".join(self.values)
 
     def read(self, value: str) -> str | None:
-        """The value as it is kept; None if it is not allowed."""
+        """The normalized value, or None if it is not allowed."""
         if self.values:
             return value.lower() if value.lower() in self.values else None
         return value if re.fullmatch(self.pattern, value) else None

@@ -33,7 +33,7 @@ def plan_sink(statement: CreateAs, query: str, relation: Relation) -> Stage | No
             raise reject(Code.MISSING_PROPERTY, properties[given].at, f"{given} needs SINK", "add sink='...' to WITH")
         return None
     if not _SINK_NAME.fullmatch(sink[0]):
-        # Not repeated: it may be a URL with a password.
+        # The error does not quote the value, which may be a URL with a password.
         hint = "put the address in the sinks setting, and give its name here"
         raise reject(Code.INVALID_PROPERTY, sink[1], "SINK must be a name of letters, digits and _", hint)
     if table is not None and not (0 < len(table[0]) <= _TABLE_LENGTH_MAX and table[0].isprintable()):
