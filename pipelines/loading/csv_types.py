@@ -91,7 +91,7 @@ def _mark(
 
 
 def _numbers(values: pa.StringArray, mark: str) -> pa.Array | None:
-    """None if no numeric type holds all their digits."""
+    """Parse the strings as numbers. Returns None if no numeric type holds all their digits."""
     plain = pc.replace_substring(pc.replace_substring_regex(values, _GROUPING[mark], ""), mark, ".")
 
     def longest(without: str) -> int:
@@ -126,7 +126,7 @@ def _are_times(values: pa.StringArray, kind: str, form: str) -> bool:
 
 
 def _why_text(values: pa.StringArray) -> str:
-    """For a column that looks like numbers or dates; empty for any other."""
+    """Why a column that looks like numbers or dates stays a string; empty for any other column."""
     first = values.drop_null()[0].as_py()
     if re.match(r"\d{1,4}[./-]\d{1,2}[./-]\d{2,4}", first):
         return f"{first[:40]!r} starts a column that is not all ISO 8601; convert it with PARSE_DATE or PARSE_TIMESTAMP"

@@ -38,9 +38,10 @@ _CHUNK_ROWS = 10_000
 
 @dataclass(frozen=True)
 class Options:
-    """What the user said about the file. What is None is detected.
+    """The user's options for reading a file. Those that are None are detected.
 
-    `texts` must be columns of the file. It need not have the `declared` ones, nor `declared_texts`, which are in upper case.
+    `texts` must be columns of the file. It need not have the `declared` ones, nor `declared_texts`, which are in upper
+    case.
     """
 
     format: str | None = None
@@ -55,7 +56,10 @@ class Options:
 
 @dataclass(frozen=True)
 class DataFile:
-    """`rows` gives each row with its JSON. `columns` may raise `InvalidInput`, because JSON need not have one schema."""
+    """A file that has been read and checked.
+
+    `rows` yields each row with its JSON. `columns` may raise `InvalidInput`, because JSON rows need not share a schema.
+    """
 
     format: str
     count: int
@@ -66,7 +70,7 @@ class DataFile:
 
 
 def read_file(data: bytes, options: Options) -> DataFile:
-    """Raises `InvalidInput`. The format is told from the content, not from a name."""
+    """Parse a file's bytes. The format is detected from the content, not from a name. Raises `InvalidInput`."""
     if options.format == PARQUET or (options.format is None and data.startswith(b"PAR1")):
         try:
             table, notices = _with_declared_names(parquet.read_table(pa.BufferReader(data)), options.declared)
@@ -115,7 +119,7 @@ def _require_distinct(names: Sequence[str]) -> None:
 
 
 def _of_table(form: str, table: pa.Table, times: dict[str, str], notices: Sequence[str] = ()) -> DataFile:
-    """`times` are the types of text columns that hold ISO 8601."""
+    """Wrap an Arrow table. `times` are the SQL types of the string columns that hold ISO 8601 times."""
     _require_distinct(table.column_names)
     types = {each.name: _sql_type(each.type, each.name) for each in table.schema}
     plain = pa.table({name: _physical(table[name].combine_chunks(), kind) for name, kind in types.items()})

@@ -37,7 +37,9 @@ _TRANSACTION_MS_MAX = 900_000
 
 
 def undeclared(file: DataFile, topic: str, key: str | None, values: Source | None = None) -> Source:
-    """How to write a topic whose key, or all of which, nobody has declared: the key in KAFKA, and values in JSON."""
+    """The `Source` for writing a topic whose key, or whole schema, is undeclared: the key in KAFKA format, values in
+    JSON.
+    """
     found = values or Source("", topic, "json", ())
     if key is None:
         return found
@@ -48,9 +50,10 @@ def undeclared(file: DataFile, topic: str, key: str | None, values: Source | Non
 def records_of(
     file: DataFile, target: Source, key: str | None = None, conventions: Conventions | None = None
 ) -> Records:
-    """`key` is the file's column for the only key column, if they differ. Raises `InvalidInput`.
+    """Encode the file's rows as records of `target`. Raises `InvalidInput`.
 
-    A JSON value is the row as the file has it, with any columns that are not declared.
+    `key` names the file's column for the only key column, if their names differ. A JSON value is the row as the file
+    has it, including any columns that are not declared.
     """
     keys, values = (conforming(codec, conventions) for codec in (key_codec(target), value_codec(target)))
     key_names = [key] if key else [column.field for column in keys.layout.columns]

@@ -1,4 +1,4 @@
-"""Looks at a topic that others write, to write into it as they do."""
+"""Samples a topic that other producers write, to learn their serialization and partitioning."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def newest_records(topic: str, kafka: KafkaConfig) -> tuple[list[Sampled], int]:
 
 
 def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
-    """`conventions_of` the topic as it is now."""
+    """Sample the topic, and infer its conventions with `conventions_of`."""
     has_one_spelling = target.key_format == "kafka" and target.partitioner
     matters = (keys.layout.columns and not has_one_spelling) or format_named(target.value_format).schema_type
     records, partitions = newest_records(target.topic, kafka) if matters else ([], 0)

@@ -1,1 +1,1 @@
-"""How the database's tables came to be, one step a file. Run by `pipelines.database`."""
+"""The Alembic migrations of the database schema, one per file. `pipelines.database` runs them."""

@@ -1,4 +1,4 @@
-"""What alembic runs: the migrations on the connection that `upgrade` was given."""
+"""Alembic's entry point: runs the migrations on the connection that was passed to `upgrade`."""
 
 from alembic import context
 

@@ -1,4 +1,4 @@
-"""Brings a database to the newest tables with alembic, inside the caller's transaction."""
+"""Upgrades a database to the newest schema with Alembic, inside the caller's transaction."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from sqlalchemy import Connection
 
 
 def upgrade(connection: Connection, found: str | None) -> None:
-    """From migration `found` to the newest; from None: from nothing. The caller holds the lock and commits."""
+    """Upgrade from revision `found`, or from an empty database if it is None. The caller holds the lock and commits."""
     config = Config()
     config.set_main_option("script_location", str(Path(__file__).parent))
     config.attributes["connection"] = connection
     if found is not None:
-        # Tables that were made before there were migrations stand where the first one ends.
+        # A database from before Alembic was used has no revision stamp, and its tables match the first revision.
         command.stamp(config, found)
     command.upgrade(config, "head")

@@ -1,1 +1,1 @@
-"""Pipelines checked without Kafka: statements and records in, records out, compared with what was expected."""
+"""Tests pipelines without Kafka: runs statements over input records, and compares the output with the expected records."""

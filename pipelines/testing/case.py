@@ -16,7 +16,7 @@ SCRIPT = "job.py"
 
 @dataclass(frozen=True)
 class Case:
-    """`error` is the content of error.txt: the last statement must be rejected. None if records are expected.
+    """A SQL test case. `error` is the content of error.txt, if the last statement must be rejected; otherwise None.
 
     `batch_records` is the number of records in each of a query's batches; None for one batch.
     """
@@ -30,13 +30,13 @@ class Case:
 
 
 def read_files(statements: Path, inputs: Path, outputs: Path) -> Case:
-    """A case of three files. Raises `InvalidInput`."""
+    """Read a case from its three files. Raises `InvalidInput`."""
     records = read_records(inputs, "inputs"), read_records(outputs, "outputs")
     return Case(statements.stem, read_text(statements), *records, batch_records=_batch_records(inputs))
 
 
 def read_folder(folder: Path) -> Case:
-    """The case of a folder. Raises `InvalidInput`."""
+    """Read the case in a folder. Raises `InvalidInput`."""
     statements = read_text(folder / STATEMENTS)
     inputs = read_records(folder / INPUT, "inputs") if (folder / INPUT).exists() else []
     if (folder / ERROR).exists():

@@ -1,4 +1,4 @@
-"""Expected and found records: compared topic by topic, in order; the first difference as a text for people."""
+"""Compares expected and actual records, topic by topic and in order, and describes the first difference."""
 
 from __future__ import annotations
 
@@ -56,21 +56,23 @@ def _shown(record: Record | None, wanted: Record | None) -> str:
 
 
 def same(wanted: Record, actual: Record) -> bool:
-    """Whether the record is the expected one. Timestamp and headers count where the test says them."""
+    """Whether a record matches the expected one. Timestamp and headers are compared only if the test specifies them."""
     return (
         equal(wanted.key, actual.key)
         and equal(wanted.value, actual.value)
         and wanted.window == actual.window
-        # A stored state has the time 1 in place of 0, as a record in Kafka has.
+        # A timestamp of 0 is stored as 1, in state and in Kafka.
         and (wanted.timestamp in (None, actual.timestamp) or (wanted.timestamp, actual.timestamp) == (0, 1))
         and (wanted.headers is None or wanted.headers == (actual.headers or ()))
     )
 
 
 def equal(wanted: Any, actual: Any) -> bool:
-    """Whether two JSON values are the same: numbers as numbers, 1 as 1.0, and a decimal also as its text.
+    """Whether two JSON values are equal. Numbers compare by value, so 1 equals 1.0, and an expected string can match a
+    number.
 
-    Versions of Commons CSV differ in whether a line's first field is in quotes that it does not need.
+    Unnecessary quotes around the first field of a DELIMITED line are ignored, because versions of Commons CSV differ in
+    that.
     """
     if isinstance(wanted, dict) and isinstance(actual, dict):
         return wanted.keys() == actual.keys() and all(equal(wanted[name], actual[name]) for name in wanted)

@@ -1,4 +1,6 @@
-"""The metastore of a test: the real decisions over definitions in memory, in a world where every topic exists."""
+"""The metastore for tests: the real validation logic over definitions in memory, with a stub in which every topic
+exists.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ TASKS = 1
 
 
 class Memory:
-    """Definitions as the database keeps them: bodies are JSON."""
+    """An in-memory store of definitions. Bodies are kept as JSON, as in the database."""
 
     def __init__(self) -> None:
         self._bodies: dict[tuple[str, str], str] = {}
@@ -45,66 +47,69 @@ class Memory:
         return {name: self.get(kind, name) for name in self.names(kind)}
 
     def names(self, kind: str) -> list[str]:
-        """Their names, sorted."""
+        """The names of all definitions of a kind, sorted."""
         return sorted(name for of, name in self._bodies if of == kind)
 
     def apply(self, changes: tuple[Change, ...]) -> None:
-        """Make the changes of an accepted statement."""
+        """Apply the changes of an accepted statement."""
         for change in changes:
             if change.op == "put":
-                # A query that is made again goes behind those that were there.
+                # A query that is created again moves to the end of the order.
                 self._bodies.pop((change.kind, change.name), None)
                 self._bodies[change.kind, change.name] = json.dumps(change.body)
             else:
                 del self._bodies[change.kind, change.name]
 
     def in_order(self, kind: str) -> list[str]:
-        """The names of a kind in the order in which they were made."""
+        """The names of all definitions of a kind, in creation order."""
         return [name for of, name in self._bodies if of == kind]
 
 
 class EveryTopic:
-    """A world in which every topic exists and nothing has to be made. No query has run, so each can be replaced."""
+    """A stub of the cluster in which every topic exists and nothing is created.
+
+    No query has run, so each can be replaced.
+    """
 
     default_tasks = TASKS
     replaces_queries = True
 
     def require_sources(self, topics: list[str]) -> None:
-        """They exist."""
+        """Do nothing: every topic exists."""
 
     def require_topic(
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
     ) -> None:
-        """It exists."""
+        """Do nothing: every topic exists."""
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
         """A test writes no external sink."""
         return ()
 
     def register_schemas(self, query: Query) -> None:
-        """They are registered when the first result is written."""
+        """Do nothing: schemas are registered when the first result is written."""
 
     def partitions_of(self, topic: str) -> int:
-        """A result topic gets those of its plan."""
+        """Return 0, so that a result topic gets the partition count of its plan."""
         return 0
 
     def conventions_of(self, query: Query, target: Source) -> Conventions:
-        """There are no other producers."""
+        """The default conventions, since there are no other producers."""
         return Conventions()
 
     def topic_id(self, topic: str) -> str:
-        """Its name will do."""
+        """Use the topic's name as its id."""
         return topic
 
     def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
-        """The plan with one task."""
+        """Create nothing. Returns the plan, with one task if it is a `Query`, and topic names in place of ids."""
         if isinstance(plan, Query):
             plan = replace(plan, tasks=TASKS, output_partitions=plan.output_partitions or TASKS)
         ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
         return {"plan": stage_of(plan).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
-        """There was nothing."""
+        """Do nothing: no topic or group was created."""
         return []
 
 
@@ -119,7 +124,7 @@ class Definitions:
         self.catalogue = SnapshotCatalogue(self._memory)
 
     def execute(self, parsed: Parsed) -> None:
-        """Take in one statement that defines, drops or ends something. Raises `SqlError` and `InvalidInput`."""
+        """Apply one statement that defines, drops or terminates something. Raises `SqlError` and `InvalidInput`."""
         match parsed.statement:
             case t.CreateSource() | t.CreateAs() | t.InsertSelect():
                 self._decide(with_defaults(parsed, self._properties))
@@ -145,13 +150,13 @@ class Definitions:
             case statement:
                 message = "this statement needs a running service and cannot be used in a test case"
                 hint = "to check a query, write it as CREATE STREAM or CREATE TABLE ... AS SELECT"
-                raise _refused(parsed, reject(Code.STATEMENT_NOT_ALLOWED, statement.at, message, hint))
+                raise _sql_error(parsed, reject(Code.STATEMENT_NOT_ALLOWED, statement.at, message, hint))
 
     def _set(self, parsed: Parsed, statement: t.SetProperty) -> None:
         try:
             apply_setting(statement, self._properties)
         except Refusal as refusal:
-            raise _refused(parsed, refusal) from None
+            raise _sql_error(parsed, refusal) from None
 
     def _decide(self, text: str) -> None:
         self._memory.apply(self._accepted(text))
@@ -160,16 +165,16 @@ class Definitions:
         return decide(sql_statement(text), self._memory, self._world).changes
 
     def _insert(self, parsed: Parsed, statement: t.InsertValues) -> None:
-        """Keep the record, by its topic; the run puts it before the case's input."""
+        """Remember the record of INSERT INTO ... VALUES. The test run sends it before the case's input."""
         try:
             relation = insertable(statement, self.catalogue)
             key, value, time_ms = record_of(statement, relation)
         except Refusal as refusal:
-            raise _refused(parsed, refusal) from None
+            raise _sql_error(parsed, refusal) from None
         self.inserted.append((relation.source.topic, Stored(key, value, time_ms)))
 
     def _stop(self, query: str) -> None:
-        """A query that shall end must not be wanted any more, as the console sees to."""
+        """Set the query's desired state to stopped, as the console does before it terminates a query."""
         name = query.lower()
         if self._memory.get(DESIRED, name) is not None:
             self._memory.apply((Change("put", DESIRED, name, {"state": STOPPED}),))
@@ -179,7 +184,7 @@ class Definitions:
         return self.catalogue.all()
 
     def queries(self) -> Iterator[Query]:
-        """The running queries in the order in which they were made, each with one result per record."""
+        """The running queries in creation order, each changed to emit one result per record."""
         plans = {pipeline: query for _, pipeline, query in self.catalogue.queries()}
         for pipeline in self._memory.in_order("pipeline"):
             yield replace(plans[pipeline], emission=EVERY_RECORD)
@@ -194,5 +199,5 @@ class Definitions:
                 yield stages_of(replace(flow, query=replace(flow.query, emission=EVERY_RECORD)), pipeline)
 
 
-def _refused(parsed: Parsed, refusal: Refusal) -> SqlError:
+def _sql_error(parsed: Parsed, refusal: Refusal) -> SqlError:
     return locate(parsed.text, refusal.moved(refusal.at - parsed.start))

@@ -181,7 +181,7 @@ class MemoryStage:
 
 
 class MemoryQuery:
-    """A chain of stages. `session` gives Spark, and is called only for programs with Spark segments."""
+    """A chain of stages. `session` returns Spark, and is called only for programs with Spark segments."""
 
     def __init__(
         self, stages: Sequence[tuple[Stage, Program]], session: Callable[[], SparkSession] | None = None

@@ -1,4 +1,4 @@
-"""Records of a test as JSON has them: topic, key, value, timestamp, window and headers."""
+"""The records of a test in their JSON form: topic, key, value, timestamp, window and headers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.errors import InvalidInput
 
 @dataclass(frozen=True)
 class Window:
-    """The window of a key, in ms; `end` is not included. A session's end is."""
+    """The window of a key, in ms. `end` is exclusive, except for a session."""
 
     start: int
     end: int
@@ -22,7 +22,10 @@ class Window:
 
 @dataclass(frozen=True)
 class Record:
-    """Key and value are JSON values; `timestamp` is in ms, None where the test does not say. `headers` are pairs."""
+    """A test record.
+
+    Key and value are JSON values, and `headers` are pairs. `timestamp` is in ms, or None if unspecified.
+    """
 
     topic: str
     key: Any = None
@@ -32,7 +35,7 @@ class Record:
     headers: tuple[tuple[str, str | None], ...] | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """As a file has it."""
+        """The record in the format of a test file."""
         fields: dict[str, Any] = {"topic": self.topic, "key": self.key, "value": self.value}
         if self.timestamp is not None:
             fields["timestamp"] = self.timestamp
@@ -44,7 +47,7 @@ class Record:
 
 
 def read_records(path: Path, name: str) -> list[Record]:
-    """The list `name` of a file. Raises `InvalidInput` for a file that is not of the format."""
+    """Read the list of records under the key `name` of a JSON file. Raises `InvalidInput` if the file is malformed."""
     try:
         # Numbers keep their digits: a decimal must not go through a double.
         content = json.loads(read_text(path), parse_float=Number)
@@ -56,31 +59,29 @@ def read_records(path: Path, name: str) -> list[Record]:
 
 
 class Number(float):
-    """A number with the text that it was written with."""
+    """A float that keeps the JSON text it was parsed from."""
 
     text: str
 
     def __new__(cls, text: str) -> Number:
-        """A float that remembers its text."""
         number = super().__new__(cls, text)
         number.text = text
         return number
 
 
 class Delimited(str):
-    """A line of fields in the format DELIMITED, with what is between them."""
+    """A line in the DELIMITED format, with its delimiter."""
 
     delimiter: str
 
     def __new__(cls, text: str, delimiter: str) -> Delimited:
-        """A text that knows its delimiter."""
         line = super().__new__(cls, text)
         line.delimiter = delimiter
         return line
 
     @property
     def bare(self) -> str:
-        """The line without quotes around its first field, if that can be read without them."""
+        """The line without the quotes around its first field, if they are unnecessary."""
         mark = re.escape(self.delimiter)
         return re.sub(rf'^"([^"\r\n{mark}]+)"(?={mark}|$)', r"\1", self)
 

@@ -1,4 +1,6 @@
-"""Runs cases: statements through the metastore's decisions, then records through the queries in the statements' order."""
+"""Runs SQL test cases: validates the statements as the metastore does, then sends the records through the queries in
+order.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ Session = Callable[[], "SparkSession"]
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of a case; `error` says what is wrong, None if it passed."""
+    """The outcome of a case. `error` describes the failure, or is None if it passed."""
 
     case: str
     error: str | None = None
@@ -109,15 +111,18 @@ def _check_records(case: Case, spark: Session, *, strict: bool, batch_records: i
 
 
 def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:
-    """What the case's queries write to each topic, as Kafka would have it. Raises `SqlError` and `InvalidInput`."""
+    """The serialized records that the case's queries write, by topic. Raises `SqlError` and `InvalidInput`."""
     with schemas.using(schemas.MemorySchemas()):
         topics, written = _run(case, spark)
     return {name: topics[name].records[first:] for name, first in written.items()}
 
 
 def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[dict[str, Topic], dict[str, int]]:
-    """All topics after the run, and how many records of the input those have that queries write to."""
-    # Imports Spark, which a refusal does not need.
+    """Run the case.
+
+    Returns all topics, and for each output topic the number of input records that precede its results.
+    """
+    # This imports Spark, which a case that expects an error does not need.
     from pipelines.testing.evaluate import evaluate
 
     definitions = Definitions()
@@ -154,6 +159,6 @@ def _in_order(logs: list[list[tuple[str, Stored]]], stages: Sequence[Stage]) -> 
 
 
 def _sources(definitions: Definitions) -> list[Source]:
-    """How topics are read: results as their queries write them, all others as their streams and tables say."""
+    """The sources that define each topic's format. Query results come first, so that the writer's format wins."""
     relations = sorted(definitions.relations(), key=lambda relation: not relation.query)
     return [relation.source for relation in relations]

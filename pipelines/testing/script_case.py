@@ -23,7 +23,10 @@ def run_script_case(
     strict: bool = False,
     batch_records: int | None = None,
 ) -> Outcome:
-    """As `run_case`. `files` are the script, its input and its expected output. By default each record is a batch."""
+    """Like `run_case`, for a script.
+
+    `files` are the script, its input and its expected output. By default each record is a batch.
+    """
     try:
         inputs, outputs = read_records(files[1], "inputs"), read_records(files[2], "outputs")
         job, size = start(files[0]), batch_records or 1

@@ -1,4 +1,4 @@
-"""The one Spark session of a test run: small, without its web page, with the engine's settings for expressions."""
+"""The shared Spark session of a test run: small, without the web UI, and with the engine's settings for expressions."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 SMALL = {
     "spark.sql.shuffle.partitions": "1",
     "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
-    # Rows of a case are computed once each: compiling code for them takes longer than that.
+    # Code generation would take longer than interpreting a case's few rows.
     "spark.sql.codegen.wholeStage": "false",
     "spark.sql.codegen.factoryMode": "NO_CODEGEN",
 }
 
 
 def small_session(java_home: Path | None) -> SparkSession:
-    """The session, started at the first call, and again if somebody in this process has stopped Spark meanwhile."""
+    """The shared session. It starts at the first call, and restarts if other code in this process has stopped Spark."""
     session = _started(java_home)
     if session.sparkContext._jsc is None:
         _started.cache_clear()

@@ -1,4 +1,4 @@
-"""Topics of a test: JSON keys and values to the bytes that a topic's format asks for, and back."""
+"""The in-memory topics of a test, which convert between JSON keys and values and the bytes of the topic's format."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from statestore.errors import InvalidInput
 
 @dataclass(frozen=True)
 class Stored:
-    """A record as Kafka has it. The key of a windowed result is that of its group, the window beside it."""
+    """A serialized record. For a windowed result, `key` is only the group key, and the bounds are in `window`."""
 
     key: bytes | None
     value: bytes | None
@@ -37,13 +37,13 @@ class Topic:
 
     @cached_property
     def _codecs(self) -> tuple[Codec, Codec]:
-        """Of keys and values. Without a key column, a key is text."""
+        """The key codec and the value codec. Without a key column, the key is a string."""
         source = self.source
         has_key = any(column.key for column in source.columns)
         return key_codec(source if has_key else replace(source, key_format="kafka")), value_codec(source)
 
     def put(self, record: Record) -> None:
-        """Append a record of the test's input. Raises `InvalidInput` for one that cannot be written so."""
+        """Serialize and append an input record. Raises `InvalidInput` if it does not match the topic's columns."""
         key, value = map(_bytes, (record.key, record.value), self._codecs)
         self.records.append(Stored(key, value, record.timestamp or 0, record.window, _headers(record)))
 
@@ -56,7 +56,7 @@ class Topic:
         return replace(record, key=key, value=value)
 
     def read(self) -> list[Record]:
-        """The records as JSON has them."""
+        """Deserialize the topic's records into their JSON form."""
         return [self._read(stored) for stored in self.records]
 
     def _read(self, stored: Stored) -> Record:
@@ -68,7 +68,7 @@ class Topic:
 
 
 def topics_of(sources: Iterable[Source]) -> dict[str, Topic]:
-    """A topic for each source; the first to name one says how it is read."""
+    """A topic for each source, by name. If several sources share a topic, the first defines its format."""
     topics: dict[str, Topic] = {}
     for source in sources:
         topics.setdefault(source.topic, Topic(source))
@@ -115,7 +115,7 @@ def _respelled(value: Any, type_: SqlType) -> Any:
 
 
 def _dump(value: Any) -> str:
-    """JSON in which numbers have their digits."""
+    """Serialize a value as JSON, keeping the original digits of numbers."""
     if isinstance(value, Number):
         return value.text
     if isinstance(value, dict):

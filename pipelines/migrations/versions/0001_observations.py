@@ -1,4 +1,4 @@
-"""Drivers, batches and recoveries, and definitions as rows of their own."""
+"""Create the tables of pipeline definitions, drivers, batches and recoveries."""
 
 import sqlalchemy as sa
 from alembic import op

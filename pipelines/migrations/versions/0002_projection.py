@@ -1,4 +1,4 @@
-"""Definitions become the projection of the command log; the table of definitions goes."""
+"""Replace the table of pipeline definitions with tables that are projected from the command log."""
 
 import sqlalchemy as sa
 from alembic import op

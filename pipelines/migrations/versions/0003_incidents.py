@@ -1,4 +1,4 @@
-"""Incidents as rows, and where a driver serves its figures."""
+"""Add the table of incidents, and the driver's metrics port."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Batches count the records that came too late for a window."""
+"""Add the count of late records to batches."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Periods of results that somebody has asked to compute again, and where a driver's Spark shows its page."""
+"""Add the table of backfill requests, and the URL of the driver's Spark UI."""
 
 import sqlalchemy as sa
 from alembic import op
