@@ -66,13 +66,13 @@ def without_secrets(text: str, secrets: Iterable[str] = ()) -> str:
 
 
 def error_text(error: BaseException, secrets: Iterable[str] = ()) -> str:
-    """What an error says before any stack trace, without secrets."""
+    """The error's type and message, without any stack trace or secrets."""
     text = re.split(r"\n\s+at |\n=== Streaming Query ===", str(error), maxsplit=1)[0]
     return f"{type(error).__name__}: {without_secrets(text, secrets).strip()[:2000]}"
 
 
 def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:
-    """The error to raise from `error`."""
+    """Wrap a sink's error in the `SinkFailed` to raise, without secrets."""
     if isinstance(error, SinkFailed):
         return SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
     return SinkFailed("the sink failed", batch=delivery.batch_id, cause=error_text(error, secrets))

@@ -66,7 +66,7 @@ class GuardedCallback:
         self.owner, self.exactly_once, self.kafka = owner, exactly_once, kafka
         self.kafka_aliases = tuple(kafka_aliases)
         self.secrets: set[str] = set()
-        # What the writers keep from batch to batch.
+        # State that the write targets keep between batches, such as producers.
         self.kept: dict[object, Any] = {}
         # By kind and target: how many writes were repeated in doubt.
         self.repeats: Counter[tuple[str, str]] = Counter()
@@ -80,7 +80,11 @@ class GuardedCallback:
         return list(self._seen.values())
 
     def __call__(self, frame: DataFrame, batch_id: int) -> None:
-        """For a query that Spark runs. Its id is in its checkpoint, and so changes when the batch ids start again."""
+        """Run the function for a query that Spark runs.
+
+        The writer identity comes from Spark's query id, which is in the checkpoint and so changes whenever batch ids
+        restart.
+        """
         query_id = frame.sparkSession.sparkContext.getLocalProperty("sql.streaming.queryId")
         if not query_id:
             raise InvariantBroken("a foreachBatch function was called outside a streaming query")
@@ -116,7 +120,7 @@ class GuardedCallback:
             return batch, batch.appends.undone()
 
     def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
-        """Note a write and its guarantee."""
+        """Record and log a write with its guarantee, if either is new."""
         seen = self._as_seen(kind, target, guarantee)
         if self._seen.get((kind, seen.target)) != seen:
             self._seen[kind, seen.target] = seen
@@ -127,7 +131,7 @@ class GuardedCallback:
                 self._on_write(seen)
 
     def report_repeat(self, batch_id: int, kind: str, target: str, reason: str) -> None:
-        """Note a write that a replay has made although an earlier attempt may have made it too."""
+        """Record a write that a replay has made although an earlier attempt may have made it too."""
         seen = self._as_seen(kind, target, Guarantee(AT_LEAST_ONCE, reason))
         self.repeats[kind, seen.target] += 1
         about = {"query": self.owner, "batch": batch_id, "kind": kind, "target": without_secrets(target)}
@@ -147,7 +151,10 @@ class GuardedCallback:
 
 
 class RunningBatch:
-    """One call of the function. `skipped`: it has left out a write that an earlier call made."""
+    """One call of the `foreachBatch` function.
+
+    `skipped` is true if it skipped a write that an earlier call had made.
+    """
 
     def __init__(self, callback: GuardedCallback, call: Call) -> None:
         self.callback, self.call, self.skipped = callback, call, False
@@ -158,7 +165,10 @@ class RunningBatch:
         self._open = ExitStack()
 
     def once(self, kind: str, name: str, shown: str, target: Target) -> bool:
-        """Make an append to the destination `name`, unless it can be skipped. Returns whether it was. Closes `target`."""
+        """Append to the destination `name`, unless an earlier attempt did.
+
+        Returns whether it was skipped. Closes `target`.
+        """
         with ExitStack() as stack:
             stack.callback(target.close)
             try:
@@ -180,7 +190,7 @@ class RunningBatch:
             self.appends.close()
 
     def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
-        """Of several writes to one target, an at-least-once write is the one to show."""
+        """Report a write. If one target gets several writes, an at-least-once write takes precedence."""
         if target not in self._weaker:
             self.callback.report(kind, target, guarantee)
         if guarantee.level == AT_LEAST_ONCE:

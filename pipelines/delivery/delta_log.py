@@ -23,7 +23,10 @@ def delta_table(session: SparkSession, *, path: str = "", name: str | None = Non
 
 
 def committed_version(table: Any, application: str) -> int:
-    """The last `txnVersion` of this `txnAppId`; -1 if there is none. A streaming query's are its batch id and its id."""
+    """The last `txnVersion` of this `txnAppId`; -1 if there is none.
+
+    A streaming query uses its batch id and query id as these.
+    """
     return -1 if table is None else int(table.deltaLog().startTransaction().txnVersion(application))
 
 
@@ -43,7 +46,7 @@ class Commit:
 
     @classmethod
     def parse(cls, lines: bytes) -> Commit:
-        """From a JSON file of the log."""
+        """Parse one JSON commit file of the Delta log."""
         actions = [json.loads(line) for line in lines.splitlines() if line.strip()]
 
         def values(action: str, field: str) -> frozenset[Any]:

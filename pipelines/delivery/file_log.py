@@ -61,7 +61,7 @@ class FileLog:
         return last + 1
 
     def _claims(self) -> dict[int, dict[str, Any] | None]:
-        """None for a claim that a crash has cut short. Nothing was written under such a claim."""
+        """The stored claims by log id. A claim that a crash has truncated is None; nothing was written under it."""
         found: dict[int, dict[str, Any] | None] = {}
         for name in self._folder.names(_CLAIMS):
             if name.removesuffix(".json").isdecimal():
@@ -108,7 +108,7 @@ def _target(session: SparkSession, writer: Writer) -> tuple[str, str | None]:
 
 
 def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) -> None:
-    """For a query that Spark runs as written. Raises `InvalidInput` if its file or Delta sink would skip new batches."""
+    """For a query that Spark runs itself: raise `InvalidInput` if its file or Delta sink would skip new batches."""
     if (last := last_written(session, writer, checkpoint)) < 0:
         return
     planned = max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)

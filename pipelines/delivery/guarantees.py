@@ -12,7 +12,7 @@ EXACTLY_ONCE = "exactly-once"
 # A replay repeats the write, with the same result.
 IDEMPOTENT = "idempotent"
 AT_LEAST_ONCE = "at-least-once"
-# Of `foreachBatch`: each write in the function has a guarantee of its own.
+# For `foreachBatch`: each write in the function has its own guarantee.
 PER_WRITE = "per-write"
 NOT_DURABLE = "not-durable"
 
@@ -21,7 +21,7 @@ _FILE_FORMATS = {"parquet", "orc", "json", "csv", "text", "avro", "xml"}
 
 @dataclass(frozen=True)
 class Guarantee:
-    """`level` is one of this module's constants."""
+    """A sink's delivery guarantee and the reason for it. `level` is one of this module's constants."""
 
     level: str
     reason: str
@@ -46,7 +46,6 @@ class SeenWrite:
     is_repeat: bool = False
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
         return asdict(self)
 
 

@@ -46,7 +46,10 @@ class WriteKey:
 
 @dataclass(frozen=True)
 class Entry:
-    """The last batch of a write. `witness` describes its rows, for those writes that need it."""
+    """A ledger entry: the last batch of one write.
+
+    `witness` is evidence by which a replay can find its rows, if needed.
+    """
 
     batch_id: int
     written_ms: int
@@ -54,18 +57,21 @@ class Entry:
 
     @property
     def details(self) -> dict[str, Any] | None:
-        """What `witness_text` was given. None for a witness of version 1, which is a sample of the rows or empty."""
+        """The details passed to `witness_text`.
+
+        None for a version 1 witness, which is a sample of the rows or empty.
+        """
         found = json.loads(self.witness or "[]")
         return found if isinstance(found, dict) and found.get(_VERSION) == 2 else None
 
 
 def witness_text(**details: object) -> str:
-    """A witness of version 2."""
+    """Encode the details as a version 2 witness."""
     return json.dumps({_VERSION: 2, **details})
 
 
 def later_batch_error(batch_id: int, later: int) -> SinkFailed:
-    """For a target that has a later batch than the one being written. Skipping would lose rows."""
+    """The error for a target that already has a later batch than the one being written. Skipping would lose rows."""
     return SinkFailed(
         "the target already holds a later batch of this query",
         batch=batch_id,
@@ -83,9 +89,10 @@ class Ledger:
         self.table = prefix + TABLE
 
     def keep_out_of_publications(self) -> None:
-        """In the PostgreSQL transaction that creates the ledger. A subscriber would stop at a table that it lacks.
+        """Keep the ledger out of logical replication, because a subscriber stops at a table that it lacks.
 
-        PostgreSQL publishes no unlogged table. It empties one after a server crash, and a replay then writes again.
+        Call it in the PostgreSQL transaction that creates the ledger. PostgreSQL publishes no unlogged table. It
+        empties one after a server crash, and a replay then writes again.
         """
         if self._statements.query(
             "SELECT 1 FROM pg_publication_tables "

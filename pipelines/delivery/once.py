@@ -139,7 +139,7 @@ def _commits_each_statement(connection: Connection) -> bool:
     try:
         return connection.dialect.detect_autocommit_setting(driver)
     except (AttributeError, NotImplementedError):
-        # SQLAlchemy before 2.0.43, and dialects that do not tell.
+        # For SQLAlchemy before 2.0.43, and dialects that do not report autocommit.
         return getattr(driver, "autocommit", False) is True
 
 

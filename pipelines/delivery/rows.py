@@ -67,7 +67,7 @@ class DeliveredRows:
         return self._named(numbers.mapInArrow(lambda batches: read(batches), self._schema))
 
     def of_tickets(self, tickets: DataFrame) -> DataFrame:
-        """The rows of a frame whose only column holds values of `tickets_of`."""
+        """Read the rows that a frame of tickets describes. Its only column holds values from `tickets_of`."""
         read = partial(_read_tickets, self._arrow, self._counts)
         return self._named(tickets.mapInArrow(lambda batches: read(batches), self._schema))
 
@@ -76,7 +76,7 @@ class DeliveredRows:
 
 
 def tickets_of(delivery: Delivery, count: int) -> list[bytes]:
-    """So many descriptions of what one Spark task reads."""
+    """Divide a batch into `count` tickets: pickled lists of the ranges that one Spark task reads."""
     parts = sorted(delivery.parts, key=lambda each: each.partition)
     return [pickle.dumps(parts[number::count]) for number in range(count)]
 

@@ -71,7 +71,10 @@ class _Running:
 
 
 class StockQuerySink:
-    """Any sink of Spark's. `owner` names the pipeline and the query in the folder of a file sink."""
+    """Delivers to any of Spark's streaming sinks.
+
+    `owner` names the pipeline and the query in the folder of a file sink.
+    """
 
     def __init__(self, session: SparkSession, schema: StructType, writer: Writer, owner: str) -> None:
         self._script_session, self._session = session, cloned(session)
@@ -133,7 +136,7 @@ class StockQuerySink:
             return running
         self._stop()
         if self._delta_path:
-            # Delta would skip the batch without a word.
+            # Delta would skip the batch silently.
             committed = committed_version(delta_table(self._session, path=self._delta_path), delivery.identity)
             if committed > batch_id:
                 raise later_batch_error(batch_id, committed)

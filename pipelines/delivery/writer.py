@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Writer:
-    """What the script said on `writeStream`. Option names are in lower case; their values may be secrets.
+    """The script's `writeStream` settings. Option names are in lower case; their values may be secrets.
 
     format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
     trigger: the keyword arguments of `trigger`.

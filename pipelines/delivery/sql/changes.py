@@ -71,6 +71,6 @@ def _problems(column: SinkColumn, values: pa.ChunkedArray) -> Iterable[pa.Chunke
 
 
 def _last_of_each_key(rows: pa.Table, keys: list[str], times: pa.ChunkedArray) -> pa.Table:
-    """A key's records may be in several partitions."""
+    """Keep the last row of each key, whose records may be in several partitions."""
     numbers = key_numbers(encode_keys([rows[name].combine_chunks() for name in keys], rows.num_rows))
     return rows.take(newest_of_each(numbers, rows[PARTITION].to_numpy(), times.to_numpy()))

@@ -19,7 +19,7 @@ _RESERVED = re.compile(r"""[ ,;{}()\n\t=`"]""")
 
 
 class DeltaTarget(Target):
-    """The table is at `config.url`."""
+    """The Delta table at `config.url`."""
 
     def __init__(self, name: str, columns: list[SinkColumn], config: ObjectsConfig) -> None:
         super().__init__(name, columns)

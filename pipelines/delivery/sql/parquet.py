@@ -27,7 +27,7 @@ _BUCKETS = 16
 
 
 class ParquetTarget(Target):
-    """The folder is `config.url`."""
+    """The folder of Parquet files at `config.url`."""
 
     def __init__(self, name: str, columns: list[SinkColumn], config: ObjectsConfig) -> None:
         super().__init__(name, columns)

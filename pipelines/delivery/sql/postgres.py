@@ -51,7 +51,7 @@ _CREATION_LOCK = 0x726F6C6C
 
 
 class PostgresTarget(Target):
-    """`table` is `name` or `schema.name`, each exactly as PostgreSQL spells it."""
+    """A PostgreSQL table. `table` is `name` or `schema.name`, each exactly as PostgreSQL spells it."""
 
     def __init__(self, name: str, columns: list[SinkColumn], url: str, table: str) -> None:
         super().__init__(name, columns)
@@ -97,7 +97,10 @@ class PostgresTarget(Target):
         self._spelled = {name: quoted(found) for name, found in spelled.items()}
 
     def _create(self, table: str, columns: str) -> None:
-        """Unlike CREATE TABLE IF NOT EXISTS, this needs no right to create tables if the table exists."""
+        """Create the table if it is missing.
+
+        Unlike CREATE TABLE IF NOT EXISTS, this needs no CREATE privilege if it exists.
+        """
         self.update("SAVEPOINT probe")
         try:
             self.query(f"SELECT 1 FROM {table} LIMIT 0")

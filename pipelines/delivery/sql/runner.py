@@ -72,7 +72,10 @@ def _secrets(url: str) -> list[str]:
 
 
 class SqlSinkRunner(SinkRunner):
-    """Whatever goes wrong in the target is retried without limit, so that the pipeline's other queries go on."""
+    """Writes each batch to a SQL sink.
+
+    Any error of the target is retried without limit, so that other queries keep running.
+    """
 
     is_local = True
 

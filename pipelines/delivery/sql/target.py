@@ -53,7 +53,7 @@ class Changes:
 
     @property
     def kept(self) -> Changes:
-        """Those that are not deletions."""
+        """The changes without the deletions."""
         return Changes(self.key, self.rows.filter(pc.invert(self.rows[DELETED])))
 
 
@@ -73,7 +73,10 @@ class Target:
         raise NotImplementedError
 
     def write(self, changes: Changes, *, rejects_max: int) -> list[Rejected]:
-        """Write the batch once, leaving out at most so many rows that the target rejects. A replay gives them again."""
+        """Write the batch exactly once, skipping at most `rejects_max` rows that the target rejects.
+
+        Returns those rows. A replay returns the same ones.
+        """
         raise NotImplementedError
 
     def cancel(self) -> None:
@@ -107,7 +110,7 @@ def schema_problems(wanted: pa.Schema, found: pa.Schema) -> list[str]:
 
 
 def _same_type(one: pa.DataType, other: pa.DataType) -> bool:
-    """Writers name the elements of lists and maps differently."""
+    """Compare types, ignoring the names of list and map elements, which differ between writers."""
     if not pa.types.is_nested(one) or one.id != other.id:
         return bool(one == other)
     if pa.types.is_map(one):

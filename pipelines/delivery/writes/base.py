@@ -64,7 +64,9 @@ class Write:
         return writer
 
     def destination(self, kept: dict[object, Any]) -> tuple[str, str, str]:
-        """The kind of target, the name that identifies the destination in it, and the destination as it is shown."""
+        """The kind of target, the name that identifies the destination within that kind, and the destination's display
+        name.
+        """
         if self.table is not None:
             return "delta" if self._provider(self.table, kept) == "delta" else "table", self.table, self.table
         if self.format == "jdbc":
@@ -90,13 +92,13 @@ class Write:
 
 @dataclass(frozen=True)
 class Call:
-    """One call of the function.
+    """The context of one call of the `foreachBatch` function.
 
-    token: tells it from other calls with the same batch.
-    may_be_replay: False if this process has finished the batch before this one and not yet attempted this one.
-    stamps: those among the batch's own columns.
+    token: distinguishes it from other calls with the same batch.
+    may_be_replay: False if this process has finished the previous batch and not yet attempted this one.
+    stamps: the batch's own columns that hold the time or random values; see `stamps.py`.
     kafka: the service's cluster, which scripts may also name by `kafka_aliases`.
-    kept: what targets keep from batch to batch.
+    kept: state that targets keep between batches.
     """
 
     identity: str
@@ -110,16 +112,19 @@ class Call:
     kept: dict[object, Any]
 
     def key(self, write_id: str) -> WriteKey:
-        """A slot as the ledger has it."""
+        """The ledger key of the write `write_id` in this batch."""
         return WriteKey(self.identity, self.owner, self.batch_id, write_id)
 
     def is_due(self, chore: object) -> bool:
-        """Whether a daily chore is due. It always is in a batch that may be a replay, since a crash leaves debris."""
+        """Whether a daily cleanup is due.
+
+        It always is in a batch that may be a replay, since a crash leaves staging data behind.
+        """
         last = self.kept.get(("chore", chore))
         return self.may_be_replay or last is None or time.monotonic() - last > _HOUSEKEEPING_S
 
     def done(self, chore: object) -> None:
-        """Note that the chore was done."""
+        """Record that the cleanup has run."""
         self.kept["chore", chore] = time.monotonic()
 
 
@@ -139,7 +144,7 @@ class Committed:
 
 
 class Refused(Exception):
-    """The target cannot take the append exactly once, and has none of its rows. The message says why."""
+    """The target cannot take the append exactly once, and has written none of its rows. The message says why."""
 
 
 class Target(ABC):
@@ -150,25 +155,34 @@ class Target(ABC):
 
     @property
     def location(self) -> object:
-        """Tells apart destinations of one name that keep their slots in different places."""
+        """Distinguishes destinations that have the same name but record their appends in different places."""
         return None
 
     @property
     @abstractmethod
     def fingerprint(self) -> str:
-        """Equal for appends of the same rows."""
+        """A hash of the rows, which is equal for appends of the same rows."""
 
     @abstractmethod
     def committed(self, write_id: str) -> Committed | None:
-        """The slot's append if it is of this batch. Raises `SinkFailed` if it is of a later one."""
+        """The append that is recorded under `write_id`, if it belongs to this batch.
+
+        Raises `SinkFailed` if it is of a later one.
+        """
 
     @abstractmethod
     def stands(self, committed: Committed) -> bool:
-        """Whether all its rows are in the target, unchanged. Without a fingerprint, they must also be this append's."""
+        """Whether all rows of the committed append are still in the target, unchanged.
+
+        If its record has no fingerprint, the rows must also equal those of this append.
+        """
 
     @abstractmethod
     def append(self, write_id: str, token: str) -> bool:
-        """Commit the rows together with a record in this free slot. Returns False if there was nothing to record."""
+        """Commit the rows together with a record under the unused `write_id`.
+
+        Returns False if there was nothing to record.
+        """
 
     @abstractmethod
     def write_plainly(self) -> None:

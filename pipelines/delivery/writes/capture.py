@@ -65,7 +65,7 @@ def _intercepting(initialize: Callable[..., None], attribute: str) -> Callable[.
 
 
 class _StandIn:
-    """Stands for the JVM's DataFrameWriter, or for its DataFrameWriterV2 if the write has a table from the start."""
+    """A proxy for the JVM's DataFrameWriter, or for its DataFrameWriterV2 if the write has a table from the start."""
 
     def __init__(self, real: Any, write: Write) -> None:
         self._real, self._write = real, write

@@ -185,7 +185,7 @@ class JdbcTarget(FrameTarget):
             raise Refused(call.kept[chore])
 
     def _prepare(self) -> None:
-        """Create the target and the ledger if they are missing, and remove debris."""
+        """Create the target and the ledger if they are missing, and remove what earlier attempts left behind."""
         db, _ = self._db, self._types
         with self._refusable("to create the ledger", _NO_TABLES):
             if not self._is_postgres and "ENGINE=InnoDB" not in db.query(f"SHOW CREATE TABLE {self._table}")[0][1]:

@@ -22,7 +22,10 @@ _RANGES_MAX = 16
 
 
 class Witness(ABC):
-    """`types` are the table's, from `Connection.column_types`. `columns` are those of `rows`, as the table spells them."""
+    """Collects and checks the evidence for one append.
+
+    `types` are the table's, from `Connection.column_types`. `columns` are those of `rows`, as the table spells them.
+    """
 
     def __init__(self, db: Connection, table: str, types: dict[str, str], columns: list[str], rows: Rows) -> None:
         self._db, self._table, self._types, self._columns, self._rows = db, table, types, columns, rows
@@ -51,7 +54,7 @@ class Witness(ABC):
 
 
 class PostgresWitness(Witness):
-    """An UPDATE gives a row another `xmin`."""
+    """Finds an append's rows by their transaction id, `xmin`, which an UPDATE changes."""
 
     def insert(self, statement: str, staging: str) -> dict[str, Any]:
         self._db.update(statement)

@@ -1,7 +1,8 @@
-"""Decides which appends of one call of a `foreachBatch` function are skipped.
+"""Decides which appends to skip in one call of a `foreachBatch` function.
 
-A destination records each append of a batch in the next free slot, with the fingerprint of its rows. A replay skips an
-append only if a slot has that fingerprint and the target shows that those rows are unchanged. One slot excuses one append.
+A destination records the appends of a batch in numbered slots, each with the fingerprint of its rows. A replay skips an
+append only if a slot has that fingerprint and the target shows that those rows are unchanged. Each slot lets one append
+be skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ _SHARED_VALUES = "its random values are also written to another target, which mu
 
 @dataclass(eq=False)
 class _Destination:
-    """`earlier`: the appends of this batch that were found in its slots. `unmatched`: new appends that followed them."""
+    """One table, folder or topic during a call.
+
+    `earlier` are the appends of this batch that were found in its slots. `unmatched` counts new appends that matched
+    none of them.
+    """
 
     kind: str
     name: str
@@ -46,7 +51,10 @@ class _Append:
 
 
 class Appends:
-    """`on_repeat(kind, target, reason)` is called for each append that may have duplicated rows."""
+    """Makes or skips the appends of one call.
+
+    `on_repeat(kind, target, reason)` is called for each append that may have duplicated rows.
+    """
 
     def __init__(self, call: Call, on_repeat: Callable[[str, str, str], None]) -> None:
         self._call, self._on_repeat = call, on_repeat
@@ -79,7 +87,9 @@ class Appends:
         return False
 
     def before_write(self, generators: Callable[[], set[str]], destination: _Destination | None = None) -> None:
-        """Make the skipped appends that share random values with the next write. They may be its foreign keys."""
+        """Write the skipped appends after all if they share random values with the next write, which may use those as
+        foreign keys.
+        """
         for each in list(self._skipped):
             if each in self._skipped and _share_values(each, destination, generators):
                 self._skipped.remove(each)
@@ -92,9 +102,10 @@ class Appends:
                 self._repeated(each.destination, _SHARED_VALUES)
 
     def undone(self) -> list[str]:
-        """The targets in which the rows of a skipped append have changed since, though new rows might have been spared.
+        """The targets in which a skipped append's rows have changed since, although rows written anew might have
+        survived.
 
-        A function may append, and then delete whatever was there before it began.
+        This happens if a function appends, and then deletes whatever was there before it began.
         """
         return [
             each.destination.shown
@@ -106,7 +117,9 @@ class Appends:
         ]
 
     def close(self) -> None:
-        """Report the appends that no earlier one turned out to explain."""
+        """Report possible duplicates: new appends to a destination that also has unmatched appends of an earlier
+        attempt.
+        """
         for destination in self._destinations.values():
             for _ in range(min(destination.unmatched, len(self._unclaimed(destination)))):
                 self._repeated(destination, _OTHER_ROWS)
@@ -139,7 +152,7 @@ class Appends:
 
 
 def _mark(destination: _Destination, committed: Committed) -> object:
-    """Two URLs can lead to one ledger, so a token is preferred."""
+    """The identity of a committed append. Its token is preferred, because two URLs can lead to one ledger."""
     return committed.token or (destination, committed.write_id)
 
 

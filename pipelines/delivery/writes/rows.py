@@ -84,7 +84,9 @@ def _numbered(frame: DataFrame) -> DataFrame:
 
 
 def _hash(columns: Iterable[tuple[Column, DataType]]) -> Column:
-    """Spark's hash ignores nulls, rejects maps, and may follow a string's collation."""
+    """Hash the columns, working around Spark's hash, which ignores nulls, rejects maps and may follow a string's
+    collation.
+    """
     parts = []
     for column, kind in columns:
         if isinstance(kind, StringType):

@@ -36,7 +36,10 @@ _DISTINCT = {"Distinct", "Deduplicate"}
 
 @dataclass(frozen=True)
 class Stamp:
-    """`text` is its SQL without seeds. `inputs` are the ids of the ordinary columns that it is computed from."""
+    """A column that holds the time or a random value.
+
+    `text` is its SQL without seeds. `inputs` are the ids of the ordinary columns that it is computed from.
+    """
 
     text: str
     inputs: tuple[int, ...] = ()
@@ -100,7 +103,7 @@ def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
 
 
 def _log_failure(error: Exception) -> None:
-    """The analysis uses Spark's private API, and must not fail a write that works without it."""
+    """Log a failed analysis. It uses Spark's private API, and must not fail a write that works without it."""
     log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
 
 
