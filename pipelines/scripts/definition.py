@@ -67,12 +67,12 @@ class QueryRecord:
 
     @property
     def runs_on(self) -> str:
-        """The engine, for people."""
+        """The engine's name for display, with the reason if the query runs on Spark."""
         return "Rollforward" if self.engine == ROLLFORWARD else f"Spark, as written, because {self.reason}"
 
     @property
     def guarantees(self) -> str:
-        """The guarantee with its reason, for people."""
+        """The guarantee with its reason, for display."""
         return ": ".join(filter(None, (self.guarantee, self.guarantee_reason)))
 
 

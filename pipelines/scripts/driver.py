@@ -49,7 +49,7 @@ log = structlog.get_logger()
 _POLL_S = 0.1
 # How long the script may take to restart a failed query, and to clean up after an interrupt.
 _GRACE_S = 5.0
-# A script that starts no query for so long is taken to be waiting.
+# A script that starts no query for this long is considered to be waiting.
 _QUIET_S = 10.0
 _TAKEOVER_S = 90.0
 
@@ -102,7 +102,10 @@ class ScriptDriver(PipelineDriver):
             self._state = "starting"
 
     def _await_predecessor(self) -> None:
-        """Kafka fences neither the script nor its queries on Spark. The old driver sees our registry row and exits."""
+        """Wait for the previous driver, which sees our registry row and exits.
+
+        Kafka fences neither its script nor its queries on Spark.
+        """
         self._lock = (self._folder / "driver.lock").open("w")
         deadline = time.monotonic() + _TAKEOVER_S
         while not self._stop.is_set() and time.monotonic() < deadline:
@@ -134,7 +137,10 @@ class ScriptDriver(PipelineDriver):
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
 
     def _jars(self, packages: Packages) -> Sequence[Path]:
-        """Whoever launched this process has resolved the deployed packages into `spark_jars`."""
+        """The jars for the packages.
+
+        The launcher of this process has already resolved the deployed ones into `spark_jars`.
+        """
         if missing := set(packages.coordinates) - set(self._script.packages.coordinates):
             raise InvalidConfig(
                 "the script asks for packages that it did not name when it was deployed",
@@ -245,7 +251,10 @@ class ScriptDriver(PipelineDriver):
         return [query for query in self._queries.active() if not query.record.is_bounded]
 
     def _catch_up(self, active: list[LiveQuery]) -> None:
-        """One query may read what another writes, and the script may start more meanwhile."""
+        """Wait until all queries have caught up.
+
+        One may read what another writes, and the script may start more meanwhile.
+        """
         rounds = 0
         while rounds < len(active):
             before = sum(query.records for query in active)

@@ -48,12 +48,16 @@ class EarlierVersions:
         return bool(self._find(set()))
 
     def finish(self) -> None:
-        """Raises `Unrecoverable` if a query of the current version cannot continue."""
+        """Run the earlier versions until their batches are done.
+
+        Raises `Unrecoverable` if a current query cannot continue.
+        """
         skipped: set[str] = set()
         while (found := self._find(skipped)) and not self._is_stopping():
             work = {each for each in found if each.code == found[0].code}
             error = self._run(work, runs_others=False)
-            # The query follows a wait for others. They may run again unless a later version has touched their state.
+            # The script starts this query only after waiting for others. Those may run again unless a later version has
+            # changed their state.
             is_newest = codes_in_use(self._row, self._body, self._settings) == {found[0].code}
             if error == NOT_REACHED and is_newest and work <= set(self._find(skipped)):
                 error = self._run(work, runs_others=True)

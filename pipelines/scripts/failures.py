@@ -33,7 +33,7 @@ _ANSI_HINT = f"Spark 4 turns ANSI mode on by default; if the script was written 
 
 
 def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: str) -> RollforwardError:
-    """The error as ours, without secrets. Prints its traceback."""
+    """Convert the error to a `RollforwardError` without secrets, and print its traceback."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("pipelines.scripts."):
         frames = frames.tb_next
@@ -86,6 +86,8 @@ def _without_details(text: str) -> str:
 
 
 def log_errors_once() -> None:
-    """PySpark logs an error with its plan when it creates the exception, even one that the script then handles."""
+    """Silence PySpark, which logs an error with its plan when it creates the exception, even one that the script
+    handles.
+    """
     for name in ("DataFrameQueryContextLogger", "SQLQueryContextLogger"):
         PySparkLogger.getLogger(name).setLevel(logging.CRITICAL)

@@ -105,7 +105,7 @@ class Finisher(ScriptDriver):
         return query
 
     def _pause(self) -> None:
-        """The script goes no further, not even into its `finally` blocks."""
+        """Block the script's thread forever, so that not even its `finally` blocks run."""
         self._paused.set()
         threading.Event().wait()
 

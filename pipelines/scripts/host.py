@@ -1,4 +1,4 @@
-"""Runs a script in a thread of this process, and tells whether it is working, waiting or over."""
+"""Runs a script in a thread of this process, and reports whether it is working, waiting or finished."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class _ScriptThread(threading.Thread):
 
 
 class Host:
-    """One run of a script. `error` is what it raised; an exit with status 0 is none."""
+    """One run of a script. `error` is what it raised; an exit with status 0 is not an error."""
 
     def __init__(self, main: Callable[[], None], queries: Queries, secrets: Secrets) -> None:
         self.error: BaseException | None = None
@@ -54,7 +54,7 @@ class Host:
         return self._ended.is_set()
 
     def join(self, timeout_s: float) -> None:
-        """Wait for the end, at most so long."""
+        """Wait until the script ends or the timeout expires."""
         if self._thread.ident is not None:
             self._ended.wait(timeout_s)
 
@@ -88,7 +88,7 @@ class Host:
         )
 
     def failure(self) -> RollforwardError | None:
-        """The script's error as ours, without secrets. The traceback goes to stderr."""
+        """The script's error as a `RollforwardError`, without secrets. The traceback goes to stderr."""
         error = self.error
         if error is None or isinstance(error, RollforwardError):
             return error

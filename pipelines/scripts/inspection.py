@@ -76,7 +76,7 @@ class Inspector:
         self._loaded = set(sys.modules)
 
     def run(self) -> Inspection:
-        """Raises `ScriptFailed`, `InvalidInput` and `InvalidConfig`."""
+        """Run the script up to its first wait. Raises `ScriptFailed`, `InvalidInput` and `InvalidConfig`."""
         host = Host(self._main, self._queries, self._secrets)
         host.start()
         while not self._paused.wait(0.05) and not host.is_waiting(_QUIET_S):
@@ -134,7 +134,9 @@ class Inspector:
         program.run_main(bundle, script)
 
     def _variables(self, bundle: Bundle) -> dict[str, str]:
-        """Those to save: what the files mention, what `--env` names, and what an earlier deploy saved."""
+        """The environment variables to save: those that the files mention, that `--env` names, or that an earlier
+        deploy saved.
+        """
         named = {*self._request.variables, *(self._deployed.variables if self._deployed else ())}
         found = {name: value for name, value in self._environment.items() if name in named}
         return variables.mentioned(bundle, self._environment) | found
@@ -146,7 +148,7 @@ class Inspector:
         return not is_ours and not is_installed(Path(frame.f_code.co_filename))
 
     def _pause(self) -> None:
-        """The script goes no further, not even into its `finally` blocks."""
+        """Block the script's thread forever, so that not even its `finally` blocks run."""
         self._paused.set()
         threading.Event().wait()
 
@@ -191,7 +193,10 @@ class Inspector:
         return query
 
     def _describe(self) -> tuple[Bundle, Script, Planner]:
-        """At the first query, when the script has set up its imports and its session."""
+        """Collect the script's code and settings.
+
+        This runs at the first query, once its imports and session are set up.
+        """
         request, bundle = self._request, self._collect()
         script = Script(
             file=request.script.name,

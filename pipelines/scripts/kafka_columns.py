@@ -63,7 +63,7 @@ class SinkColumns:
 
     @property
     def schema(self) -> pa.Schema:
-        """Of the output."""
+        """The schema of the output."""
         return pa.schema([field for name, field in SINK.items() if name == "key" or name in self.names])
 
     def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:

@@ -121,13 +121,16 @@ class Launcher:
                 chain.resume()
 
     def _shared_latest(self) -> Ends:
-        """In the first run, a query that the deploy did not see starts with the running ones, unless it follows a wait."""
+        """The `latest` offsets to share with a query that the deploy did not see: those of the running queries.
+
+        They are shared only before the first batch and before the script's first wait.
+        """
         if self._has_batches or self._has_waited:
             return {}
         return dict(pair for query in self._queries.active() for pair in query.record.latest_offsets or ())
 
     def waits(self) -> None:
-        """The script is about to wait for a query."""
+        """Record that the script is about to wait for a query."""
         self._has_waited = True
 
     def _register(self, planned: PlannedQuery) -> None:

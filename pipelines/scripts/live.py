@@ -49,7 +49,7 @@ class Queries:
             return dict(self._newest)
 
     def active(self) -> list[LiveQuery]:
-        """Those that have not terminated."""
+        """The queries that have not terminated."""
         return [query for query in self.all().values() if query.isActive]
 
     def add(self, query: LiveQuery) -> None:
@@ -152,7 +152,7 @@ class LiveQuery(StreamingQuery):
         """Ask it to stop after the open batch, without waiting."""
 
     def catch_up(self) -> None:
-        """Return when it has processed the input that exists now, or has terminated."""
+        """Wait until the query has processed the input that exists now, or has terminated."""
 
     def raise_failure(self) -> None:
         """Raise what it failed with, if it failed."""

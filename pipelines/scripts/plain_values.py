@@ -1,4 +1,4 @@
-"""The values of a script's columns as JSON has them."""
+"""Converts the values of a script's columns to JSON-compatible values."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from typing import Any
 
 
 def plain(value: Any, decimal: Callable[[Decimal], Any] = str) -> Any:
-    """A value that Arrow's `to_pylist` gave. Dates and times are ISO 8601 text, intervals seconds and bytes base64."""
+    """Convert a value from Arrow's `to_pylist`.
+
+    Dates and times become ISO 8601 strings, intervals seconds and bytes base64.
+    """
     if isinstance(value, dict):
         return {name: plain(each, decimal) for name, each in value.items()}
     if isinstance(value, list):

@@ -80,11 +80,14 @@ class Planner:
         self.lock = threading.RLock()
 
     def remember(self, record: QueryRecord, stages: Sequence[Stage]) -> None:
-        """The query is registered now."""
+        """Record that the query is now registered."""
         self._records[record.name], self._stages[record.name] = record, tuple(stages)
 
     def plan(self, frame: DataFrame, writer: Writer, queries: Queries) -> PlannedQuery:
-        """Raises what Spark's `start` would, and `InvalidInput` or `InvalidConfig`. Hold `lock` until the query has begun."""
+        """Plan a query that the script starts. Hold `lock` until the query has begun.
+
+        Raises what Spark's `start` would, and `InvalidInput` or `InvalidConfig`.
+        """
         self._secrets.learn(writer.options)
         session, name = frame.sparkSession, self._name(writer)
         if any(query.record.name == name for query in queries.active()):
@@ -121,7 +124,10 @@ class Planner:
         return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, notices)
 
     def _name(self, writer: Writer) -> str:
-        """Its `queryName`. An unnamed query is recognised by its checkpoint, or else by its position."""
+        """The query's name, which is its `queryName`.
+
+        An unnamed query is recognised by its checkpoint, or else by its position.
+        """
         checkpoint, taken = _checkpoint_hash(writer), set(self._names.values())
         identity = ("name", writer.query_name) if writer.query_name else checkpoint or object()
         if identity not in self._names:
@@ -278,7 +284,10 @@ def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
 
 
 def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:
-    """The same code may build another query from other variables or files, and that must not get this one's state."""
+    """Require the compiled query to match the deployed one.
+
+    The same code may build another query from other variables or files, and that must not get this one's state.
+    """
 
     def shape(stages: Sequence[Stage]) -> list[object]:
         return [
@@ -346,7 +355,7 @@ def _limited(stage: Stage, options: Sequence[Mapping[str, str]], session: SparkS
 
 
 def _offsets_option(options: Mapping[str, str], name: str) -> int:
-    """0 if the option is not set."""
+    """The integer value of an offsets-per-trigger option; 0 if it is not set."""
     text = options.get(name.lower())
     if text is not None and not (text.strip().isdigit() and int(text) > 0):
         raise IllegalArgumentException(f"{name} must be a positive integer.")
@@ -354,7 +363,7 @@ def _offsets_option(options: Mapping[str, str], name: str) -> int:
 
 
 def _require_sink(session: SparkSession, writer: Writer) -> None:
-    """Spark would say only at the first start that it lacks the sink's jar."""
+    """Check that the sink's jar is available. Spark would report a missing one only at the first start."""
     if writer.format.lower() in _BUILT_IN_SINKS or writer.table is not None:
         return
     java: Any = session._jvm

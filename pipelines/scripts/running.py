@@ -197,7 +197,10 @@ class SparkQuery(LiveQuery):
         return found[::-1]
 
     def request_stop(self) -> None:
-        """Spark interrupts the open batch and repeats it later, which would duplicate rows in some sinks."""
+        """Stop between batches.
+
+        Spark's own stop interrupts the batch and repeats it later, which duplicates rows in some sinks.
+        """
 
         def stop_between_batches() -> None:
             reported = self._reported
@@ -211,14 +214,17 @@ class SparkQuery(LiveQuery):
         beside(f"stop-{self.record.name}", stop_between_batches)
 
     def catch_up(self) -> None:
-        """Spark's own wait lasts for as long as records keep arriving."""
+        """Wait until the query has caught up.
+
+        Spark's `processAllAvailable` alone blocks for as long as records keep arriving.
+        """
         asked, reported = time.time(), self._reported
         waiting = beside(f"catch-up-{self.record.name}", self._native.processAllAvailable)
         while not waiting.done():
             time.sleep(_POLL_S)
             batches = self._finished_batches(after=reported)
             since = [each for each in batches if datetime.fromisoformat(each["timestamp"]).timestamp() > asked]
-            # The second one has applied the watermark of the first.
+            # Wait for two such batches, because the second applies the watermark of the first.
             if sum(_batch_done(self.record, each).lag == 0 and _is_bounded(each) for each in since) > 1:
                 return
         if waiting.exception() is not None:

@@ -124,5 +124,8 @@ def _columns(script: Mapping[str, Any], query: str) -> list[str]:
 
 
 def _are_moved(old: Sequence[str], new: Sequence[str]) -> bool:
-    """Delivery reads columns by position, which allows for renamed ones and for fewer at the end."""
+    """Whether result columns were added or reordered.
+
+    Delivery reads by position, which allows renames and fewer at the end.
+    """
     return len(new) > len(old) or any(name in old and name != old[at] for at, name in enumerate(new))

@@ -1,4 +1,4 @@
-"""Compiles a streaming DataFrame to stages. This package holds all use of Catalyst, which is Spark's private API.
+"""Compiles a streaming DataFrame to stages. It works on the plans of Catalyst, which is Spark's private API.
 
     prepare     Spark's checks, and its rules for filter push-down and column pruning
     cutter      cuts the plan into stateless strands and the nodes between them (see `nodes`)

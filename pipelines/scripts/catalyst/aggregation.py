@@ -92,12 +92,12 @@ class Aggregation:
         return [*self.keys, *output] if self.constant is not None else output
 
     def partial(self, rows: Plan) -> Plan:
-        """From a feed's rows to `columns` and the largest event times."""
+        """The partial aggregate, from a feed's rows to `columns` and the largest event times."""
         plan = self.partial_node.withNewChildren(jvm.seq([rows]))
         return plan if self.constant is None else wire.projected([self.constant, *jvm.items(plan.output())], plan)
 
     def merged(self, buffers: Plan) -> Plan:
-        """From `columns` to `columns`, with one row per group."""
+        """The merging aggregate, from rows of `columns` to one such row per group."""
         calls = [
             _call(call.aggregateFunction(), "PartialMerge", None, call.resultId())
             for call in jvm.items(self.final_node.aggregateExpressions())
@@ -105,7 +105,7 @@ class Aggregation:
         return self._node(jvm.seq(calls), self.final_node.child().aggregateAttributes(), self.columns, buffers)
 
     def evaluated(self, buffers: Plan, groups: Sequence[Attribute]) -> Plan:
-        """From `columns` to the grouping columns as `groups`, and each call's result."""
+        """The final aggregate, from `columns` to the grouping columns as `groups` and each call's result."""
         final = self.final_node
         named = [jvm.alias(key, group.name(), group) for key, group in zip(self.keys, groups, strict=False)]
         results = [*named, *jvm.items(final.aggregateAttributes())]

@@ -33,9 +33,10 @@ _Walked = tuple[list[Strand], dict[str, Attribute]]
 
 
 class Cutter:
-    """`nodes` are in the order in which they can run. `delays_ms` are those of the watermarks, by `maximum_name`.
+    """Walks a plan and collects its stateful nodes; `nodes.py` defines strands and nodes.
 
-    deployed_aggregates: as `QueryRequest.deployed_aggregates`.
+    `nodes` are in the order in which they can run. `delays_ms` are the watermark delays, by `maximum_name`.
+    `deployed_aggregates` is as in `QueryRequest`.
     """
 
     def __init__(
@@ -69,7 +70,10 @@ class Cutter:
         return Watermarks(self._positions)
 
     def after(self, node: Node, output: Sequence[Attribute], head: Physical | None = None) -> Strand:
-        """Add the node, and begin the strand of its `output`. `head` makes that from wire rows that are not just it."""
+        """Add the node, and begin the strand of its `output`.
+
+        `head` converts the node's wire rows to `output`, if they differ.
+        """
         self.nodes.append(node)
         watermarks = frozenset().union(*(feed.watermarks for feed in node.feeds))
         if node.delayed is None:

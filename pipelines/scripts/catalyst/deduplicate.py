@@ -16,7 +16,7 @@ from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
 
 @cuts_at("Deduplicate", "DeduplicateWithinWatermark")
 def cut_deduplicate(plan: Plan, cutter: Cutter) -> Strand:
-    """Whole rows go to the task of their key."""
+    """Build the deduplication node. Whole rows are shuffled to the task of their key."""
     output = jvm.items(plan.child().output())
     places = {jvm.identity(each): at for at, each in enumerate(output)}
     # Spark orders the keys by a hash of their names. The order of the columns does not depend on its version.

@@ -38,7 +38,7 @@ _SLACK_MS = 3
 
 @cuts_at("Join")
 def cut_join(plan: Plan, cutter: Cutter) -> Strand:
-    """Both sides' rows go to the task of their equality keys."""
+    """Build the node of a stream-stream join. Both sides' rows are shuffled to the task of their equality keys."""
     kind, equi = plan.joinType().sql(), jvm.sql_object("catalyst.planning.ExtractEquiJoinKeys").unapply(plan)
     if kind not in _KINDS or not equi.isDefined():
         raise Unsupported("it joins two streams without an equality, or by a kind of join that streams lack")

@@ -25,12 +25,12 @@ def grouping_key(column: Expression) -> Expression:
 
 
 def sql_fingerprint(expressions: Iterable[Expression]) -> str:
-    """The same in every run of a script. It is a hash because literals may be secrets."""
+    """A fingerprint of the expressions that is the same in every run. It is a hash because literals may be secrets."""
     return fingerprint_of([_EXPRESSION_ID.sub("", each.sql()) for each in expressions])[:16]
 
 
 def keys_fingerprint(plan: Plan) -> str:
-    """Of the keys of all stateful nodes in an analysed plan.
+    """A fingerprint of the keys of all stateful nodes in an analysed plan.
 
     A key that is a column counts as the expression that last computed it. A change further up is one of a projection.
     """

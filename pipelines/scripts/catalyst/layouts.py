@@ -52,7 +52,7 @@ def layout_of(aggregate: Described) -> list[dict[str, Any]]:
 
 
 def buffer_layouts(aggregate: Described) -> BufferLayouts | None:
-    """None while the store has one layout."""
+    """The converter between the store's layouts; None while it has only one."""
     if "layouts" not in aggregate:
         return None
     layouts = [

@@ -67,7 +67,7 @@ class Feed:
 
     @property
     def schema(self) -> pa.Schema:
-        """Of `columns` on the wire."""
+        """The Arrow schema of `columns` as wire columns (`wire.py`)."""
         return wire.schema_of(self.columns)
 
     @property
@@ -80,7 +80,7 @@ class Feed:
 class Node:
     """What runs between strands. The last of its `steps` yields wire rows; the first, unless it is the sink, is an operator.
 
-    label: for people. It must hold no literal of the script, which may be a secret.
+    label: its display name. It must hold no literal of the script, which may be a secret.
     shuffles: whether rows go to the task of their key. Otherwise they stay where they are.
     single: it needs all rows in one task.
     state: JSON that changes whenever the meaning of the stored bytes does.
@@ -106,7 +106,7 @@ class Node:
     static: tuple[Branch, ...] = ()
 
 
-# Gives the strand that begins with the node's output, or None to leave the node to the next function.
+# Returns the strand that begins with the node's output, or None to leave the node to the next function.
 Cut = Callable[[Plan, "Cutter"], Strand | None]
 CUTS: dict[str, list[Cut]] = {}
 

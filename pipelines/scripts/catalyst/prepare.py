@@ -111,17 +111,17 @@ def at_time(plan: Plan, processing_ms: int) -> Plan:
 
 
 def behind_barrier(column: Expression) -> Expression:
-    """The column's value, as an expression that keeps the optimizer from moving filters below its projection."""
+    """Wrap a column in an expression that keeps the optimizer from pushing filters below its projection."""
     return jvm.expression("If", _barrier(), column, jvm.literal(None, column.dataType()))
 
 
 def is_deterministic(plan: Plan) -> bool:
-    """Whether Spark takes the plan of one batch for deterministic, apart from our barriers."""
+    """Whether Spark considers the plan of one batch deterministic, ignoring our barriers."""
     always = jvm.literal(True, jvm.sql_object("types.BooleanType"))
     return bool(at_time(plan, 0).transformAllExpressions(jvm.substitution({_barrier(): always})).deterministic())
 
 
 def _barrier() -> Expression:
-    """Always true, but not deterministic in Spark's eyes."""
+    """An expression that is always true, but that Spark considers non-deterministic."""
     lowest = jvm.literal(-(2**31), jvm.sql_object("types.IntegerType"))
     return jvm.expression("GreaterThan", jvm.expression("SparkPartitionID"), lowest)

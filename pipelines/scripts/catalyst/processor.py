@@ -60,7 +60,10 @@ class _Call:
 
 @cuts_at(_TRANSFORM, "UpdateEventTimeWatermarkColumn")
 def cut_transform(plan: Plan, cutter: Cutter) -> Strand | None:
-    """With `eventTimeColumnName`, Spark puts a node on top that marks the output's event-time column."""
+    """Build the node of `transformWithState`.
+
+    With `eventTimeColumnName`, Spark puts a node on top that marks the output's event-time column.
+    """
     if jvm.kind(plan) == _TRANSFORM:
         return _transform(plan, cutter, None)
     below = plan.child()
@@ -92,7 +95,7 @@ def _transform(plan: Plan, cutter: Cutter, event_time: int | None) -> Strand:
 
 @cuts_at("FlatMapGroupsInPandasWithState")
 def cut_apply(plan: Plan, cutter: Cutter) -> Strand:
-    """The function runs as a processor."""
+    """Build the node of `applyInPandasWithState`, whose function runs as a processor."""
     columns, timeout = jvm.items(plan.child().output()), plan.timeout().toString()
     function = GroupFunction(
         _function(cutter.session, plan.functionExpr()),
@@ -204,6 +207,6 @@ def _first_batch_only(session: SparkSession, plan: Plan, columns: Sequence[Attri
 
 
 def _one_row_at_first(schema: pa.Schema, _rows: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """The memory runner calls a Spark segment only if it has input."""
+    """Yield one dummy row in the first batch, because the in-memory runner calls a Spark segment only if it has input."""
     if time.marks.get(FIRST):
         yield pa.record_batch([pa.nulls(1, kind) for kind in schema.types], schema=schema)

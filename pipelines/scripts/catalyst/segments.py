@@ -84,7 +84,7 @@ def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFr
 
 @dataclass(frozen=True)
 class Replay:
-    """`plan` is a logical plan over the placeholder `leaf`.
+    """Runs `plan`, a logical plan over the placeholder `leaf`, on each batch's rows.
 
     head: from the input's wire columns to the leaf's columns.
     tail: from the plan's columns to those of the output, which are sent under `names`.
@@ -98,7 +98,10 @@ class Replay:
     names: Sequence[str]
 
     def segment(self, label: str, *, row_wise: bool = True) -> SparkSegment:
-        """Raises `Unsupported` if Spark would move the stream's rows between partitions. See `UserCode.row_wise`."""
+        """Build the segment.
+
+        Raises `Unsupported` if Spark would move the stream's rows between partitions. See `UserCode.row_wise`.
+        """
         physical, scan = self._template
         executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
         path = _path(executed, scan.rdd().id())

@@ -13,7 +13,7 @@ from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
 
 @cuts_at("Sort")
 def cut_sort(plan: Plan, cutter: Cutter) -> Strand:
-    """Spark sorts the one partition."""
+    """Build the node of a sort: all rows go to one partition, which Spark sorts."""
     output = jvm.items(plan.output())
     feed = cutter.feed(plan.child(), output, stateful=False)
     strand = cutter.after(Node("gather", (feed,), (PassThrough(feed.schema),), single=True), output)
@@ -22,7 +22,7 @@ def cut_sort(plan: Plan, cutter: Cutter) -> Strand:
 
 @cuts_at("GlobalLimit")
 def cut_limit(plan: Plan, cutter: Cutter) -> Strand:
-    """A limit on a complete result holds for each batch; any other holds for the whole stream."""
+    """Build the node of a limit. It applies to each batch of a complete result, and otherwise to the whole stream."""
     child, output = plan.child(), jvm.items(plan.output())
     feed = cutter.feed(child, output, stateful=False)
     per_batch = cutter.output_mode == "complete" and jvm.contains(child, "AGGREGATE")

@@ -29,7 +29,8 @@ def described(
     arguments: Sequence[Attribute],
     sources: Sequence[str],
 ) -> dict[str, Any]:
-    """JSON. `results` are the node's output expressions, which give the names; `arguments` are what the calls read.
+    """Describe the aggregate as JSON. `results` are the node's output expressions, which give the names; `arguments`
+    are what the calls read.
 
     sources: a fingerprint of each call as the script wrote it.
     """
