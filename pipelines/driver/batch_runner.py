@@ -1,6 +1,7 @@
-"""Stages the batches of one stage through its runner: with Spark, in the driver if they are small, or as a backfill.
+"""Computes a stage's batches and stages the results on the store servers.
 
-Nothing that is staged counts before its commit, so a batch can be staged again, also in another of these ways.
+A batch runs as a Spark job, in the driver process if it is small, or as a backfill. Staged results have no effect until
+they are committed, so a batch can be staged again, even by a different execution path.
 """
 
 from __future__ import annotations
@@ -44,16 +45,17 @@ from statestore.failpoints import reach
 from statestore.log.batch_log import Planned, Range, Recompute, Refused, count_offsets
 
 log = structlog.get_logger()
-# How often a batch is begun again without Spark by a driver that finds it unfinished.
+# An unfinished batch that has been restarted more often than this runs in Spark, not in the driver.
 _RESTARTS_MAX = 1
 # A search for failing rows that takes long is logged at this interval.
 _PROGRESS_S = 60.0
 
 
 class Stager:
-    """Stages batches of one stage. `epoch` is the driver's, once it owns the stage.
+    """Computes and stages the batches of one stage. `epoch` is set once the driver owns the stage.
 
-    `compared` is what the newest backfill differed in. `results` and `states` are how large a result and a stored entry may be.
+    `compared` counts how the latest backfill differed from the store. `results` and `states` are the record size limits
+    of the output topic and the changelog.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class Stager:
         self._session: SparkSession | None = None
         self._warming = threading.Lock()
         self._warm = threading.Event()
-        # Of Spark's jobs under way.
+        # The store server connections of running Spark jobs.
         self._exchanges: list[Exchange] = []
         self._claiming = threading.RLock()
         self._claimed = threading.local()
@@ -97,7 +99,10 @@ class Stager:
 
     @contextmanager
     def _own_session(self, *, long: bool = False) -> Iterator[SparkSession]:
-        """The stage's session, once Spark is up, for one job of this thread. `long`: it may take minutes."""
+        """Wait for Spark and for a place in the job queue, then yield the stage's session for one job.
+
+        `long` means that the job may take minutes.
+        """
         with self._claiming:
             if self._session is None:
                 self._session = self._spark.stage_session()
@@ -118,12 +123,12 @@ class Stager:
             self._session.sparkContext.cancelJobsWithTag(self._stage.query)
 
     def cancel_at(self, address: str) -> None:
-        """The same, if a job waits for the store server at this address."""
+        """Cancel the query's Spark jobs if one of them uses the store server at this address."""
         if any(address in exchange.sockets for exchange in list(self._exchanges)):
             self.cancel()
 
     def warm_up(self) -> None:
-        """Try the job on no input, once, so that the first batch that is not small finds compiled plans and workers."""
+        """Run the job once on empty input, so that the first large batch finds compiled plans and running workers."""
         if not self._warming.acquire(blocking=False):
             return
         try:
@@ -141,24 +146,27 @@ class Stager:
 
     @property
     def may_be_small(self) -> bool:
-        """Whether there are batches that need no Spark."""
+        """Whether the stage can compute batches in the driver, without Spark."""
         return self.runner.is_local and (self._small_records > 0 or self.is_sink)
 
     @property
     def most(self) -> int | None:
-        """How many offsets a batch may take, so that it need not wait for a Spark that is still warming up; None for any."""
+        """The offset limit that keeps a batch small enough to run without Spark while Spark warms up, or else None."""
         return None if self._warm.is_set() or not self.may_be_small or self.is_sink else self._small_records
 
     def expect(self, offsets: int) -> None:
-        """So many wait: if they are more than a small batch, Spark is started beside the batches that follow."""
+        """Report the size of the backlog. If it exceeds a small batch, start and warm up Spark in the background."""
         if self.most is not None and offsets > self.most and not self._warming.locked():
             self._spark.ask()
             early(f"warm-up of {self._stage.name}", self.warm_up)
 
-    # The ways to stage.
+    # Execution paths.
 
     def stage(self, planned: Planned, after: tuple[int, ...] = ()) -> StagedBatch:
-        """With Spark, unless it is a local sink. With `after` each task is read when it has committed that batch."""
+        """Stage the batch with Spark, or in the driver for a sink that needs no Spark.
+
+        `after` gives, for each task, a batch that the task must have committed before its state is read.
+        """
         if planned.recompute is not None:
             return self.period(planned, planned.recompute)
         self._log.info("staging", batch=planned.batch, epoch=self.epoch)
@@ -179,9 +187,10 @@ class Stager:
         return self.may_be_small and count_offsets(planned.ranges) <= self._small_records
 
     def small(self, planned: Planned, tried: int) -> StagedBatch | None:
-        """Without Spark, where that has been tried so often before; None where the records are more bytes than a driver should hold.
+        """Stage the batch in the driver. Returns None if its records are too large for the driver's memory limit.
 
-        What goes wrong is `Unavailable`, and `NotComputed` what Spark has to try.
+        `tried` is the number of earlier attempts. Raises `Fenced`, `Unavailable`, or `NotComputed` for any other
+        failure, after which the batch should run in Spark.
         """
         reach("driver.small")
         try:
@@ -263,7 +272,7 @@ class Stager:
             raise NotIsolated("computing the batch in the driver failed", batch=planned.batch, error=error) from error
 
     def period(self, planned: Planned, recompute: Recompute, *, dry_run: bool = False) -> StagedBatch:
-        """A batch that computes a period again; with `dry_run` it is compared and not staged."""
+        """Compute and stage a backfill batch. With `dry_run`, only compare its result with the store."""
         self.compared = Compared()
         if not count_offsets(recompute.ranges):
             return StagedBatch(0, 0, ())
@@ -288,9 +297,9 @@ class Stager:
             return None
 
     def failure(self, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
-        """Why the batch fails on the records in these ranges; None if it does not. Nothing is staged.
+        """Run the batch over these ranges without staging it. Returns the data error that it fails with, or None.
 
-        A row that `isolated` can leave out is no failure.
+        A failing row that `isolated` can send to the dead-letter topic does not count as an error.
         """
         reason = self._reason(partial(self._try_job, planned, ranges))
         if reason is None or not self.isolates:
@@ -343,7 +352,7 @@ class Stager:
 
     @contextmanager
     def _waiting(self, planned: Planned, after: tuple[int, ...] = ()) -> Iterator[Exchange]:
-        """Where a job of Spark's is served that waits for the servers within."""
+        """Yield a Spark job's store server connections, and register them for `cancel_at` while the job runs."""
         exchange = self._exchange(planned, after)
         self._exchanges.append(exchange)
         try:
