@@ -36,7 +36,7 @@ from statestore.server.fencing import require_newest, require_newest_at_once
 log = structlog.get_logger()
 
 
-class Journal:
+class BatchLogWriter:
     """Writes to the driver's partition of the batches topic.
 
     Call `own` first. `attempts` limits how often each write is tried.

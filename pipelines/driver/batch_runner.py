@@ -51,7 +51,7 @@ _RESTARTS_MAX = 1
 _PROGRESS_S = 60.0
 
 
-class Stager:
+class BatchRunner:
     """Computes and stages the batches of one stage. `epoch` is set once the driver owns the stage.
 
     `compared` counts how the latest backfill differed from the store. `results` and `states` are the record size limits

@@ -25,7 +25,7 @@ _INTERVAL_S = 2.0
 _REPORTS_S = 5.0
 
 
-class Heart:
+class Heartbeat:
     """Writes the driver's heartbeat every two seconds.
 
     `look` returns the driver's state and store servers. `on_beat` is called at each heartbeat. `deployed_at` is the
@@ -157,3 +157,6 @@ class Heart:
             step()
         except SQLAlchemyError as error:
             log.warning("database is unreachable", pipeline=self._pipeline, error=str(error).splitlines()[0])
+
+
+Heart = Heartbeat  # the name in release 0.1.0, as `pipelines.heart.Heart`

@@ -27,7 +27,7 @@ from pipelines import names
 from pipelines.deploy import deployed_chains, deployed_queries, require_unchanged
 from pipelines.driver.backfills import Requests
 from pipelines.driver.chain import BatchDone, Chain
-from pipelines.driver.heartbeat import Heart
+from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import Layers
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
@@ -104,7 +104,7 @@ class PipelineDriver:
         self._spark = SparkStart(self._start_spark)
         self._begun: list[Future[None]] = []
         self.signals = StopSignals(self.request_stop)
-        self._heart = Heart(
+        self._heart = Heartbeat(
             pipeline.name,
             registry,
             self._look,

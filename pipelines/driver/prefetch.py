@@ -31,7 +31,7 @@ class _Job:
     staged: Future[StagedBatch]
 
 
-class Ahead:
+class Prefetcher:
     """Runs at most one prefetch job for a query. `cancel` cancels the query's Spark jobs."""
 
     def __init__(self, query: str, cancel: Callable[[], None]) -> None:

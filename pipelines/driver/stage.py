@@ -22,10 +22,10 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 
 from pipelines.deploy import DeployedQuery
-from pipelines.driver.batch_log import Journal
-from pipelines.driver.batch_runner import Stager
+from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.driver.batch_runner import BatchRunner
 from pipelines.driver.poison_records import cause_of, data_error, excluding, replay_without_refused, without_refused
-from pipelines.driver.prefetch import Ahead
+from pipelines.driver.prefetch import Prefetcher
 from pipelines.driver.services import Services
 from pipelines.driver.shrink_batch import offsets_that_fit, shortened
 from pipelines.driver.tasks import Figures, StageTasks
@@ -36,9 +36,9 @@ from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.plan.table_inputs import orders_moved_keys
-from pipelines.sources.batch_sizer import pace_of
+from pipelines.sources.batch_sizer import batch_sizer_of
 from pipelines.sources.inputs import StageSources
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.replays import Replays
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.spark.session import SparkNotStarted
@@ -98,18 +98,18 @@ class StageDriver:
         self.services, self._settings, self._traces = services, services.settings, services.traces
         self._kafka = self._settings.kafka_config()
         self._admin = Admin(self._kafka)
-        self.journal = Journal(deployed, self._kafka, attempts=self._settings.batch_attempts)
+        self.journal = BatchLogWriter(deployed, self._kafka, attempts=self._settings.batch_attempts)
         self.sources = StageSources(self.stage, self._settings)
-        self.pace = pace_of(self.stage, self._settings)
+        self.pace = batch_sizer_of(self.stage, self._settings)
         is_join = len(self.stage.inputs) > 1
         aligns_time = self.stage.aligns_time or orders_moved_keys(self.stage)
         by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if aligns_time else None
         self.cut = None if by_time is None else by_time.shortened
-        self.intake = Intake(self.sources, self.pace, by_time)
+        self.intake = OffsetTracker(self.sources, self.pace, by_time)
         self.replays = Replays(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
-        self.stager = Stager(deployed, runner, self.sources, self.replays, services, aborted)
+        self.stager = BatchRunner(deployed, runner, self.sources, self.replays, services, aborted)
         self.tasks = StageTasks(self.stage.name, self.stage.tasks, services.servers, self._traces)
-        self.ahead = Ahead(self.stage.name, self.stager.cancel)
+        self.ahead = Prefetcher(self.stage.name, self.stager.cancel)
         self.log = log.bind(pipeline=deployed.pipeline, query=self.stage.name)
 
     @property

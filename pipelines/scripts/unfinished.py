@@ -14,7 +14,7 @@ from typing import Any
 from pipelines.admin.stages import log_of
 from pipelines.delivery.stage import DELIVERY
 from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries
-from pipelines.driver.batch_log import Journal
+from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.versions import plan_for_rows
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.replacement import all_entries
@@ -106,7 +106,7 @@ def _committed_log(deployed: DeployedQuery, settings: Settings) -> DriverLog:
     end, stable = (ask(deployed.batches_topic, partitions=tasks + 1)[tasks] for ask in (admin.ends, admin.stable_ends))
     if end == stable:
         return log_of(deployed, settings).driver_log()
-    with closing(Journal(deployed, kafka, attempts=settings.batch_attempts)) as journal:
+    with closing(BatchLogWriter(deployed, kafka, attempts=settings.batch_attempts)) as journal:
         return journal.own()
 
 

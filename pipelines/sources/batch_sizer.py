@@ -68,7 +68,7 @@ class Bounds:
     catch_up_s: float = 0.0
 
 
-class Pace:
+class BatchSizer:
     """Computes the next batch's limit in offsets from the sizes and durations of earlier batches.
 
     rows: the most rows that one record becomes, one for each window that contains it.
@@ -162,7 +162,7 @@ class Pace:
         return records_s / max(record_s, 1e-9)
 
 
-def pace_of(stage: Stage, settings: Settings) -> Pace:
+def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
     """The batch sizer for a stage, with the limits from its plan and the settings."""
     own_limit = 0 if stage.has_triggers else stage.max_records
     records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
@@ -172,9 +172,9 @@ def pace_of(stage: Stage, settings: Settings) -> Pace:
     bounds = Bounds(records, most_bytes, settings.target_batch_s, settings.catch_up_batch_s)
     query = stage.definition
     if not isinstance(query, Query):
-        return Pace(bounds)
+        return BatchSizer(bounds)
     fixed_states = Aggregation.of(query.aggregates).has_fixed_states
-    return Pace(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)
+    return BatchSizer(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)
 
 
 def shares(backlog: dict[int, int], most: int) -> dict[int, int]:

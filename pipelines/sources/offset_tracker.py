@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pipelines.sources.batch_sizer import Pace, shares
+from pipelines.sources.batch_sizer import BatchSizer, shares
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.time_alignment import TimeCut
 from statestore.log.batch_log import Planned, Range, count_offsets
 
 
-class Intake:
+class OffsetTracker:
     """Holds the end offsets of the newest planned batch, by slot (input number and partition).
 
     `lost` lists the ranges that Kafka has lost since, which the next plan records. `is_cut` is true if a log was
@@ -18,7 +18,7 @@ class Intake:
     otherwise it takes a proportional share of each backlog.
     """
 
-    def __init__(self, source: StageSources, pace: Pace, by_time: TimeCut | None = None) -> None:
+    def __init__(self, source: StageSources, pace: BatchSizer, by_time: TimeCut | None = None) -> None:
         self.lost: tuple[Range, ...] = ()
         self.is_cut = False
         self._source = source

@@ -8,11 +8,11 @@ import pytest
 
 from pipelines.plan import Column, Source
 from pipelines.plan.stage import Stage, StageInput, StageOutput
-from pipelines.sources.batch_sizer import Bounds, Pace
+from pipelines.sources.batch_sizer import BatchSizer, Bounds
 from pipelines.sources.clean_cuts import CleanCuts
 from pipelines.sources.idle_inputs import IdleInputs, LaggingPartitions, Lateness
 from pipelines.sources.inputs import StageSources
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.time_order import TimeOrder
 from statestore.kafka.admin import Admin
@@ -53,7 +53,7 @@ def test_no_batch_shares_a_time_with_the_next(inputs):
     for number, partition, count, last in ((0, 0, 400, 100), (0, 1, 20, 300), (1, 0, 50, 30), (1, 1, 300, 300)):
         inputs.send(number, partition, sorted(chance.randrange(last) for _ in range(count)))
     cut = TimeCut(inputs.sources.first_at, now_ms(), whole_ms=True)
-    intake, batches = Intake(inputs.sources, Pace(Bounds(60, 10**9, 1.0)), cut), []
+    intake, batches = OffsetTracker(inputs.sources, BatchSizer(Bounds(60, 10**9, 1.0)), cut), []
     intake.take_in(inputs.sources.begins(), first=True)
     while (ranges := intake.next(inputs.sources.stable_ends())) is not None:
         batches.append([at for r in ranges for at in inputs.times[r.slot][r.start : r.end]])

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 from pipelines.formats.records import GivenRecords
-from pipelines.sources.batch_sizer import Bounds, Pace
+from pipelines.sources.batch_sizer import BatchSizer, Bounds
 from pipelines.sources.column_timestamps import ColumnTimes
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.parts import GivenPart
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.timestamp_search import _ReadAhead
@@ -56,7 +56,7 @@ def test_every_batch_ends_before_the_times_of_the_next(kafka, unique):
     topic = SourceTopic(query.source.topic, KafkaConfig(kafka), accept_loss=False)
     topic.look()
     cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
-    intake = Intake(topic, Pace(Bounds(4_000, 10**12, 1.0)), cut)
+    intake = OffsetTracker(topic, BatchSizer(Bounds(4_000, 10**12, 1.0)), cut)
     intake.take_in(topic.begins(), first=True)
     in_batch_order, sizes = [], []
     while (ranges := intake.next(topic.stable_ends())) is not None:

@@ -1,6 +1,6 @@
 """With a real backlog, batches grow while they are quicker than their target, up to the record limit.
 
-`test_pace.py` checks with a simulated clock that they settle at the target.
+`test_batch_sizer.py` checks with a simulated clock that they settle at the target.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from ops.control import is_of
 from pipelines.driver import heartbeat as heart
-from pipelines.driver.heartbeat import Heart
+from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.reporter import Reports
 from pipelines.recomputes import Recomputes
 from pipelines.registry import DriverRow, Registry
@@ -56,7 +56,7 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
 
 
 def test_a_driver_that_runs_is_shown_again_after_its_database_was_lost(registry: Registry) -> None:
-    beats = Heart("p", registry, lambda: ("running", []), lambda: None)
+    beats = Heartbeat("p", registry, lambda: ("running", []), lambda: None)
     beats.start(metrics_port=7)
     with registry.engine.begin() as connection:
         connection.execute(delete(DriverRow))
@@ -79,7 +79,7 @@ def test_a_driver_begins_behind_its_deployment_whatever_the_clocks_say(registry:
     for ahead_s in (0, 120, 86_400):
         began = []
         for _driver in range(2):
-            beats = Heart("p", registry, lambda: ("running", []), lambda: None, deployed_at=now + ahead_s)
+            beats = Heartbeat("p", registry, lambda: ("running", []), lambda: None, deployed_at=now + ahead_s)
             beats._begin_row()
             row = registry.driver("p")
             assert row is not None and is_of(row, now + ahead_s)
@@ -103,7 +103,7 @@ def test_while_the_registry_is_away_the_stream_is_told_of_no_request(
 
     monkeypatch.setattr(Recomputes, "waiting", asked)
     Recomputes(registry.engine).ask("p", "q", from_ms=0, to_ms=1, dry_run=False)
-    beats = Heart("p", registry, lambda: ("running", []), lambda: None)
+    beats = Heartbeat("p", registry, lambda: ("running", []), lambda: None)
     beats.start(metrics_port=None)
     assert beats.is_requested("q")
     away.set()
@@ -120,7 +120,7 @@ def test_a_registry_that_does_not_answer_any_more_does_not_keep_a_driver(
 ) -> None:
     monkeypatch.setattr(heart, "_REPORTS_S", 0.3)
     answers = threading.Event()
-    beats = Heart("p", registry, lambda: ("running", []), lambda: None)
+    beats = Heartbeat("p", registry, lambda: ("running", []), lambda: None)
     beats.start(metrics_port=None)
     seen = registry.driver_seen
     monkeypatch.setattr(registry, "driver_seen", lambda *a, **k: (answers.wait(), seen(*a, **k)))

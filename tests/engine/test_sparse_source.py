@@ -2,8 +2,8 @@
 
 import confluent_kafka as ck
 
-from pipelines.sources.batch_sizer import Bounds, Pace
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.batch_sizer import BatchSizer, Bounds
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.topic import SourceTopic
 from statestore.config import KafkaConfig
 from statestore.log.batch_log import Planned, count_offsets
@@ -30,8 +30,8 @@ def test_a_few_records_over_many_offsets_take_few_batches(kafka, unique):
         end(60)
     topic = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
     topic.look()
-    pace = Pace(Bounds(4_000_000, 512 * 2**20, 1.0))
-    intake = Intake(topic, pace)
+    pace = BatchSizer(Bounds(4_000_000, 512 * 2**20, 1.0))
+    intake = OffsetTracker(topic, pace)
     intake.take_in(topic.begins(), first=True)
     batches = []
     while (ranges := intake.next(topic.stable_ends())) is not None and len(batches) < 20:

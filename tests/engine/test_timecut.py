@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from pipelines.driver.poison_records import without_refused
 from pipelines.plan import Window
-from pipelines.sources.batch_sizer import FULL, Bounds, Pace
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.batch_sizer import FULL, BatchSizer, Bounds
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.time_alignment import TimeCut
 from statestore.log.batch_log import Planned, Range, count_offsets
 from tests.aggregate.model import Input, Model, merged
@@ -57,7 +57,9 @@ class Log:
 def batches(log: Log, most: int, *, by_time: bool = True, begin: int = 0) -> list[tuple[Range, ...]]:
     """What batch after batch takes, each of so many records at the most, until nothing is left from an offset on."""
     source: Any = log
-    intake = Intake(source, Pace(Bounds(most, 10**12, 1.0)), TimeCut(log.first_at, NOW_MS) if by_time else None)
+    intake = OffsetTracker(
+        source, BatchSizer(Bounds(most, 10**12, 1.0)), TimeCut(log.first_at, NOW_MS) if by_time else None
+    )
     intake.take_in(dict.fromkeys(log.ends, begin), first=True)
     taken: list[tuple[Range, ...]] = []
     while (ranges := intake.next(log.ends)) is not None:

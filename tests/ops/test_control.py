@@ -35,7 +35,7 @@ from ops.dagster import findings
 from ops.doctor.examine import examine
 from ops.environment import settings_now
 from ops.past import require_stopped
-from pipelines.driver.heartbeat import Heart
+from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore import embedded
 from pipelines.metastore.command import put
@@ -300,7 +300,7 @@ def test_the_home_is_its_users_alone_whatever_makes_it(world: World, tmp_path: P
 
 def test_a_driver_is_alive_when_the_clock_has_been_set(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.deploy("sales")
-    heart = Heart("sales", world.registry, lambda: ("running", []), lambda: None)
+    heart = Heartbeat("sales", world.registry, lambda: ("running", []), lambda: None)
     heart.start(metrics_port=None)
     try:
         moved = psutil.boot_time() + 30

@@ -20,7 +20,7 @@ from pipelines.admin.clone import Cloned, clone
 from pipelines.admin.reset import EARLIEST, Target, reset
 from pipelines.admin.rewind import rewind
 from pipelines.deploy import DeployedQuery, deployed_queries
-from pipelines.driver.batch_log import Journal
+from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.metastore.embedded import deploy
 from pipelines.plan import plan_hash
 from pipelines.reads.as_of import past_version
@@ -255,7 +255,7 @@ def test_a_clone_that_is_not_whole_does_not_start_whatever_it_lacks(
         """Whether each query of the clone may run."""
         found = []
         for query in deployed_queries(written.registry.pipeline(name)):
-            with closing(Journal(query, written.kafka, attempts=1)) as journal:
+            with closing(BatchLogWriter(query, written.kafka, attempts=1)) as journal:
                 try:
                     journal.own()
                     found.append(True)

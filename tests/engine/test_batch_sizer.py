@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipelines.plan import Window
-from pipelines.sources.batch_sizer import Bounds, Pace, shares
+from pipelines.sources.batch_sizer import BatchSizer, Bounds, shares
 
 
 def settled(
     records_per_s: float, overhead_s: float, bounds: Bounds, record_bytes: int = 100, noise: float = 0.0, seed: int = 1
 ) -> tuple[int, float]:
     """Size and time of a batch after forty full ones, the first of them slow as on a cold machine."""
-    pace, chance = Pace(bounds), random.Random(seed)
+    pace, chance = BatchSizer(bounds), random.Random(seed)
     for number in range(40):
         taken = pace.offsets
         seconds = (overhead_s + taken / records_per_s) * chance.uniform(1 - noise, 1 + noise)
@@ -53,7 +53,7 @@ def test_where_the_fixed_time_is_much_of_the_target_records_take_half_of_the_tar
 
 def behind_a_backlog(catch_up_s: float, left_s: float) -> float:
     """How long a batch comes to last."""
-    pace = Pace(Bounds(10**9, 10**12, 1.0, catch_up_s))
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0, catch_up_s))
     for _ in range(40):
         taken = pace.offsets
         seconds = 0.2 + taken / 300_000
@@ -76,7 +76,7 @@ def test_behind_a_long_backlog_a_batch_may_last_longer_where_that_is_allowed(lef
 @pytest.mark.parametrize("seed", range(5))
 def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, noise, seed):
     """Input arrives at a quarter of the rate at which records are computed, behind ten minutes of backlog."""
-    pace, chance = Pace(Bounds(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
+    pace, chance = BatchSizer(Bounds(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
     left = 600 * 25_000
     for _ in range(150):
         taken = min(left, pace.offsets)
@@ -91,7 +91,7 @@ def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, 
 
 def test_a_slow_start_behind_a_backlog_does_not_make_batches_small() -> None:
     """Costs that grow less than their size, as of keys that come again: measured with 500,000 of them."""
-    pace = Pace(Bounds(1_000_000, 10**12, 1.0, 4.0))
+    pace = BatchSizer(Bounds(1_000_000, 10**12, 1.0, 4.0))
     warm_up = [5.6, 1.2, 1.1, 1.0]
     for number in range(30):
         taken = pace.offsets
@@ -103,7 +103,7 @@ def test_a_slow_start_behind_a_backlog_does_not_make_batches_small() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_costs_that_grow_less_than_their_size_do_not_drive_it_away(seed: int) -> None:
     """As of keys that come again, behind a slow start: measured with 500,000 of them. A fit calls much of that fixed."""
-    pace, chance = Pace(Bounds(2_000_000, 10**12, 1.0)), random.Random(seed)
+    pace, chance = BatchSizer(Bounds(2_000_000, 10**12, 1.0)), random.Random(seed)
     warm_up, lasted = [5.6, 1.2, 1.1, 1.0], []
     for number in range(60):
         taken = pace.offsets
@@ -120,7 +120,7 @@ def test_records_and_bytes_bound_a_batch_however_fast_it_is() -> None:
 
 
 def test_a_batch_is_never_empty_and_short_input_teaches_nothing() -> None:
-    pace = Pace(Bounds(10**9, 1, 1.0))
+    pace = BatchSizer(Bounds(10**9, 1, 1.0))
     before = pace.offsets
     pace.took(offsets=10, values=0, read_bytes=0, seconds=50.0)
     assert pace.offsets == before
@@ -129,7 +129,7 @@ def test_a_batch_is_never_empty_and_short_input_teaches_nothing() -> None:
 
 
 def test_one_batch_moves_the_bound_by_a_factor_of_two_at_most() -> None:
-    pace = Pace(Bounds(10**9, 10**12, 1.0))
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
     pace.took(offsets=pace.offsets, values=0, read_bytes=0, seconds=100.0)
     before = pace.offsets
     pace.took(offsets=before, values=0, read_bytes=0, seconds=100.0)
@@ -145,12 +145,12 @@ def test_partitions_share_a_batch_by_what_they_have() -> None:
 @pytest.mark.parametrize(("size_ms", "advance_ms", "first"), [(60, 60, 50_000), (60, 25, 16_666), (86_400, 60, 34)])
 def test_where_a_record_is_in_many_windows_the_first_batch_has_fewer(size_ms: int, advance_ms: int, first: int) -> None:
     overlap = Window("hopping", size_ms, advance_ms, 0, size_ms).overlap
-    assert first == Pace(Bounds(10**9, 10**12, 1.0), rows=overlap).offsets
-    assert min(10, first) == Pace(Bounds(10, 10**12, 1.0), rows=overlap).offsets
+    assert first == BatchSizer(Bounds(10**9, 10**12, 1.0), rows=overlap).offsets
+    assert min(10, first) == BatchSizer(Bounds(10, 10**12, 1.0), rows=overlap).offsets
 
 
 def test_where_a_record_is_in_many_windows_a_batch_comes_to_last_as_long_as_it_shall_by_few_records() -> None:
-    pace = Pace(Bounds(10**9, 10**12, 1.0), rows=1440)
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0), rows=1440)
     for _ in range(20):
         taken = pace.offsets
         pace.took(offsets=taken, values=0, read_bytes=0, seconds=0.2 + taken / 250)
@@ -158,7 +158,7 @@ def test_where_a_record_is_in_many_windows_a_batch_comes_to_last_as_long_as_it_s
 
 
 def test_the_first_job_of_spark_is_not_learnt_from_also_after_batches_without_one() -> None:
-    pace = Pace(Bounds(10**9, 10**12, 1.0))
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
     pace.took(offsets=100, values=0, read_bytes=0, seconds=0.05, by_spark=False)
     before = pace.offsets
     pace.took(offsets=before, values=0, read_bytes=0, seconds=6.0)
@@ -166,14 +166,14 @@ def test_the_first_job_of_spark_is_not_learnt_from_also_after_batches_without_on
 
 
 def test_full_batches_without_spark_make_the_next_one_larger() -> None:
-    pace = Pace(Bounds(10**9, 10**12, 1.0))
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
     before = pace.offsets
     pace.took(offsets=before, values=0, read_bytes=0, seconds=0.1, by_spark=False)
     assert pace.offsets > before
 
 
 def test_before_anything_is_known_of_the_records_a_batch_that_may_be_too_large_is_a_guess() -> None:
-    pace = Pace(Bounds(1_000_000, 512 * 1024 * 1024, 1.0))
+    pace = BatchSizer(Bounds(1_000_000, 512 * 1024 * 1024, 1.0))
     assert not pace.is_guess(512) and pace.is_guess(513)
     pace.expect(100_000.0)
     assert pace.offsets == 512 * 1024 * 1024 // 100_000 and not pace.is_guess(10**6)
@@ -189,9 +189,9 @@ def test_before_anything_is_known_of_the_records_a_batch_that_may_be_too_large_i
     assert pace.offsets > 1_000 and not pace.is_guess(10**6)
 
 
-def after(batches: int, part: float, offsets_per_s: float) -> Pace:
+def after(batches: int, part: float, offsets_per_s: float) -> BatchSizer:
     """The pace after so many full batches, one of so many offsets of which has a value of 10 kB."""
-    pace = Pace(Bounds(4_000_000, 512 * 1024 * 1024, 1.0))
+    pace = BatchSizer(Bounds(4_000_000, 512 * 1024 * 1024, 1.0))
     pace.expect(10_000.0)
     for _ in range(batches):
         offsets = pace.offsets
@@ -222,7 +222,7 @@ def test_one_batch_lowers_the_size_of_a_value_by_a_factor_of_two_at_most() -> No
 
 
 def test_states_of_any_size_begin_with_few_records_and_come_to_as_many_as_fit() -> None:
-    pace = Pace(Bounds(10**9, 10**12, 1.0), fixed_states=False)
+    pace = BatchSizer(Bounds(10**9, 10**12, 1.0), fixed_states=False)
     assert 1_000 == pace.offsets
     for _ in range(12):
         pace.took(offsets=pace.offsets, values=1, read_bytes=1, seconds=0.2 + pace.offsets / 100_000)
@@ -233,7 +233,7 @@ def test_states_of_any_size_begin_with_few_records_and_come_to_as_many_as_fit() 
 def test_behind_a_shortened_batch_they_grow_unless_their_records_are_what_takes_long(
     fixed_s: float, records_per_s: int, largest: int
 ) -> None:
-    pace, sizes = Pace(Bounds(10**9, 10**12, 1.0)), []
+    pace, sizes = BatchSizer(Bounds(10**9, 10**12, 1.0)), []
     pace.begin_with(125)
     for _ in range(30):
         sizes.append(pace.offsets)

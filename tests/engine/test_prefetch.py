@@ -7,7 +7,7 @@ from threading import Event
 
 import pytest
 
-from pipelines.driver.prefetch import Ahead
+from pipelines.driver.prefetch import Prefetcher
 from pipelines.engine.job import StagedBatch
 from statestore.errors import Unavailable
 from statestore.log.batch_log import Planned, Range
@@ -41,14 +41,14 @@ def spark() -> Spark:
 
 
 @pytest.fixture
-def ahead(spark: Spark) -> Iterator[Ahead]:
-    ahead = Ahead("q", spark.cancel)
+def ahead(spark: Spark) -> Iterator[Prefetcher]:
+    ahead = Prefetcher("q", spark.cancel)
     yield ahead
     spark.may_end.set()
     ahead.close()
 
 
-def test_the_batch_takes_what_was_staged_for_it_once(ahead: Ahead, spark: Spark) -> None:
+def test_the_batch_takes_what_was_staged_for_it_once(ahead: Prefetcher, spark: Spark) -> None:
     ahead.begin(ONE, spark.stage)
     planned = ahead.planned
     assert ONE == planned
@@ -58,13 +58,13 @@ def test_the_batch_takes_what_was_staged_for_it_once(ahead: Ahead, spark: Spark)
     assert None is ahead.take(ONE)
 
 
-def test_another_plan_of_the_batch_takes_nothing(ahead: Ahead, spark: Spark) -> None:
+def test_another_plan_of_the_batch_takes_nothing(ahead: Prefetcher, spark: Spark) -> None:
     ahead.begin(ONE, spark.stage)
     assert None is ahead.take(Planned(1, "plan", (Range("s", "id", 0, 0, 11),)))
     assert ONE == ahead.planned
 
 
-def test_a_job_that_fails_fails_its_batch(ahead: Ahead, spark: Spark) -> None:
+def test_a_job_that_fails_fails_its_batch(ahead: Prefetcher, spark: Spark) -> None:
     def fails() -> StagedBatch:
         raise Unavailable("server is gone")
 
@@ -74,7 +74,7 @@ def test_a_job_that_fails_fails_its_batch(ahead: Ahead, spark: Spark) -> None:
     ahead.begin(ONE, spark.stage)
 
 
-def test_a_job_that_is_dropped_is_over_when_drop_returns(ahead: Ahead, spark: Spark) -> None:
+def test_a_job_that_is_dropped_is_over_when_drop_returns(ahead: Prefetcher, spark: Spark) -> None:
     ahead.drop()
     assert 0 == spark.cancelled
     ahead.begin(ONE, spark.stage)

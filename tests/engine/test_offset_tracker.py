@@ -14,8 +14,8 @@ from infra.stack import Stack
 from pipelines.driver.chain import Chain
 from pipelines.settings import Settings
 from pipelines.sources import topic as source_module
-from pipelines.sources.batch_sizer import Bounds, Pace
-from pipelines.sources.offset_tracker import Intake
+from pipelines.sources.batch_sizer import BatchSizer, Bounds
+from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.topic import SourceTopic, without_lost
 from statestore.config import KafkaConfig
@@ -38,11 +38,11 @@ def send(kafka: str, topic: str, count: int) -> None:
     assert producer.flush(60) == 0
 
 
-def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> tuple[SourceTopic, Intake]:
+def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> tuple[SourceTopic, OffsetTracker]:
     """One that stands at this offset of partition 0, and at the beginning of partition 1."""
     source = SourceTopic(topic, KafkaConfig(kafka), accept_loss=accept_loss)
     source.look()
-    intake = Intake(source, Pace(Bounds(1_000, 10**9, 1.0)))
+    intake = OffsetTracker(source, BatchSizer(Bounds(1_000, 10**9, 1.0)))
     intake.stands(Planned(5, "h", (source.range(0, 0, at), source.range(1, 0, 0))))
     return source, intake
 
@@ -139,7 +139,7 @@ def test_a_batch_by_time_ends_where_brokers_find_the_first_record_of_its_time(ka
     source.look()
     # The one of 2,000 lies behind one of 9,000.
     assert [{0: 1, 1: 0}, {0: 3, 1: 2}, {0: 4, 1: 3}] == [source.at_time(at) for at in (2_000, 9_001, 12_001)]
-    intake = Intake(source, Pace(Bounds(3, 10**9, 1.0)), TimeCut(source.first_at, now_ms()))
+    intake = OffsetTracker(source, BatchSizer(Bounds(3, 10**9, 1.0)), TimeCut(source.first_at, now_ms()))
     intake.take_in(source.begins(), first=True)
     taken = []
     while (ranges := intake.next(source.stable_ends())) is not None:

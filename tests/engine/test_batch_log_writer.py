@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from pipelines.deploy import deployed_queries
-from pipelines.driver.batch_log import Journal
+from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.metastore.embedded import deploy
 from pipelines.registry import Registry
 from pipelines.settings import Settings
@@ -20,7 +20,7 @@ from tests.support.feed import SQL, create_topic
 
 
 @pytest.fixture
-def new_journal(settings: Settings, kafka: str, unique: str) -> Iterator[Callable[[], Journal]]:
+def new_journal(settings: Settings, kafka: str, unique: str) -> Iterator[Callable[[], BatchLogWriter]]:
     create_topic(kafka, unique)
     registry = Registry(settings.metastore)
     deploy(SQL.format(topic=unique), unique, settings, registry)
@@ -29,11 +29,11 @@ def new_journal(settings: Settings, kafka: str, unique: str) -> Iterator[Callabl
     # Longer than a test may take, so a journal that waits for the broker to abort its open transaction fails.
     config = replace(settings.kafka_config(), transaction_timeout_ms=900_000)
     with ExitStack() as ends:
-        yield lambda: ends.enter_context(closing(Journal(deployed, config, attempts=3)))
+        yield lambda: ends.enter_context(closing(BatchLogWriter(deployed, config, attempts=3)))
 
 
 @pytest.fixture
-def journal(new_journal: Callable[[], Journal]) -> Journal:
+def journal(new_journal: Callable[[], BatchLogWriter]) -> BatchLogWriter:
     journal = new_journal()
     journal.own()
     return journal
@@ -51,7 +51,7 @@ def after_next_init(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object
 
 
 def test_a_starting_driver_wins_when_the_running_one_takes_its_id_back(
-    journal: Journal, new_journal: Callable[[], Journal], unique: str, monkeypatch: pytest.MonkeyPatch
+    journal: BatchLogWriter, new_journal: Callable[[], BatchLogWriter], unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planned = Planned(0, journal.hash, (Range(unique, "id", 0, 0, 0),))
     after_next_init(monkeypatch, lambda: journal.plan(planned))
@@ -61,7 +61,7 @@ def test_a_starting_driver_wins_when_the_running_one_takes_its_id_back(
 
 
 def test_a_starting_driver_yields_to_one_that_started_meanwhile(
-    new_journal: Callable[[], Journal], monkeypatch: pytest.MonkeyPatch
+    new_journal: Callable[[], BatchLogWriter], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newer = new_journal()
     after_next_init(monkeypatch, newer.own)
@@ -71,7 +71,7 @@ def test_a_starting_driver_yields_to_one_that_started_meanwhile(
 
 
 def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
-    journal: Journal, unique: str, monkeypatch: pytest.MonkeyPatch
+    journal: BatchLogWriter, unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planned = Planned(0, journal.hash, (Range(unique, "id", 0, 0, 0),))
     journal.plan(planned)
@@ -94,7 +94,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
 
 @pytest.mark.parametrize("failing", ["require_newest_at_once", "TransactionalProducer"])
 def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
-    journal: Journal, unique: str, monkeypatch: pytest.MonkeyPatch, failing: str
+    journal: BatchLogWriter, unique: str, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     planned = Planned(0, journal.hash, (Range(unique, "id", 0, 0, 0),))
 
