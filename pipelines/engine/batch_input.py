@@ -136,9 +136,9 @@ def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
     return [each for each in batch.parts if each.partition % tasks == task]
 
 
-def dealt(parts: Sequence[SourcePart], hands: int) -> list[list[SourcePart]]:
+def dealt(parts: Sequence[SourcePart], partitions: int) -> list[list[SourcePart]]:
     """Distribute the parts over the given number of lists, so that these have about the same total size."""
-    found: list[list[SourcePart]] = [[] for _ in range(hands)]
+    found: list[list[SourcePart]] = [[] for _ in range(partitions)]
     for part in sorted(parts, key=lambda part: part.size, reverse=True):
-        min(found, key=lambda hand: sum(each.size for each in hand)).append(part)
+        min(found, key=lambda spark_partition: sum(each.size for each in spark_partition)).append(part)
     return found

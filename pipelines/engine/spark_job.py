@@ -124,11 +124,11 @@ class SparkJob:
         schema = None if isinstance(last, SparkSegment) else last.schema
         first = self._groups[0]
         assert isinstance(first, StepGroup)
-        hands = min(tasks, session.sparkContext.defaultParallelism) if first.is_last else tasks
+        partitions = min(tasks, session.sparkContext.defaultParallelism) if first.is_last else tasks
         if program.routing is Routing.SOURCE and not any(rest for _, rest in branches):
             readers = [reader for reader, _ in branches]
             return (
-                session.range(0, tasks, 1, numPartitions=hands),
+                session.range(0, tasks, 1, numPartitions=partitions),
                 partial(_read_task, readers, current, count, tasks),
                 schema,
             )
@@ -145,8 +145,8 @@ class SparkJob:
         if self._is_packed:
             shuffled = reduce(DataFrame.union, frames).repartitionById(tasks, TASK)
             # A coalesced partition knows only the tasks that have rows.
-            if hands < tasks and not first.every_task and not first.unhandled:
-                return shuffled.coalesce(hands), _packed_tasks, schema
+            if partitions < tasks and not first.every_task and not first.unhandled:
+                return shuffled.coalesce(partitions), _packed_tasks, schema
             return shuffled, partial(_own_task, unpacked), schema
         return frames[0], partial(_own_task, _of_branch_0), schema
 
@@ -161,9 +161,9 @@ class SparkJob:
         count: Count,
     ) -> DataFrame:
         by_source = self._program.routing is Routing.SOURCE or reader.branch.forward is not None
-        hands = self._tasks if by_source else _read_parallelism(session)
-        frame = _numbers(session, hands)
-        functions: list[ArrowFunction] = [partial(_read_partition, reader, current, count, hands, by_source)]
+        partitions = self._tasks if by_source else _read_parallelism(session)
+        frame = _numbers(session, partitions)
+        functions: list[ArrowFunction] = [partial(_read_partition, reader, current, count, partitions, by_source)]
         schema = reader.schema
         for segment in rest:
             if isinstance(segment, ArrowSegment):
@@ -174,7 +174,7 @@ class SparkJob:
                 frame = _mapped(frame, partial(_chained, functions), schema)
             frame, functions = segment.function(frame, time), []
         if self._is_packed:
-            functions.append(partial(_pack, number, self._tasks, by_source, hands))
+            functions.append(partial(_pack, number, self._tasks, by_source, partitions))
             schema = PACKED
         return _mapped(frame, partial(_chained, functions), schema) if functions else frame
 
@@ -238,13 +238,22 @@ def _range_values(numbers: Iterable[pa.RecordBatch]) -> Iterator[int]:
 
 
 def _read_partition(
-    reader: BranchReader, current: Current, count: Count, hands: int, by_source: bool, numbers: Iterable[pa.RecordBatch]
+    reader: BranchReader,
+    current: Current,
+    count: Count,
+    partitions: int,
+    by_source: bool,
+    numbers: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     batch, _ = current()
     mine = [each for each in batch.parts if each.input in reader.branch.inputs]
-    for hand in _range_values(numbers):
+    for spark_partition in _range_values(numbers):
         yield from reader.rows(
-            batch, parts_of_task(batch, hand, hands) if by_source else dealt(mine, hands)[hand], count
+            batch,
+            parts_of_task(batch, spark_partition, partitions)
+            if by_source
+            else dealt(mine, partitions)[spark_partition],
+            count,
         )
 
 
@@ -254,21 +263,21 @@ def _read_packed(
     current: Current,
     count: Count,
     tasks: int,
-    hands: int,
+    partitions: int,
     numbers: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     """Read one Spark partition's share of several branches, and yield it as rows of `PACKED`."""
     batch, _ = current()
-    for hand in _range_values(numbers):
+    for spark_partition in _range_values(numbers):
         for number, reader in readers.items():
             # Rotate the shares, or the same Spark partition would get the largest part of every branch.
-            share = (hand + number) % hands
+            share = (spark_partition + number) % partitions
             if routing is Routing.SOURCE or reader.branch.forward is not None:
-                for task in range(share, tasks, hands):
+                for task in range(share, tasks, partitions):
                     read = reader.rows(batch, parts_of_task(batch, task, tasks), count)
                     yield from packed(((task, rows) for rows in read), number)
                 continue
-            parts = dealt([each for each in batch.parts if each.input in reader.branch.inputs], hands)[share]
+            parts = dealt([each for each in batch.parts if each.input in reader.branch.inputs], partitions)[share]
             for rows in reader.rows(batch, parts, count):
                 yield from packed(by_key(rows, tasks), number)
 
@@ -304,9 +313,9 @@ def _run_segment(segment: ArrowSegment, current: Current, rows: Iterable[pa.Reco
 
 
 def _pack(
-    branch: int, tasks: int, by_source: bool, hands: int, batches: Iterable[pa.RecordBatch]
+    branch: int, tasks: int, by_source: bool, partitions: int, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    task = _spark_task().partitionId() % hands
+    task = _spark_task().partitionId() % partitions
     for rows in batches:
         yield from packed([(task, rows)] if by_source else by_key(rows, tasks), branch)
 
