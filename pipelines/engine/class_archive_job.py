@@ -17,6 +17,7 @@ from pyspark.sql import SparkSession
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.exchange import Exchange
+from pipelines.engine.record_size import ANY
 from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
 from pipelines.formats.records import GivenRecords
@@ -40,7 +41,9 @@ class _Committed(ServedAttempts):
     """Stub attempts that report the batch as already committed, so that no store server is needed."""
 
     def open(self, task: int, attempt: int, part: int, parts: int) -> Any:
-        return nullcontext(SimpleNamespace(is_committed=True, notes={}, stream_time_ms=-1, close=lambda *_: None))
+        return nullcontext(
+            SimpleNamespace(is_committed=True, notes={}, stream_time_ms=-1, results=ANY, close=lambda *_: None)
+        )
 
 
 def train(session: SparkSession) -> None:
