@@ -167,7 +167,7 @@ class Chain:
         self._spawn(partial(self._follow, self._goal(until_end)))
 
     def resume_and_start(self, *, until_end: bool) -> None:
-        """`resume` and `start`, both in the query's thread: a sink may be unavailable for a long time."""
+        """Resume and then start the query, both in its own thread, because a sink may be unavailable for a long time."""
 
         def work() -> None:
             self._resume()

@@ -27,7 +27,10 @@ log = structlog.get_logger()
 
 
 class InputGate:
-    """`group` lists writers before their readers. With `until_end`, only the records that exist at first are released."""
+    """Decides up to which offsets a group of queries may read.
+
+    `group` lists writers before their readers. With `until_end`, only the records that exist at first are released.
+    """
 
     def __init__(self, group: Sequence[QueryNode], graph: QueryGraph, settings: Settings, *, until_end: bool) -> None:
         inputs = [(node, each) for node in group for each in node.first.inputs]

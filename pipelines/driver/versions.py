@@ -1,8 +1,8 @@
-"""A batch that a replacement has caught between two stages. The earlier stage has committed rows of the old version.
+"""Finishes a batch that was between two stages when the query was replaced by a new version.
 
-The later stage takes them with its new code if it expects the same rows, so that a fix reaches a stage that keeps failing.
-Otherwise the old version finishes the batch. For a script, that happens before this driver starts its queries
-(`scripts/earlier_versions.py`).
+The earlier stage has committed rows of the old version. The later stage processes them with its new code if it expects
+the same rows, so that a fix reaches a stage that keeps failing. Otherwise the old version finishes the batch. For a
+script, that happens before this driver starts its queries (`scripts/earlier_versions.py`).
 """
 
 from __future__ import annotations

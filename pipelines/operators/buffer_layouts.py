@@ -22,7 +22,9 @@ _TAG = 4
 
 @dataclass(frozen=True)
 class BufferLayouts:
-    """layouts: the field types of each slot, in every layout; the last is the one to write.
+    """Encodes aggregation buffers in the newest layout, and decodes them from any.
+
+    layouts: the field types of each slot, in every layout; the last is the one to write.
 
     initial: the canonical row of each added slot's buffer before its first row.
     """

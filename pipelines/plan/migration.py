@@ -28,7 +28,12 @@ _OF_NODE = {
 
 @dataclass
 class Migration:
-    """stores: those whose values get a new layout. notes: what that means for results. changed: what needs a rebuild."""
+    """The effect of a replacement on one stage's stores.
+
+    stores: those whose values get a new layout.
+    notes: what that means for the results.
+    changed: the changes that require a rebuild.
+    """
 
     stores: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

@@ -14,7 +14,9 @@ SQL_SINK = "sql-sink"
 
 @dataclass(frozen=True)
 class SinkPlan:
-    """Where a SQL result is delivered. `sink` is a name in the `sinks` setting, which holds the address and the credentials.
+    """Where a SQL result is delivered.
+
+    sink: a name in the `sinks` setting, which holds the address and the credentials.
 
     table: a table in the database, or a folder below the sink's address.
     source: how to read the result topic.

@@ -97,7 +97,7 @@ class Script:
     queries: tuple[QueryRecord, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """As the metastore returns it: with lists for tuples."""
+        """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
         return plain
 

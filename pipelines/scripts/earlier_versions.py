@@ -32,7 +32,10 @@ _POLL_S = 0.2
 
 
 class EarlierVersions:
-    """`body` is the pipeline's definition. `is_stopping` ends the work early; the next driver takes it up."""
+    """Runs the earlier versions of one pipeline's script that have unfinished batches.
+
+    `body` is the pipeline's definition. `is_stopping` ends the work early; the next driver resumes it.
+    """
 
     def __init__(
         self, row: PipelineDefinition, body: Body, settings: Settings, is_stopping: Callable[[], bool]

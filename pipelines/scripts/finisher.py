@@ -42,7 +42,9 @@ class _IdleQuery(LiveQuery):
 
 
 class Finisher(ScriptDriver):
-    """`stages` says, by query, how many stages have to finish the open batch.
+    """A script driver that only finishes open batches.
+
+    `stages` says, by query, how many stages have to finish the open batch.
 
     Other queries read nothing, and the script does not get past a wait, unless it `runs_others`.
     """

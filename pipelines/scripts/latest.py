@@ -27,7 +27,7 @@ LATEST_OFFSET, EARLIEST_OFFSET = -1, -2
 
 
 class LatestOffsets:
-    """`ends` holds the topics that were resolved so far."""
+    """Resolves `latest` to end offsets, once per topic. `ends` holds the topics that were resolved so far."""
 
     def __init__(self, admin: Admin, is_service_kafka: Callable[[str], bool]) -> None:
         self.ends: Ends = {}

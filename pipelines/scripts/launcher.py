@@ -52,7 +52,10 @@ class _ScriptSpark(SparkStart):
 
 
 class Launcher:
-    """`chains` holds the running chains, for the driver. With `hurries`, queries ignore their triggers' intervals."""
+    """Starts a script's queries in the driver.
+
+    `chains` holds the running chains. With `hurries`, queries ignore their triggers' intervals.
+    """
 
     def __init__(
         self,

@@ -43,7 +43,10 @@ _BUILT_IN_SINKS = ("foreach", "foreachbatch", "memory")
 
 @dataclass(frozen=True)
 class PlannedQuery:
-    """`compiled` is None for a query on Spark. `stages` are those to store, or the stored ones unless it `is_new`."""
+    """How one query of a script will run.
+
+    `compiled` is None for a query on Spark. `stages` are those to store if it `is_new`, and otherwise the stored ones.
+    """
 
     record: QueryRecord
     writer: Writer

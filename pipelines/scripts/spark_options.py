@@ -69,7 +69,11 @@ def submit_options(submit_args: str) -> dict[str, str]:
 
 
 def sort_options(asked: Mapping[str, str], service: Mapping[str, str]) -> SparkOptions:
-    """`service` is the configuration that the service would use by itself. Raises `InvalidInput` for a jar that cannot work."""
+    """Sort the options that a script asks for into those it gets, its jars and packages, and those that are overridden.
+
+    `service` is the configuration that the service would use by itself. Raises `InvalidInput` for a jar that cannot
+    work.
+    """
     found = SparkOptions()
     for name, value in asked.items():
         if _SERVICE.fullmatch(name):

@@ -47,7 +47,11 @@ class TimedOperator:
 
 @dataclass(frozen=True)
 class WatermarkClock(Clock):
-    """`delays_ms` are by `maximum_name`, of this stage and those before it. `choose` is `min`, unless the script says `max`."""
+    """Computes the watermarks of a script's stage.
+
+    `delays_ms` are the watermark delays of this stage and those before it, by `maximum_name`. `choose` combines several
+    watermarks: `min`, unless the script says `max`.
+    """
 
     delays_ms: Mapping[str, int]
     operators: tuple[TimedOperator, ...]

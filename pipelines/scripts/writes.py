@@ -30,7 +30,7 @@ class WriteReports:
         self._reports = Reports(pipeline)
 
     def report(self, query: str, seen: Mapping[str, Any]) -> None:
-        """`seen` has the fields of a `SeenWrite`."""
+        """Queue a report of one write. `seen` has the fields of a `SeenWrite`."""
         write = (seen["kind"], seen["target"], seen["guarantee"], seen["reason"])
         writes = self._writes.setdefault(query, {})
         if seen.get("is_repeat"):

@@ -17,7 +17,7 @@ _FEW_RUNS = 64
 
 
 class Groups:
-    """`ids` gives each row's group, from 0 to `count` - 1. Every group has at least one row."""
+    """An assignment of rows to groups. `ids` has each row's group, from 0 to `count` - 1. No group is empty."""
 
     def __init__(self, ids: Ints, count: int) -> None:
         self.ids, self.count = ids, count

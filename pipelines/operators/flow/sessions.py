@@ -39,7 +39,7 @@ Name = tuple[int, int, int]
 
 @dataclass
 class _Session:
-    """`parts` are the sessions that it has absorbed, and `runs` the numbers of its new `_Runs`."""
+    """A session being built in a batch. `parts` are the sessions that it has absorbed, and `runs` its new `_Runs`."""
 
     start: int
     end: int

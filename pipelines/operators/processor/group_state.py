@@ -12,7 +12,10 @@ _NONE = GroupState.NO_TIMESTAMP
 
 
 class GroupFunction:
-    """`timeout` is a `GroupStateTimeout` value. `columns` are the input's, for the empty frame of a call on timeout."""
+    """Adapts the user's `applyInPandasWithState` function to the processor interface.
+
+    `timeout` is a `GroupStateTimeout` value. `columns` are the input's, for the empty frame of a call on timeout.
+    """
 
     def __init__(
         self, function: Callable[..., Any], state: StructType, timeout: str, columns: list[str], *, has_watermark: bool

@@ -41,7 +41,9 @@ _WAVE = 10_000
 
 @dataclass(frozen=True)
 class Process:
-    """Runs a stateful processor. Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
+    """The operator that runs a stateful processor.
+
+    Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
 
     key_types: of the key's wire columns.
     late_column: the event-time column of `inputs[ROWS]`, if late rows are dropped.

@@ -32,7 +32,7 @@ _DECIMALS = Context(prec=38, rounding=ROUND_HALF_UP)
 
 
 class TupleCodec:
-    """For tuples of the schema's fields. Raises TypeError for a type that state cannot have."""
+    """Encodes and decodes tuples of a schema's fields. Raises TypeError for a type that state cannot hold."""
 
     def __init__(self, schema: types.StructType) -> None:
         self._names = schema.names

@@ -61,7 +61,7 @@ def _kafka_options(leaf: Plan) -> dict[str, str] | None:
 
 
 def kafka_source(leaf: Plan, is_service_kafka: Callable[[str], bool]) -> Source:
-    """Raises `Unsupported` unless the leaf subscribes to topics of the service's Kafka."""
+    """The `Source` of a plan's leaf. Raises `Unsupported` unless it subscribes to topics of the service's Kafka."""
     options = _kafka_options(leaf)
     if options is None:
         raise Unsupported("it reads a source other than Kafka")
@@ -74,7 +74,10 @@ def kafka_source(leaf: Plan, is_service_kafka: Callable[[str], bool]) -> Source:
 
 
 def kafka_sink(plan: Plan, names: Sequence[str], writer: Writer, cutter: Cutter) -> Node:
-    """`names` are those of the plan's columns. Raises `AnalysisException` for columns that Spark's sink rejects too."""
+    """The node that writes the plan's rows to Kafka. `names` are those of its columns.
+
+    Raises `AnalysisException` for columns that Spark's sink rejects too.
+    """
     output = jvm.items(plan.output())
     columns = {name: output[names.index(name)] for name in _SINK_TYPES if name in names}
     if "topic" in writer.options:

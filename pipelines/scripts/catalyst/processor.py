@@ -46,7 +46,10 @@ _TIME_MODES = {
 
 @dataclass(frozen=True)
 class _Call:
-    """`processors` are two copies: one declares its state when the query starts, and one runs."""
+    """A stateful processor call in the plan.
+
+    `processors` are two copies: one declares its state at the start, and one runs.
+    """
 
     label: str
     processors: tuple[Any, Any]

@@ -140,7 +140,7 @@ class Layout:
         return replay.segment(label, row_wise="Sort" not in strand.steps)
 
     def stages(self, output: StageOutput | None) -> tuple[tuple[Stage, Program], ...]:
-        """`output` is the last stage's; None for its internal topic."""
+        """The stages with their programs. `output` is the last stage's; None for its internal topic."""
         request, found = self._request, list[tuple[Stage, Program]]()
         inputs = tuple(StageInput(topic, headers=source.headers) for topic, source in self.inputs)
         tasks, upstream = max(request.partitions(each.topic) for each in inputs), ""

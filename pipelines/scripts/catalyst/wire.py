@@ -115,7 +115,7 @@ class Typed:
 
     @classmethod
     def of(cls, names: Sequence[str], columns: Sequence[Expression]) -> Typed:
-        """Raises `Unsupported` for a type that Arrow lacks."""
+        """The converter for these columns. Raises `Unsupported` for a type that Arrow lacks."""
         try:
             return cls(
                 pa.schema([(name, arrow_type(type_json(each))) for name, each in zip(names, columns, strict=True)])

@@ -26,8 +26,9 @@ PLACES = ("ROWPARTITION", "ROWOFFSET")
 
 @dataclass(frozen=True)
 class Rows:
-    """`source` has the columns, with the key columns in the key's order, and the window.
+    """The output of a flow's node, as the planner sees it.
 
+    source: the columns, with the key columns in the key's order, and the window.
     appends: each key has one row, which never changes. So the rows can be read as a stream or as a table.
     """
 
@@ -47,7 +48,7 @@ class Rows:
         return self.kind == TABLE and not self.appends
 
     def read_as(self, kind: str) -> Rows:
-        """As a stream or a table, if they can be either."""
+        """The rows as a stream or a table (`kind`) if they can be read as either; otherwise unchanged."""
         return replace(self, kind=kind) if self.appends else self
 
     def with_places(self, at: int) -> Rows:

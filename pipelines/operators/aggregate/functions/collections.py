@@ -157,7 +157,7 @@ class Attr(Collection):
 
 
 class _StreamAttr(Attr):
-    """Without retractions, two values are enough to know that the rows differ."""
+    """ATTR over a stream. Without retractions, two distinct values are enough to know that the rows differ."""
 
     retracts = False
 
