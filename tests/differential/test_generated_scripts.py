@@ -37,6 +37,8 @@ def seeds():
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
+    # Most of the time goes into planning, on which the optimizing compiler spends more than it saves.
+    machine = machine.model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}})
     jars = script_jars([POSTGRES_DRIVER])
     return start_script_session(machine, "differential", tmp_path_factory.mktemp("spark"), jars, _OPTIONS)
 

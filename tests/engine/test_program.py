@@ -1,14 +1,17 @@
 """One program gives the same results in memory, in the driver and as a Spark job against a real store server."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch, internal_branch
+from pipelines.engine.class_archive_job import train
 from pipelines.engine.exchange import Exchange
 from pipelines.engine.program import Branch, Program, Routing, SparkSegment
 from pipelines.engine.runners import ProgramRunner
+from pipelines.engine.spark_job import SparkJob
 from pipelines.operators.base import BatchTime
 from pipelines.plan.stage import StageInput, StageOutput, stage_from_json
 from pipelines.sources.parts import KafkaPart, SourcePart
@@ -122,3 +125,10 @@ def test_without_a_shuffle_a_refused_record_is_a_dead_letter_and_rows_keep_their
     found = sorted((r.value, dict(r.headers)) for r in served.records(served.output))
     assert [(b"a", {"h": b"a"}), (b"c", {"h": b"c"})] == found
     assert [(b"bad", b"it failed")] == [(r.value, dict(r.headers)["reason"]) for r in served.records(served.dead, 1)]
+
+
+def test_the_training_run_of_the_class_archive_completes_its_jobs(spark):
+    """Its failure is only logged, and leaves every driver to start slowly."""
+    with patch.object(SparkJob, "run", autospec=True, side_effect=SparkJob.run) as run:
+        train(spark)
+    assert 2 == run.call_count
