@@ -83,7 +83,8 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         details={"aggregate": aggregate},
         every_task=True,
         watermarks=watermarks,
-        evicts=time is not None,
+        # Spark runs that batch even if no grouping column expires, and its id counts.
+        evicts=mode != "complete",
     )
     strand = cutter.after(node, output, evaluated)
     return replace(strand, plan=jvm.project(results, strand.plan))
