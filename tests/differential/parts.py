@@ -100,7 +100,7 @@ OPERATORS = {
                 yield pd.DataFrame({"shop": [key[0]], "slot": [key[1]], "n": [n]})
             else:
                 state.update((n + sum(len(frame) for frame in frames),))
-                state.setTimeoutTimestamp(max((key[1] + 1) * 1_200_000, state.getCurrentWatermarkMs() + 1))
+                state.setTimeoutTimestamp(max((int(key[1]) + 1) * 1_200_000, state.getCurrentWatermarkMs() + 1))
 
         slots = timed().withColumn("slot", F.floor(F.unix_millis("ts") / 1_200_000)).groupBy("shop", "slot")
         result = slots.applyInPandasWithState(count, "shop string, slot long, n long", "n long", "append", "EventTimeTimeout")
