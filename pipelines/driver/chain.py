@@ -206,8 +206,10 @@ class Chain:
         self._first.take_in()
         if not has_begun:
             self._replay()
-        while (not has_begun or self.is_in_trigger) and not self.stopping.is_set():
-            started, ends, has_begun = time.monotonic(), self._stable_ends(), True
+        # Spark runs no such trigger without input. One would advance the watermark, and make the next run's rows late.
+        begins = not has_begun and (self._first.newest is None or self._first.intake.left(self._stable_ends()) > 0)
+        while (begins or self.is_in_trigger) and not self.stopping.is_set():
+            started, ends, begins = time.monotonic(), self._stable_ends(), False
             self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
         self._lockstep.trim()
 

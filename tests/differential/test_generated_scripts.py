@@ -19,7 +19,8 @@ from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_session import start_script_session
 from tests.support.waiting import await_
 
-USUAL = "0-9"
+# The first ten, and those that have found a fault.
+USUAL = "0-9,51"
 # These make Spark's checkpoints cheaper, and change no result.
 _OPTIONS = {
     "spark.sql.shuffle.partitions": "1",
