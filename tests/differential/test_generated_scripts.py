@@ -19,8 +19,8 @@ from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_session import start_script_session
 from tests.support.waiting import await_
 
-# The first ten, and those that have found a fault.
-USUAL = "0-9,51"
+# The first ten, and those that have failed.
+USUAL = "0-9,39,49,51,68,75,82,94,95"
 # These make Spark's checkpoints cheaper, and change no result.
 _OPTIONS = {
     "spark.sql.shuffle.partitions": "1",
