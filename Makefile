@@ -34,7 +34,7 @@ $(READY): requirements.lock pyproject.toml
 	@$(UV) pip install --python $(BIN)/python --quiet --no-deps --editable .
 	@$(BIN)/python -m compileall -q statestore pipelines ops infra
 	@echo "compiling the loops and making the JVM's class archive"
-	@$(BIN)/python -m ops.warm_up
+	@$(BIN)/python -m ops.machine.warm_up
 	@touch $@
 
 demo: setup ## count and join real flights through two kills and a lost disk, and check every result
@@ -92,7 +92,7 @@ types: setup ## check the types of the source
 	@$(BIN)/mypy --package rollforward --config-file client/pyproject.toml
 
 docs: setup ## regenerate the CLI and settings references
-	@$(BIN)/python -m ops.reference
+	@$(BIN)/python -m ops.cli.reference
 
 screenshots: setup ## run the demo and take the pictures of the Dagster pages in docs/images
 	@$(BIN)/rollforward demo --keep

@@ -30,7 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.fixture
 def streaming_script() -> Callable[..., Any]:
     """Starts a PySpark script without Kafka: `streaming_script("job.py", *arguments)` gives a `ScriptUnderTest`."""
-    from ops.testing import start_script
+    from ops.machine.testing import start_script
 
     return start_script
 
@@ -64,7 +64,7 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Run the case. All cases in a process share one Spark session."""
-        from ops.testing import session, start_script
+        from ops.machine.testing import session, start_script
         from pipelines.testing.case import read_folder, script_files
         from pipelines.testing.run import run_case
         from pipelines.testing.script_case import run_script_case

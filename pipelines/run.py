@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from pipelines.config.settings import Settings
 from pipelines.driver.pipeline import PipelineDriver, cpu_seconds
 from pipelines.metastore.embedded import refresh
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 
 
 def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str, Any]:

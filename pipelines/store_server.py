@@ -11,7 +11,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from pipelines.settings import load_settings
+from pipelines.config.settings import load_settings
 from statestore.config import RocksConfig, ServerConfig
 from statestore.errors import RollforwardError
 from statestore.runtime import logs

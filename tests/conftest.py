@@ -14,9 +14,9 @@ from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
 from infra.stack import Stack
-from ops.environment import script_jars, with_spark
-from ops.warm_up import warm_up
-from pipelines.settings import Settings
+from ops.machine.environment import script_jars, with_spark
+from ops.machine.warm_up import warm_up
+from pipelines.config.settings import Settings
 from pipelines.spark.jvm import JAVA_OPTIONS
 from pipelines.spark.session import start_session
 from tests.support.own_broker import own_broker

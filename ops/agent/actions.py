@@ -13,18 +13,20 @@ from typing import Any
 from sqlalchemy.exc import SQLAlchemyError
 
 from infra.errors import InfraError
-from ops import control, driver_logs, drop, top
-from ops.agent import tables
-from ops.agent.tables import RequestRow
-from ops.driver_processes import kill_all, leftover_servers
-from ops.environment import Progress
-from ops.recovery_plans import plans_of
-from ops.snapshots import take_all
-from ops.verification import verify_pipeline
-from pipelines.database import unavailable
-from pipelines.names import require_name
-from pipelines.registry import FINISHED, RUNNING, Registry
-from pipelines.settings import Settings
+from ops.actions import drop
+from ops.actions.recovery_plans import plans_of
+from ops.actions.snapshots import take_all
+from ops.actions.verification import verify_pipeline
+from ops.drivers import control, driver_logs
+from ops.drivers.driver_processes import kill_all, leftover_servers
+from ops.machine.environment import Progress
+from ops.mailbox import tables
+from ops.mailbox.tables import RequestRow
+from ops.observability import top
+from pipelines.config.names import require_name
+from pipelines.config.settings import Settings
+from pipelines.metastore.database import unavailable
+from pipelines.metastore.registry import FINISHED, RUNNING, Registry
 from statestore.errors import FormatUnsupported, InvalidInput, RollforwardError, Unavailable, text_of
 
 

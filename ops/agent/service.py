@@ -18,14 +18,14 @@ from typing import Any
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
-from ops import control
 from ops.agent import actions
-from ops.agent.tables import END, LAUNCH, LOG, METRICS, SILENT_S, AgentRow, Mailbox, RequestRow
-from ops.driver_processes import detached_drivers, end_process, reap
-from pipelines.database import unavailable
-from pipelines.processes import UNDER_AGENT
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from ops.drivers import control
+from ops.drivers.driver_processes import detached_drivers, end_process, reap
+from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, SILENT_S, AgentRow, Mailbox, RequestRow
+from pipelines.config.settings import Settings
+from pipelines.host.processes import UNDER_AGENT
+from pipelines.metastore.database import unavailable
+from pipelines.metastore.registry import Registry
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
 

@@ -11,7 +11,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import Request, urlopen
 
 from ops.alerts.alert import Alert, from_api
-from pipelines.urls import redact
+from pipelines.config.urls import redact
 from statestore.errors import InvalidInput, Unavailable
 
 # For the connection and for each read; `ANSWER_S` is for the whole body.

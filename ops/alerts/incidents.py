@@ -38,7 +38,7 @@ from sqlalchemy.orm import Mapped, mapped_column
 
 from ops.alerts.alert import Alert, storable, storable_fields
 from ops.alerts.routes import Route, route_of
-from pipelines.database import Base, writing
+from pipelines.metastore.database import Base, writing
 
 # Prometheus resends alerts every minute, so a restarted Alertmanager can be empty for that long.
 QUIET_S = 150.0

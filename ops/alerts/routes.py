@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 
 NONE = "none"
 SERVICE_LABEL = "service"

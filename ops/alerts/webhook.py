@@ -12,8 +12,8 @@ from fastapi import APIRouter, Query, status
 from ops.alerts.alert import from_webhook
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import is_own, routes_of
-from pipelines.database import open_database
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
+from pipelines.metastore.database import open_database
 
 
 def alert_routes(settings: Settings) -> APIRouter:

@@ -9,7 +9,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, say
+from ops.terminal.output import answer, say
 
 
 def register(app: typer.Typer) -> None:
@@ -42,9 +42,9 @@ def acls(
     json: Json = False,
 ) -> None:
     """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need."""
-    from ops.access import accesses
+    from ops.actions.access import accesses
     from pipelines.delivery.guarantees import PER_WRITE
-    from pipelines.deploy import deployed_queries
+    from pipelines.metastore.deploy import deployed_queries
     from pipelines.scripts.definition import Script
 
     settings = settings_of_here()

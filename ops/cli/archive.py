@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, progress, table
+from ops.terminal.output import answer, progress, table
 
 
 def register(app: typer.Typer) -> None:
@@ -31,7 +31,7 @@ def archive(
 
     Backfills and the bootstrap command read the archive for records that Kafka has deleted.
     """
-    from ops.archive import archive_all, source_topics
+    from ops.actions.archive import archive_all, source_topics
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress("Archiving") as tell:

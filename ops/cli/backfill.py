@@ -8,8 +8,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table
 from ops.cli.past import time_ms
+from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -42,8 +42,8 @@ def backfill(
     Keys that differ from the stream's result are corrected in the store and the result topic, so repeating a backfill
     changes nothing. A long backfill runs in slices with live batches between them.
     """
-    from ops.backfill import backfill as run
-    from ops.backfill import periods_of
+    from ops.actions.backfill import backfill as run
+    from ops.actions.backfill import periods_of
 
     bounds = time_ms(since), time_ms(until)
     assert bounds[0] is not None

@@ -8,8 +8,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, confirm, progress, say
 from ops.cli.reset import show
+from ops.terminal.output import answer, confirm, progress, say
 
 
 def register(app: typer.Typer) -> None:
@@ -34,10 +34,10 @@ def bootstrap(
     The pipeline must never have run. The archive keeps Kafka's offsets, so no record is skipped or read twice at the
     changeover.
     """
-    from ops import control
-    from ops.reset import bootstrap_all
+    from ops.actions.reset import bootstrap_all
+    from ops.drivers import control
     from pipelines.metastore.embedded import want
-    from pipelines.registry import RUNNING
+    from pipelines.metastore.registry import RUNNING
 
     settings = settings_of_here()
     pid = None

@@ -8,8 +8,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table
 from ops.cli.past import At, AtBatch, require_one, time_ms
+from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -35,8 +35,8 @@ def clone(
     is not changed and may keep running.
     """
     require_one(at_batch, at)
-    from ops import control
-    from ops.past import require_stopped
+    from ops.actions.past import require_stopped
+    from ops.drivers import control
     from pipelines.admin.clone import clone as make
 
     settings = settings_of_here()

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from infra.stack import Stack
-    from pipelines.registry import Registry
-    from pipelines.settings import Settings
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import Registry
 
 DAGSTER_MODULE = "ops.dagster.definitions"
 API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
@@ -20,14 +20,14 @@ API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
 
 def settings_of_here() -> Settings:
     """The settings from the working directory and environment. Kafka defaults to the running local stack's broker."""
-    from ops.environment import settings_now
+    from ops.machine.environment import settings_now
 
     return settings_now()
 
 
 def configured() -> Settings:
     """The settings as configured, without defaults from the local stack."""
-    from pipelines.settings import load_settings
+    from pipelines.config.settings import load_settings
 
     return load_settings()
 
@@ -38,9 +38,9 @@ def registry_of(settings: Settings) -> Iterator[Registry]:
 
     Creates the home directory even if the database is elsewhere.
     """
-    from pipelines.home import in_home
+    from pipelines.config.home import in_home
     from pipelines.metastore.embedded import refresh
-    from pipelines.registry import Registry
+    from pipelines.metastore.registry import Registry
 
     in_home(settings.home)
     refresh(settings)
@@ -77,7 +77,7 @@ def stack_environment(settings: Settings) -> dict[str, str]:
     settings file.
     """
     from infra.process import MARK
-    from ops.environment import driver_environment
+    from ops.machine.environment import driver_environment
     from statestore.server.transport import CA
 
     placeholder = settings.bootstrap_servers or "none:0"

@@ -13,7 +13,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, counted, note, say, table
+from ops.terminal.output import answer, counted, note, say, table
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def dead_letters(
     json: Json = False,
 ) -> None:
     """Count a pipeline's dead letters by query and reason, export them, or replay corrected ones."""
-    from pipelines.deploy import deployed_queries
+    from pipelines.metastore.deploy import deployed_queries
     from pipelines.reads.dead_letters import read_letters
 
     if replay is not None and (export is not None or every):
@@ -71,7 +71,7 @@ def dead_letters(
 
     if replay is not None:
         from pipelines.admin import replay as replaying
-        from pipelines.textfiles import decode_text, read_text
+        from pipelines.config.textfiles import decode_text, read_text
 
         text = decode_text(sys.stdin.buffer.read(), "stdin") if str(replay) == "-" else read_text(replay)
         _report(replaying.replay(row, replaying.parse_corrections(text), settings, is_wanted), as_json=json)

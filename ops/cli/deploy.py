@@ -11,7 +11,7 @@ import typer
 from ops.cli import deploy_changes, deploy_script, schedule
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, say, table
+from ops.terminal.output import answer, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -62,16 +62,16 @@ def deploy(
     dry_run: deploy_changes.DryRun = False,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
-    from ops.earliest import check_start
-    from ops.replace import sql_file_changes
-    from pipelines.deploy import deployed_queries
+    from ops.actions.earliest import check_start
+    from ops.actions.replace import sql_file_changes
+    from pipelines.config.textfiles import read_text
+    from pipelines.metastore.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.source_schemas import pipeline_warnings
     from pipelines.plan.flow import flow_of, result_query
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
     from pipelines.sql.planner.pipeline import notices_of
-    from pipelines.textfiles import read_text
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
     for_script = (arguments, py_files, files, env, require, start_from, deterministic)

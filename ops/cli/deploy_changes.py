@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli.output import answer, progress, say, table
+from ops.terminal.output import answer, progress, say, table
 
 if TYPE_CHECKING:
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import PipelineDefinition, Registry
     from pipelines.plan.replacement import QueryChange
-    from pipelines.registry import PipelineDefinition, Registry
-    from pipelines.settings import Settings
 
 Replace = Annotated[
     bool,
@@ -51,7 +51,7 @@ def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool) -
 
 def switch(settings: Settings, registry: Registry, before: PipelineDefinition) -> None:
     """Restart the pipeline's driver on the new version, if its desired state is running."""
-    from ops.replace import switch_driver
+    from ops.actions.replace import switch_driver
 
     with progress(f"Switching {before.name} to the new version") as tell:
         switch_driver(settings, registry, before, tell)

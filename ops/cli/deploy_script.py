@@ -11,7 +11,7 @@ import typer
 
 from ops.cli import deploy_changes, schedule
 from ops.cli.context import registry_of, settings_of_here
-from ops.cli.output import answer, say
+from ops.terminal.output import answer, say
 
 if TYPE_CHECKING:
     from pipelines.scripts.definition import QueryRecord, Request

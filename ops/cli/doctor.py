@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, counted, say, show, styled
+from ops.terminal.output import answer, counted, say, show, styled
 
 _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 

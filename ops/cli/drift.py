@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, progress, say, table
+from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -24,7 +24,7 @@ def drift(
     json: Json = False,
 ) -> None:
     """Check topics, consumer groups, drivers and stores against the metastore."""
-    from ops.drift import find
+    from ops.actions.drift import find
     from pipelines.metastore import drift as found
 
     settings = settings_of_here()

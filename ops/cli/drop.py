@@ -6,7 +6,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, say
+from ops.terminal.output import answer, say
 
 
 def register(app: typer.Typer) -> None:
@@ -19,8 +19,8 @@ def register(app: typer.Typer) -> None:
 
 def drop(pipeline: PipelineName, json: Json = False) -> None:
     """Delete a stopped pipeline and its state: changelogs, batch logs, consumer groups and stores."""
-    from ops import control
-    from ops.drop import delete_files, left_texts, remote_tasks
+    from ops.actions.drop import delete_files, left_texts, remote_tasks
+    from ops.drivers import control
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import drop_pipeline
     from statestore.errors import InvalidInput

@@ -19,8 +19,8 @@ import typer
 from typer.core import TyperGroup
 
 from infra.errors import InfraError
-from ops.cli.output import answer, note, printable
-from ops.runbooks import page_of, pointer
+from ops.observability.runbooks import page_of, pointer
+from ops.terminal.output import answer, note, printable
 from statestore.errors import InvalidInput, RollforwardError
 
 _WRONG_USAGE = 2
@@ -127,7 +127,7 @@ def _described(error: Exception) -> dict[str, str] | None:
         hint = getattr(error, "hint", None) or ""
         return {"kind": kind, "message": str(error).removesuffix(f"\n  hint: {hint}"), "hint": hint}
     if _is_database_error(error):
-        from pipelines.database import unavailable
+        from pipelines.metastore.database import unavailable
 
         return _described(unavailable(error))  # type: ignore[arg-type]
     if isinstance(error, OSError) and not isinstance(error, BrokenPipeError):

@@ -9,7 +9,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, say, table
+from ops.terminal.output import answer, say, table
 
 
 def register(app: typer.Typer) -> None:

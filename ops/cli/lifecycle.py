@@ -15,10 +15,10 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, log_to_stderr, note, progress, say
+from ops.terminal.output import answer, log_to_stderr, note, progress, say
 
 if TYPE_CHECKING:
-    from pipelines.settings import Settings
+    from pipelines.config.settings import Settings
 
 _FOLLOW_S, _FOLLOW_AGENT_S = 0.2, 1.0
 
@@ -48,7 +48,7 @@ AcceptLoss = Annotated[
 
 def start(pipeline: PipelineName, accept_loss: AcceptLoss = False, json: Json = False) -> None:
     """Start a pipeline in the background and keep it running."""
-    from ops import control
+    from ops.drivers import control
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Starting {pipeline}") as tell:
@@ -72,7 +72,7 @@ def stop(
     json: Json = False,
 ) -> None:
     """Stop a pipeline after its current batch. It stays stopped until you start it."""
-    from ops import control
+    from ops.drivers import control
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Stopping {pipeline}") as tell:
@@ -97,8 +97,8 @@ def run(
     The pipeline is marked as running meanwhile. If it was stopped before, it is marked as stopped again afterwards,
     unless it was started in between.
     """
-    from ops import control
-    from ops.environment import with_jars, with_spark
+    from ops.drivers import control
+    from ops.machine.environment import with_jars, with_spark
 
     settings = settings_of_here()
     settings.kafka_config()
@@ -133,7 +133,7 @@ def _marked_running(pipeline: str, settings: Settings) -> Iterator[None]:
     """
     from pipelines.metastore.embedded import want
     from pipelines.metastore.lent import lent
-    from pipelines.registry import RUNNING
+    from pipelines.metastore.registry import RUNNING
     from statestore.errors import Fenced
 
     with lent(settings.home, pipeline) as is_lent:
@@ -158,7 +158,7 @@ def _stop_again(pipeline: str, settings: Settings) -> None:
     from sqlalchemy.exc import SQLAlchemyError
 
     from pipelines.metastore.embedded import want
-    from pipelines.registry import STOPPED
+    from pipelines.metastore.registry import STOPPED
     from statestore.errors import RollforwardError
 
     try:
@@ -201,7 +201,7 @@ def logs(
     ] = 50,
 ) -> None:
     """Print the log of a pipeline's background driver."""
-    from ops import control
+    from ops.drivers import control
     from statestore.errors import InvalidInput
 
     settings = settings_of_here()
@@ -221,7 +221,7 @@ def logs(
 
 
 def _print_agents_log(settings: Settings, pipeline: str, *, lines: int, follow: bool) -> None:
-    from ops import driver_logs
+    from ops.drivers import driver_logs
     from statestore.errors import InvalidInput
 
     found = driver_logs.read(settings, pipeline, lines=lines)

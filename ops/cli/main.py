@@ -38,7 +38,7 @@ from ops.cli import (
     verify,
 )
 from ops.cli.guard import Guarded
-from ops.cli.output import log_to_stderr, say
+from ops.terminal.output import log_to_stderr, say
 
 app = typer.Typer(
     name="rollforward",

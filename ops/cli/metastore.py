@@ -9,7 +9,7 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, confirm, counted, note, say, table, timestamp
+from ops.terminal.output import answer, confirm, counted, note, say, table, timestamp
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:

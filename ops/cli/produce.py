@@ -12,13 +12,13 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, counted, note, progress, say
+from ops.terminal.output import answer, counted, note, progress, say
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from pipelines.config.settings import Settings
     from pipelines.loading.files import DataFile
     from pipelines.plan import Source
-    from pipelines.settings import Settings
     from pipelines.sql.planner.catalog import Relation
 
 _CONVERT = "load another topic, and convert it with INSERT INTO ... SELECT"

@@ -11,7 +11,7 @@ from ops.cli import schedule
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.guard import describe, error_text
 from ops.cli.options import Json
-from ops.cli.output import answer, note, say, table
+from ops.terminal.output import answer, note, say, table
 
 FAILED = "failed"
 

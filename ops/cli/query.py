@@ -10,8 +10,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, progress, say, table, timestamp
 from ops.cli.past import At, AtBatch, require_one, time_ms
+from ops.terminal.output import answer, progress, say, table, timestamp
 from statestore.store import Isolation
 
 if TYPE_CHECKING:
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     import pyarrow as pa
     from pyspark.sql import SparkSession
 
-    from pipelines.deploy import DeployedQuery
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.deploy import DeployedQuery
+    from pipelines.metastore.registry import Registry
     from pipelines.reads.as_of import PastVersion
     from pipelines.reads.script_store import AggregateReader
     from pipelines.reads.store_reader import Row, StoreReader
-    from pipelines.registry import Registry
-    from pipelines.settings import Settings
 
 _TABLE_ROWS = 1000
 
@@ -131,7 +131,7 @@ def _with_computed(deployed: DeployedQuery, rows: Iterator[Row]) -> Iterator[Row
 
 
 def _session() -> SparkSession:
-    from ops.testing import session
+    from ops.machine.testing import session
 
     return session()
 

@@ -9,8 +9,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, duration, progress, say, table
 from ops.cli.past import At, require_one, time_ms
+from ops.terminal.output import answer, duration, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -56,7 +56,7 @@ def recover(
 def _rewind(
     pipeline: str, query: str | None, to_batch: int | None, at: str | None, *, dry_run: bool, json: bool
 ) -> None:
-    from ops.past import rewind_all
+    from ops.actions.past import rewind_all
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Rewinding {pipeline}") as tell:
@@ -75,8 +75,8 @@ def _rewind(
 
 
 def _show_plans(pipeline: str, *, json: bool) -> None:
-    from ops import control
-    from ops.recovery_plans import UNRECOVERABLE, plans_of
+    from ops.actions.recovery_plans import UNRECOVERABLE, plans_of
+    from ops.drivers import control
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
@@ -129,10 +129,10 @@ def estimate(seconds: float | None) -> str | None:
 
 
 def _recover(pipeline: str, *, json: bool) -> None:
-    from ops import control
-    from ops.recovery_plans import UNRECOVERABLE, plans_of
+    from ops.actions.recovery_plans import UNRECOVERABLE, plans_of
+    from ops.drivers import control
     from pipelines.metastore.embedded import want
-    from pipelines.registry import RUNNING
+    from pipelines.metastore.registry import RUNNING
 
     settings = settings_of_here()
     since = time.time()

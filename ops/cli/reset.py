@@ -8,8 +8,8 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, confirm, progress, say, table
 from ops.cli.past import time_ms
+from ops.terminal.output import answer, confirm, progress, say, table
 
 if TYPE_CHECKING:
     from pipelines.admin.reset import Target, WasReset
@@ -60,7 +60,7 @@ def reset(
 
     Every key of a plain SQL aggregation gets a tombstone in the result topic. Earlier results of other queries stay.
     """
-    from ops.reset import reset_all
+    from ops.actions.reset import reset_all
 
     target = _target(to, at, offset or [])
     settings = settings_of_here()

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from ops import runbooks
-from ops.cli.output import say
+from ops.observability import runbooks
+from ops.terminal.output import say
 
 
 def register(app: typer.Typer) -> None:

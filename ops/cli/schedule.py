@@ -8,12 +8,12 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here, stack_of
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say
+from ops.terminal.output import answer, progress, say
 
 if TYPE_CHECKING:
-    from pipelines.registry import Registry
-    from pipelines.schedules import BackfillSchedule
-    from pipelines.settings import Settings
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import Registry
+    from pipelines.metastore.schedules import BackfillSchedule
 
 CRON_HELP = "When to backfill, as a cron expression: '0 2 * * *' is 02:00 every day."
 LOOKBACK_HELP = "How far back each backfill recomputes: 6h, 3d or 2w."
@@ -68,7 +68,7 @@ def from_options(
     cron: str | None, lookback: str | None, timezone: str | None, queries: list[str] | None, *, prefix: str
 ) -> BackfillSchedule | None:
     """The schedule that the options describe; None if none is given. Raises `InvalidInput`, `typer.BadParameter`."""
-    from pipelines.schedules import parse_schedule
+    from pipelines.metastore.schedules import parse_schedule
 
     if cron is None and lookback is None and timezone is None and not queries:
         return None
@@ -81,8 +81,8 @@ def current_schedule(
     settings: Settings, registry: Registry, pipeline: str
 ) -> tuple[BackfillSchedule | None, list[str]]:
     """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
-    from ops.schedule_warnings import schedule_warnings
-    from pipelines.deploy import sql_queries
+    from ops.actions.schedule_warnings import schedule_warnings
+    from pipelines.metastore.deploy import sql_queries
     from pipelines.metastore.embedded import stored_schedule
 
     queries = [deployed.query for deployed in sql_queries(registry.pipeline(pipeline))]

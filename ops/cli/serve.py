@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ops.cli.context import settings_of_here
-from ops.cli.output import say
+from ops.terminal.output import say
 from statestore.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from pipelines.settings import Settings
+    from pipelines.config.settings import Settings
 
 TOKEN_VARIABLE = "ROLLFORWARD_API_TOKEN"
 
@@ -45,8 +45,8 @@ def serve(
     import uvicorn
 
     from ops.alerts.webhook import alert_routes
-    from ops.query_routes import query_routes
-    from ops.table_routes import table_routes
+    from ops.routes.query_routes import query_routes
+    from ops.routes.table_routes import table_routes
     from pipelines.metastore.api import create_app
 
     settings = settings_of_here()

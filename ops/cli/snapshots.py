@@ -8,7 +8,7 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table, timestamp
+from ops.terminal.output import answer, progress, say, table, timestamp
 
 group = typer.Typer(no_args_is_help=True, rich_markup_mode="rich", help="List snapshots and delete old ones.")
 
@@ -31,7 +31,7 @@ def register(app: typer.Typer) -> None:
 
 def snapshot(pipeline: PipelineName, json: Json = False) -> None:
     """Take a snapshot of every task's committed state. The pipeline must be running, and is not paused."""
-    from ops.snapshots import take_all
+    from ops.actions.snapshots import take_all
 
     with registry_of(settings_of_here()) as registry, progress(f"Taking snapshots of {pipeline}") as tell:
         taken = take_all(registry, pipeline, tell)
@@ -55,7 +55,7 @@ def snapshot(pipeline: PipelineName, json: Json = False) -> None:
 
 def list_(pipeline: PipelineName, json: Json = False) -> None:
     """List a pipeline's snapshots by task, oldest first."""
-    from ops.snapshots import list_all
+    from ops.actions.snapshots import list_all
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
@@ -91,7 +91,7 @@ def gc(
 
     This is safe while the pipeline is running or recovering.
     """
-    from ops.snapshots import collect_all, collect_dropped
+    from ops.actions.snapshots import collect_all, collect_dropped
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Deleting old snapshots of {pipeline}") as tell:

@@ -13,15 +13,15 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import note, progress
-from pipelines.textfiles import decode_text, read_text
+from ops.terminal.output import note, progress
+from pipelines.config.textfiles import decode_text, read_text
 from statestore.errors import text_of
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+    from pipelines.config.settings import Settings
     from pipelines.console.session import Session
-    from pipelines.settings import Settings
     from statestore.config import TaskSpec
 
 
@@ -80,8 +80,8 @@ def _read_stdin() -> str:
 
 @contextmanager
 def _session(settings: Settings) -> Iterator[Session]:
-    from ops import control
-    from ops.drop import delete_files, left_texts, remote_tasks
+    from ops.actions.drop import delete_files, left_texts, remote_tasks
+    from ops.drivers import control
     from pipelines.console.executor import MetastoreExecutor
     from pipelines.console.session import Session
 
@@ -109,7 +109,7 @@ def _session(settings: Settings) -> Iterator[Session]:
 
 
 def _start_spark(settings: Settings) -> SparkSession:
-    from ops.environment import with_spark
+    from ops.machine.environment import with_spark
     from pipelines.spark.session import SparkNotStarted, start_session
 
     with progress("Starting Spark") as tell:

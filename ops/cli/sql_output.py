@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ops.cli.output import answer, out, say, table
+from ops.terminal.output import answer, out, say, table
 from pipelines.console.result import Result
 from pipelines.console.session import Session
 from pipelines.formats.json.row_writer import dump

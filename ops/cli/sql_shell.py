@@ -18,8 +18,8 @@ from prompt_toolkit.input import Input
 from prompt_toolkit.output import Output
 
 from ops.cli.guard import describe, error_text
-from ops.cli.output import say
 from ops.cli.sql_output import show
+from ops.terminal.output import say
 from pipelines.console.session import PROPERTIES, Session
 from pipelines.sql.functions.registry import AGGREGATES, SCALARS
 from pipelines.sql.names import RESERVED

@@ -19,15 +19,15 @@ from ops.cli.context import (
     stack_of,
 )
 from ops.cli.options import Json
-from ops.cli.output import answer, duration, progress, say, table
+from ops.terminal.output import answer, duration, progress, say, table
 
 if TYPE_CHECKING:
     from infra.monitoring import Monitored
     from infra.stack import StackStatus
-    from ops.control import PipelineStatus
-    from ops.environment import Progress
-    from pipelines.registry import Registry
-    from pipelines.settings import Settings
+    from ops.drivers.control import PipelineStatus
+    from ops.machine.environment import Progress
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import Registry
 
 
 def register(app: typer.Typer) -> None:
@@ -86,7 +86,7 @@ def up(
 def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False) -> StackStatus:
     """Start the components that are not running. `settings` must not include the stack's own broker as a default."""
     from infra.stack import MONITORING, SCHEMA_REGISTRY
-    from ops import warm_up
+    from ops.machine import warm_up
 
     components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
     components += ["api"] if api else []
@@ -165,8 +165,8 @@ def _agent_status(settings: Settings) -> dict[str, Any]:
         return {}
     from contextlib import closing
 
-    from ops.agent import client
-    from pipelines.registry import Registry
+    from ops.mailbox import client
+    from pipelines.metastore.registry import Registry
 
     with closing(Registry(settings.metastore)) as registry:
         problem = client.problem(registry, settings.agent)
@@ -188,7 +188,7 @@ def pipeline_statuses(settings: Settings) -> list[PipelineStatus]:
     """Every deployed pipeline's state; creates nothing where nothing was ever deployed."""
     if not has_registry(settings):
         return []
-    from ops import control
+    from ops.drivers import control
 
     with registry_of(settings) as registry:
         return [control.status(registry, row.name) for row in registry.pipelines()]
@@ -233,7 +233,7 @@ def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -
     """
     import psutil
 
-    from ops.environment import on_local_stack
+    from ops.machine.environment import on_local_stack
 
     stack = stack_of(settings)
     # The registry of a copied home names the original's drivers.
@@ -256,7 +256,7 @@ def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -
 
 def _stop_without_registry(settings: Settings, tell: Progress, error: Exception) -> list[str]:
     """Stop the drivers found in the process table, then the stack, then any drivers that Dagster started meanwhile."""
-    from ops import control
+    from ops.drivers import control
 
     reason = str(error).partition("\n")[0]
     tell("pipelines", f"the metastore does not answer: {reason}")
@@ -282,7 +282,7 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
     """
     if not has_registry(settings):
         return []
-    from ops import control
+    from ops.drivers import control
 
     stopped = []
     with registry_of(settings) as registry:
@@ -305,9 +305,9 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
 
 def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
     """Mark the pipeline as stopped. If that fails, only warn, and only if it is running or marked as running."""
-    from ops import control
+    from ops.drivers import control
     from pipelines.metastore.embedded import want
-    from pipelines.registry import STOPPED
+    from pipelines.metastore.registry import STOPPED
     from statestore.errors import InvalidConfig, Unavailable, Unrecoverable
 
     try:
@@ -321,7 +321,7 @@ def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progr
 
 def _end(settings: Settings, registry: Registry, name: str, tell: Progress) -> bool:
     """Stop the pipeline's driver, including one that is starting. Returns whether there was one."""
-    from ops import control
+    from ops.drivers import control
     from statestore.errors import Unavailable
 
     try:

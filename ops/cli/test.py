@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ops.cli.options import Json
-from ops.cli.output import answer, say
+from ops.terminal.output import answer, say
 
 if TYPE_CHECKING:
     from pipelines.testing.run import Outcome
@@ -79,7 +79,7 @@ def _outcomes(
     strict: bool,
     batch_records: int | None,
 ) -> Iterator[Outcome]:
-    from ops.testing import session, start_script
+    from ops.machine.testing import session, start_script
     from pipelines.testing.case import case_folders, read_files, read_folder, script_files
     from pipelines.testing.run import run_case
     from pipelines.testing.script_case import run_script_case

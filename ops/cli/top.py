@@ -11,12 +11,12 @@ from rich.text import Text
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json
-from ops.cli.output import answer, counted, duration, grid, out, say, styled
+from ops.terminal.output import answer, counted, duration, grid, out, say, styled
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from ops.top import PipelineLine, QueryLine, TaskLine
+    from ops.observability.top import PipelineLine, QueryLine, TaskLine
 
 _HEADERS = ("query", "batch", "records/s", "batch s", "lag", "finished", "≈ keys", "size", "state", "snapshot")
 _STARTING = ("starting", "recovering")
@@ -43,7 +43,7 @@ def top(
     """
     from rich.live import Live
 
-    from ops.top import look, to_json
+    from ops.observability.top import look, to_json
 
     settings = settings_of_here()
     with registry_of(settings) as registry:

@@ -9,10 +9,10 @@ import typer
 
 from ops.cli.context import registry_of, settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.cli.output import answer, progress, say, table
+from ops.terminal.output import answer, progress, say, table
 
 if TYPE_CHECKING:
-    from ops.verification import Verification
+    from ops.actions.verification import Verification
 
 
 def register(app: typer.Typer) -> None:
@@ -55,7 +55,7 @@ def verify(
         raise typer.BadParameter("use --sample or --full, not both")
     if changelog and snapshot:
         raise typer.BadParameter("use --changelog or --snapshot, not both")
-    from ops.verification import Against, verify_pipeline
+    from ops.actions.verification import Against, verify_pipeline
 
     against: Against = "snapshot" if snapshot else "changelog" if changelog else "digest"
     settings = settings_of_here()

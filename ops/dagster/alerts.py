@@ -26,9 +26,9 @@ from ops.dagster.deployed import opened
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, LaunchConfig, RecoverConfig
 from ops.dagster.maintenance import COLLECT_OP, SNAPSHOT_OP, WORK_JOBS, WorkConfig
 from ops.dagster.runs import PIPELINE_TAG, run_in_progress
-from ops.environment import settings_now
-from ops.runbooks import FOLDER, pointer
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from ops.observability.runbooks import FOLDER, pointer
+from pipelines.config.settings import Settings
 from statestore.errors import Unavailable
 
 ALERT_TAG = "rollforward/alert"

@@ -11,8 +11,8 @@ from ops.dagster.deployed import Deployed
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.keys import source_keys
 from ops.dagster.maintenance import scheduled
-from ops.environment import settings_now
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
 
 JOB = "archive_topics"
 # Warn after two missed hourly runs. Fail after half a day, because retention may delete unarchived records.
@@ -58,7 +58,7 @@ def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings
     )
     def archived(context: dg.AssetExecutionContext) -> dg.MaterializeResult[None]:
         # Loading the definitions must not import the Kafka library.
-        from ops.archive import archive_all
+        from ops.actions.archive import archive_all
 
         with told_to_dagster():
             done = archive_all([topic], settings_now())

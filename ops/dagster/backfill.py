@@ -15,13 +15,13 @@ from ops.dagster import markdown
 from ops.dagster.deployed import Deployed, current
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.partitions import BY_DAY, BY_HOUR, Result, results_of
-from ops.environment import settings_now
-from pipelines.data_starts import DataStarts
+from ops.machine.environment import settings_now
+from pipelines.metastore.data_starts import DataStarts
+from pipelines.metastore.registry import Registry
 from pipelines.plan import Query
-from pipelines.registry import Registry
 
 if TYPE_CHECKING:
-    from ops.backfill import Backfilled
+    from ops.actions.backfill import Backfilled
 
 CHECK = "equals_stream"
 
@@ -103,9 +103,9 @@ def run_backfill(
     *,
     await_driver: bool = False,
 ) -> "Backfilled":
-    """Backfill one table from within a run, logging its progress. Raises as `ops.backfill.backfill` does."""
+    """Backfill one table from within a run, logging its progress. Raises as `ops.actions.backfill.backfill` does."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
-    from ops.backfill import backfill
+    from ops.actions.backfill import backfill
 
     last = ""
 

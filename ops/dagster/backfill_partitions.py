@@ -22,12 +22,12 @@ from ops.dagster.backfill_schedules import declared_schedules
 from ops.dagster.deployed import Deployed, opened, read_deployed
 from ops.dagster.partitions import first_day_ms, results_of
 from ops.dagster.reload import reload_definitions
-from ops.environment import settings_now
-from pipelines.data_starts import DataStartRow, DataStarts
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.data_starts import DataStartRow, DataStarts
+from pipelines.metastore.recomputes import RecomputeRow, Recomputes
+from pipelines.metastore.registry import Registry
 from pipelines.plan.periods import DAY_MS, time_group
-from pipelines.recomputes import RecomputeRow, Recomputes
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 
 RECHECK_MIN_S, RECHECK_MAX_S, RECHECK_EMPTY_S = 15.0, 6 * 3600.0, 3600.0
 # Dagster aborts a tick after 60 s. Steps 1 and 2 each stop after this long and continue at the next tick.
@@ -80,7 +80,7 @@ def _check_starts(
         if not is_due(start, changed_at=changed_at.get(pipeline.name, 0.0), now=now, urgent=urgent):
             continue
         # Loading the definitions must not import the Kafka and RocksDB libraries.
-        from ops.earliest import check_start
+        from ops.actions.earliest import check_start
 
         try:
             check_start(registry.pipeline(pipeline.name), settings, registry)
@@ -118,7 +118,7 @@ def _publish(
             rows.published(request.id, request.to_ms)
             continue
         # Loading the definitions must not import the Kafka and RocksDB libraries.
-        from ops.backfill import Backfilled
+        from ops.actions.backfill import Backfilled
 
         results = [result for result in results_of(pipeline, starts) if result.query.name == request.query]
         metadata = {**metadata_of(Backfilled.of(request)), "request": request.id}

@@ -19,14 +19,14 @@ from ops.dagster.failure import told_to_dagster
 from ops.dagster.maintenance import SCHEDULED_TAG
 from ops.dagster.partitions import results_of
 from ops.dagster.runs import UNFINISHED
-from ops.environment import settings_now
-from pipelines.data_starts import DataStarts
+from ops.machine.environment import settings_now
+from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.embedded import stored_schedule
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import Registry
+from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.validate import DESIRED, RUNNING
 from pipelines.plan import Query
-from pipelines.registry import Registry
-from pipelines.schedules import BackfillSchedule, schedule_of
 from statestore.errors import InvalidInput, RollforwardError
 
 log = structlog.get_logger()
@@ -50,7 +50,7 @@ class LookbackConfig(BackfillConfig):
 def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) -> None:
     """A table that fails does not keep the others from being backfilled; the run fails at the end."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
-    from ops.backfill import PipelineStopped
+    from ops.actions.backfill import PipelineStopped
 
     with told_to_dagster(), current(settings_now()) as registry:
         pipeline = deployed(registry.pipeline(config.pipeline))

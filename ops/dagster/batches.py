@@ -24,9 +24,9 @@ import dagster as dg
 from ops.dagster.deployed import newest_batch_id, opened, showable
 from ops.dagster.keys import PipelineKeys, pipeline_keys
 from ops.dagster.reported import version_tags
-from ops.environment import settings_now
-from pipelines.registry import BatchRow, Registry
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import BatchRow, Registry
 
 BATCHES_PER_TICK_MAX = 100
 ROWS_PER_TICK_MAX = 5_000

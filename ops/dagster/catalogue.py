@@ -19,7 +19,7 @@ from ops.dagster import markdown
 from ops.dagster.deployed import Broken, Deployed
 from ops.dagster.keys import key_part, source_keys, target_key
 from ops.dagster.outline import Column, Program, Result, Store, Target
-from pipelines import names
+from pipelines.config import names
 
 SHARED = "shared_topics"
 _Edges = Mapping[dg.AssetKey, Sequence[dg.AssetKey]]

@@ -15,8 +15,8 @@ import dagster as dg
 from ops.dagster.deployed import Deployed, opened, showable
 from ops.dagster.lag import newest_batches
 from ops.dagster.reported import AssetEvent, Reported, latest, materialization, sweep, table, version_tags
-from ops.environment import settings_now
-from pipelines import names
+from ops.machine.environment import settings_now
+from pipelines.config import names
 from pipelines.metastore.embedded import for_a_look
 
 if TYPE_CHECKING:

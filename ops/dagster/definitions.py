@@ -33,9 +33,9 @@ from ops.dagster.replacing import replace_pipeline
 from ops.dagster.resetting import RESET_JOBS
 from ops.dagster.snapshots import observe_snapshots, snapshot_assets
 from ops.dagster.verification import verify_pipeline
-from ops.environment import settings_now
-from pipelines.data_starts import DataStarts
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.data_starts import DataStarts
 
 ALL_JOBS = [
     *JOBS,

@@ -13,12 +13,12 @@ from ops.dagster.keys import key_part
 from ops.dagster.outline import Outline
 from ops.dagster.script_outline import script_outline
 from ops.dagster.sql_outline import sql_outline
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
+from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage, stage_from_json
-from pipelines.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.scripts.definition import Script
-from pipelines.settings import Settings
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from ops.dagster.checks import kept_visible
 from ops.dagster.deployed import Deployed
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.maintenance import scheduled
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 
 CHECK = "drift"
 JOB = "compare_with_the_world"
@@ -34,7 +34,7 @@ def drift_checks(
     def compare(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
         with told_to_dagster():
             # Loading the definitions must not import the Kafka library.
-            from ops.drift import find
+            from ops.actions.drift import find
 
             findings = find(settings_now())
         for selected in sorted(context.selected_asset_check_keys):

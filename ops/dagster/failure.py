@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import dagster as dg
 
 from infra.errors import InfraError
-from ops.runbooks import page_of, pointer
+from ops.observability.runbooks import page_of, pointer
 from statestore.errors import RollforwardError
 
 

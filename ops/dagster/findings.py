@@ -11,11 +11,11 @@ from typing import Any
 
 import psutil
 
-from ops import control, driver_logs
 from ops.dagster import markdown
-from ops.driver_processes import kill_all, leftover_servers
-from pipelines.registry import BatchRow, DriverRow, Registry
-from pipelines.settings import Settings
+from ops.drivers import control, driver_logs
+from ops.drivers.driver_processes import kill_all, leftover_servers
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import BatchRow, DriverRow, Registry
 from statestore.errors import Unavailable
 
 LOG_LINES = 20

@@ -17,12 +17,12 @@ from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.maintenance import scheduled
 from ops.dagster.verification import VERIFICATION as VERIFICATION
 from ops.dagster.verification import sample_check
-from ops.environment import settings_now
-from ops.runbooks import pointer
+from ops.machine.environment import settings_now
+from ops.observability.runbooks import pointer
 from pipelines.plan.stage import Stage
 
 if TYPE_CHECKING:
-    from ops.health import Finding
+    from ops.observability.health import Finding
 
 CHECKS = {
     "fresh": (
@@ -87,7 +87,7 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
         wanted = {(key.asset_key, key.name) for key in context.selected_asset_check_keys}
         with told_to_dagster():
             # Loading the definitions must not import the Kafka library.
-            from ops.health import table_findings
+            from ops.observability.health import table_findings
             from statestore.kafka.admin import Admin
 
             settings = settings_now()

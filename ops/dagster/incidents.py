@@ -20,9 +20,9 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from ops.control import PipelineStatus
-from ops.runbooks import pointer
-from pipelines.registry import RUNNING, DriverRow
+from ops.drivers.control import PipelineStatus
+from ops.observability.runbooks import pointer
+from pipelines.metastore.registry import RUNNING, DriverRow
 
 BACKOFF_FIRST_S = 5.0
 BACKOFF_MAX_S = 300.0

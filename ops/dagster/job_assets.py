@@ -23,9 +23,9 @@ from ops.dagster.replacing import REPLACE_OP, replace_pipeline
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import RECOVER_JOB, STOP_JOB
 from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING
+from pipelines.metastore.registry import RUNNING
 
 
 class StartConfig(dg.Config):

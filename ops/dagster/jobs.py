@@ -11,15 +11,15 @@ from typing import Any
 import dagster as dg
 from pydantic import Field
 
-from ops import control
 from ops.dagster.deployed import current
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.recovery import Watcher, recover, spark_page
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, take_run
-from ops.environment import settings_now
+from ops.drivers import control
+from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, STOPPED, Registry
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}

@@ -7,9 +7,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING
 
 from ops.dagster.deployed import Deployed
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import for_a_look
-from pipelines.registry import BatchRow, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import BatchRow, Registry
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from ops.dagster.lag import newest_batches
 from ops.dagster.reported import EVERY_TICK_S, AssetEvent, Reported, latest, materialization, sweep
 from ops.dagster.status import Status
 from ops.dagster.versions import batch_materializations
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 
 # Between one and two ticks, so that lag is reported by every second one.
 LAG_EVERY_S = 6.0

@@ -20,9 +20,9 @@ from ops.dagster.deployed import current
 from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.runs import UNFINISHED
 from ops.dagster.snapshots import newest_snapshots, take
-from ops.environment import settings_now
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
 
 SNAPSHOT_OP, COLLECT_OP = "snapshot", "collect"
 CHECKPOINT_OP, BACKUP_OP = "checkpoint", "backup"
@@ -94,7 +94,7 @@ def snapshot_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str,
 @dg.op(name=COLLECT_OP, description="Deletes expired snapshots and the files that no snapshot refers to.")
 def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, Any]:
     """Safe beside running pipelines, recoveries and other collections."""
-    from ops.snapshots import collect_all
+    from ops.actions.snapshots import collect_all
 
     def work(
         _context: dg.OpExecutionContext, settings: Settings, _registry: Registry, row: PipelineDefinition
@@ -129,7 +129,7 @@ def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
 )
 def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
     """The file is what `rollforward metastore restore` takes. A damaged log fails the run, and no backup goes for it."""
-    from ops.backups import back_up
+    from ops.actions.backups import back_up
 
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))

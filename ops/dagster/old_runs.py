@@ -20,7 +20,7 @@ from ops.dagster.deployed import opened, showable
 from ops.dagster.maintenance import SCHEDULED_TAG, TAGS, WORK_JOBS, ClockConfig, clocked, wait_s
 from ops.dagster.old_events import thin_events
 from ops.dagster.partitions import results_of
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 
 DELETE_OP, DELETE_JOB = "delete_runs", "delete_old_runs"
 KEPT_DAYS = 7

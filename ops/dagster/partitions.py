@@ -18,7 +18,7 @@ import dagster as dg
 
 from ops.dagster.deployed import Deployed
 from ops.dagster.keys import pipeline_keys
-from pipelines.data_starts import DataStarts
+from pipelines.metastore.data_starts import DataStarts
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
 

@@ -18,8 +18,8 @@ from ops.dagster.maintenance import TAGS
 from ops.dagster.reload import reload_definitions
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import PIPELINE_TAG
-from ops.environment import settings_now
-from pipelines.settings import Settings
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
 from statestore.errors import InvalidConfig
 
 

@@ -12,16 +12,16 @@ from dataclasses import asdict
 
 import dagster as dg
 
-from ops import control
-from ops.agent import client
 from ops.dagster.deployed import Broken, opened, read_deployed
 from ops.dagster.incidents import Action, Decision, Incident, Memory, decide
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
 from ops.dagster.reported import EVERY_TICK_S
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import PIPELINE_TAG, runs_in_progress
-from ops.environment import settings_now
-from pipelines.settings import Settings
+from ops.drivers import control
+from ops.machine.environment import settings_now
+from ops.mailbox import client
+from pipelines.config.settings import Settings
 
 INCIDENT_TAG = "rollforward/incident"
 

@@ -18,7 +18,6 @@ from typing import Any
 
 import dagster as dg
 
-from ops import control
 from ops.dagster.deployed import current, deployed
 from ops.dagster.findings import (
     Findings,
@@ -31,10 +30,11 @@ from ops.dagster.findings import (
     summary,
 )
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.environment import settings_now
+from ops.drivers import control
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh, want
-from pipelines.registry import RUNNING, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError, Unrecoverable
 
 _POLL_S = 0.5
@@ -145,7 +145,7 @@ def _is_desired(settings: Settings, registry: Registry, pipeline: str) -> bool:
 
 def _require_recoverable(plans: list[dict[str, Any]], pipeline: str) -> None:
     """Raise `Unrecoverable` if a task has no usable recovery strategy, since a new driver would only fail again."""
-    from ops.recovery_plans import UNRECOVERABLE
+    from ops.actions.recovery_plans import UNRECOVERABLE
 
     lost = {plan["task"]: plan["reason"] for plan in plans if plan["way"] == UNRECOVERABLE}
     if lost:
@@ -184,7 +184,7 @@ def _estimate(
 ) -> list[dict[str, Any]]:
     """Step 2. If the estimate itself fails, only log that: the driver makes its own plan."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
-    from ops.recovery_plans import plans_of
+    from ops.actions.recovery_plans import plans_of
 
     try:
         asking = settings.model_copy(update={"request_timeout_s": _ESTIMATE_TIMEOUT_S})

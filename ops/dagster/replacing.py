@@ -16,9 +16,9 @@ from ops.dagster.project import project_folder, reload_location
 from ops.dagster.reported import table
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import take_run
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
+from pipelines.metastore.registry import RUNNING
 from pipelines.plan.replacement import QueryChange
-from pipelines.registry import RUNNING
 from statestore.errors import InvalidInput
 
 REPLACE_OP = "replace"

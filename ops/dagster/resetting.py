@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Literal
 import dagster as dg
 from pydantic import Field
 
-from ops import control
 from ops.dagster.deployed import current
 from ops.dagster.failure import told_to_dagster
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import take_run
-from ops.environment import settings_now
+from ops.drivers import control
+from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING
+from pipelines.metastore.registry import RUNNING
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class ResetConfig(dg.Config):
 def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[str, Any]]:
     """See `pipelines/admin/reset.py`."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
-    from ops.reset import reset_all
+    from ops.actions.reset import reset_all
 
     take_run(context, config.pipeline)
     dry_run = config.confirm != config.pipeline
@@ -87,8 +87,8 @@ def _target(config: ResetConfig) -> "Target":
 
 @dg.op(name=BOOTSTRAP_OP, description="Starts a new pipeline from the archive, followed by the source topic.")
 def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> list[dict[str, Any]]:
-    """See `ops.reset.bootstrap_all`."""
-    from ops.reset import bootstrap_all
+    """See `ops.actions.reset.bootstrap_all`."""
+    from ops.actions.reset import bootstrap_all
 
     take_run(context, config.pipeline)
     dry_run = config.confirm != config.pipeline

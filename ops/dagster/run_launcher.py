@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dagster as dg
 
-from pipelines.settings import load_settings
+from pipelines.config.settings import load_settings
 from statestore.errors import InvalidConfig
 
 _CONTAINER_PER_RUN = {"K8sRunLauncher", "CeleryK8sRunLauncher", "DockerRunLauncher", "EcsRunLauncher"}

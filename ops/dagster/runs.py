@@ -14,7 +14,7 @@ import dagster as dg
 import psutil
 from dagster import DagsterRunStatus as Status
 
-from pipelines.processes import runs, started_of
+from pipelines.host.processes import runs, started_of
 
 PIPELINE_TAG = "rollforward/pipeline"
 WORKER_TAG = "rollforward/worker"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store, Target
-from pipelines import names
+from pipelines.config import names
 from pipelines.plan.stage import Stage
 from pipelines.scripts.definition import QueryRecord, Script
 

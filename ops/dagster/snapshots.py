@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from ops import control
 from ops.dagster.deployed import Deployed, current, deployed, opened, showable
 from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.findings import query_of
 from ops.dagster.lag import newest_batches
 from ops.dagster.reported import Reported, latest, materialization, sweep, table
-from ops.environment import settings_now
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
+from ops.drivers import control
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
 
 if TYPE_CHECKING:
     from statestore.snapshots.manifest import Manifest
@@ -77,7 +77,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
 def take(context: dg.OpExecutionContext, registry: Registry, row: PipelineDefinition) -> list[dict[str, Any]] | None:
     """Snapshot every task and record times and sizes on the stores. None if the pipeline is not running."""
     # Loading the definitions must not load Kafka's and RocksDB's libraries.
-    from ops.snapshots import take_all
+    from ops.actions.snapshots import take_all
 
     if control.status(registry, row.name).state != "running":
         context.log.warning(f"{row.name} is not running, so no new snapshot was taken")
@@ -104,7 +104,7 @@ def newest_snapshots(
 
     None if there is no snapshot, or nothing new since `last`.
     """
-    from ops.snapshots import config_of, repositories
+    from ops.actions.snapshots import config_of, repositories
 
     kept = repositories(row, settings)
     known = {task["task"]: task["batch"] for task in last.rows(TASKS)} if last else {}

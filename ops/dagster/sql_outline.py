@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
-from pipelines import names
+from pipelines.config import names
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
 from pipelines.plan import Source as PlanSource
 from pipelines.plan.flow import Flow, flow_of

@@ -11,16 +11,16 @@ from typing import Any
 
 import dagster as dg
 
-from ops import control
-from ops.agent import client
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
 from ops.dagster.lag import Batches, measure_lags
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
-from ops.runbooks import pointer
-from pipelines import registry as desired
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from ops.drivers import control
+from ops.mailbox import client
+from ops.observability.runbooks import pointer
+from pipelines.config.settings import Settings
+from pipelines.metastore import registry as desired
+from pipelines.metastore.registry import Registry
 
 CHECK = "running"
 STATE, DETAIL, LAG = "state", "detail", "lag"

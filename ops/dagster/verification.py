@@ -12,11 +12,11 @@ from ops.dagster.checks import kept_visible
 from ops.dagster.deployed import Deployed, current, deployed, opened
 from ops.dagster.failure import Failures, told_to_dagster
 from ops.dagster.maintenance import TAGS, VERIFY_PERCENT
-from ops.environment import settings_now
-from ops.runbooks import pointer
+from ops.machine.environment import settings_now
+from ops.observability.runbooks import pointer
 
 if TYPE_CHECKING:
-    from ops.verification import Verification
+    from ops.actions.verification import Verification
 
 VERIFICATION = "verification"
 VERIFY_OP, VERIFY_PIPELINE_JOB = "verify", "verify_pipeline"
@@ -44,7 +44,7 @@ def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
     @dg.multi_asset_check(name="verify_stores", specs=specs, can_subset=True)
     def verify(context: dg.AssetCheckExecutionContext) -> Iterator[dg.AssetCheckResult]:
         # Loading the definitions must not load Kafka's and RocksDB's libraries.
-        from ops import verification
+        from ops.actions import verification
 
         selected = {key.asset_key for key in context.selected_asset_check_keys}
         settings, failures = settings_now(), Failures(context.log)
@@ -64,7 +64,7 @@ def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
 @dg.op(name=VERIFY_OP, description="Compares a pipeline's local stores with their committed checksums and changelogs.")
 def verify_op(context: dg.OpExecutionContext, config: VerifyConfig) -> str:
     """Fails unless the stores were compared and match. The pipeline may be running."""
-    from ops import verification
+    from ops.actions import verification
 
     settings = settings_now()
     with told_to_dagster(), current(settings) as registry:

@@ -18,7 +18,7 @@ from ops.dagster.deployed import Deployed
 from ops.dagster.lag import Batches
 from ops.dagster.outline import Result, Rows
 from ops.dagster.reported import Reported, materialization
-from pipelines.registry import BatchRow, Registry
+from pipelines.metastore.registry import BatchRow, Registry
 
 ROW_COUNT, ACCURACY = "dagster/row_count", "row count is"
 _LOWER_BOUND, _UPPER_BOUND, _ESTIMATE = "a lower bound", "an upper bound", "an estimate"

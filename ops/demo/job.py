@@ -13,9 +13,9 @@ import pyarrow.parquet as pq
 from ops.demo.compare import differences
 from ops.demo.expected import Rows, closed_days, destinations
 from ops.scripts.deploy import Deployment, deploy_script
-from pipelines.registry import Registry
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
 from pipelines.scripts.definition import Request
-from pipelines.settings import Settings
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from rich.status import Status
 
-from ops.cli import output
-from ops.cli.output import styled
+from ops.terminal import output
+from ops.terminal.output import styled
 
 _REPORT_S = 5.0
 

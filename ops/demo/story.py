@@ -25,23 +25,23 @@ import psutil
 from infra.s3 import BUCKET
 from infra.stack import MADE_BY_UP
 from ops.cli.context import registry_of
-from ops.cli.output import table
 from ops.cli.stack import start_stack, stop_everything
 from ops.dagster.reload import reload_definitions
 from ops.demo import compare, flights, job, runs
 from ops.demo.show import Show, Step
 from ops.demo.watch import Memory, MemoryWatch, Watch, wait_for
-from ops.environment import on_local_stack
-from pipelines.deploy import deployed_chains, deployed_queries
+from ops.machine.environment import on_local_stack
+from ops.terminal.output import table
+from pipelines.config.settings import OFF, Settings, load_settings
+from pipelines.metastore.deploy import deployed_chains, deployed_queries
 from pipelines.metastore.embedded import deploy, want
-from pipelines.registry import RUNNING, RecoveryRow, Registry
-from pipelines.settings import OFF, Settings, load_settings
+from pipelines.metastore.registry import RUNNING, RecoveryRow, Registry
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.recovery.planner import Way
 
 if TYPE_CHECKING:
-    from pipelines.registry import DriverRow
+    from pipelines.metastore.registry import DriverRow
 
 T = TypeVar("T")
 PIPELINE = "flights"

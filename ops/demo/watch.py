@@ -10,13 +10,13 @@ from typing import TypeVar
 
 import psutil
 
-from ops import control
-from pipelines.deploy import DeployedQuery
+from ops.drivers import control
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.registry import DriverRow, Registry
 from pipelines.operators.base import DUE_MS, PENDING
 from pipelines.operators.flow.task import NEWEST, NOW
-from pipelines.registry import DriverRow, Registry
 from pipelines.scripts.watermark_clock import USED, WATERMARK
-from pipelines.settings import Settings
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader

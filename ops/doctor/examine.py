@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
-from ops import control
-from ops.agent import client
 from ops.doctor.finding import Finding, error, ok, told
 from ops.doctor.kafka import cluster, pipelines
 from ops.doctor.machine import clock, machine
 from ops.doctor.storage import storage
-from pipelines.home import in_home
+from ops.drivers import control
+from ops.mailbox import client
+from pipelines.config.home import in_home
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 

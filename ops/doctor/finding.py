@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from infra.errors import InfraError
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.errors import RollforwardError
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from ops.doctor.finding import Finding, error, ok, told, warning
-from ops.runbooks import pointer
-from pipelines import names
-from pipelines.deploy import DeployedQuery, deployed_queries, source_positions
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from ops.observability.runbooks import pointer
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries, source_positions
+from pipelines.metastore.registry import Registry
 from pipelines.sources.archive import archived_spans, holds
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin

@@ -16,11 +16,11 @@ from infra.errors import InfraError
 from infra.java import find_java
 from infra.stack import Stack
 from ops.doctor.finding import Finding, error, ok, told, warning
-from ops.environment import cache_folder
-from ops.runbooks import pointer
-from pipelines.registry import Registry
-from pipelines.settings import Settings
-from pipelines.urls import redact
+from ops.machine.environment import cache_folder
+from ops.observability.runbooks import pointer
+from pipelines.config.settings import Settings
+from pipelines.config.urls import redact
+from pipelines.metastore.registry import Registry
 
 OPEN_FILES_MIN = 4096
 FREE_WARNING, FREE_ERROR = 0.2, 0.05

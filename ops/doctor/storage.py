@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterator
 
 from ops.doctor.finding import Finding, error, ok, told, warning
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.errors import RollforwardError
 from statestore.objects.open import open_objects
 

@@ -1,1 +1,1 @@
-"""Alert rules for Prometheus and dashboards for Grafana, as files."""
+"""Health checks, live figures, runbooks, and the files with Prometheus's alert rules and Grafana's dashboards."""

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from ops.earliest import check_start
-from ops.environment import Progress
+from ops.actions.earliest import check_start
+from ops.actions.replace import is_switching, sql_file_changes, switch_driver
+from ops.machine.environment import Progress
 from ops.project.manifest import Entry
-from ops.replace import is_switching, sql_file_changes, switch_driver
 from ops.scripts.deploy import deploy_script, script_changes
+from pipelines.config.settings import Settings
+from pipelines.config.textfiles import read_text
 from pipelines.metastore.embedded import deploy, execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.source_schemas import pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.plan.replacement import QueryChange
-from pipelines.registry import Registry
 from pipelines.scripts.definition import Request
-from pipelines.settings import Settings
-from pipelines.textfiles import read_text
 
 DEPLOYED, REPLACED, UPDATED, UNCHANGED = "deployed", "replaced", "updated", "unchanged"
 

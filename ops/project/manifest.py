@@ -8,10 +8,10 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
 
-from pipelines.names import require_name
-from pipelines.schedules import BackfillSchedule, parse_schedule
-from pipelines.settings import check_owner
-from pipelines.textfiles import read_text
+from pipelines.config.names import require_name
+from pipelines.config.settings import check_owner
+from pipelines.config.textfiles import read_text
+from pipelines.metastore.schedules import BackfillSchedule, parse_schedule
 from statestore.errors import InvalidInput
 
 MANIFEST = "pipelines.toml"

@@ -12,21 +12,21 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ops.environment import Progress, driver_environment, with_spark
-from ops.replace import current_body
+from ops.actions.replace import current_body
+from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.scripts.jvm_output import filtered_stderr
-from pipelines.deploy import deployed_chains
+from pipelines.config.names import require_name
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import require_same_code
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.statement import Job, deploy_job
-from pipelines.names import require_name
 from pipelines.plan.replacement import QueryChange
-from pipelines.registry import PipelineDefinition, Registry
 from pipelines.scripts import variables
 from pipelines.scripts.definition import Inspection, Request, Script
 from pipelines.scripts.unfinished import codes_in_use
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 

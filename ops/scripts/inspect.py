@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 from infra.errors import InfraError
-from ops.cli.output import log_to_stderr
-from ops.environment import script_jars
+from ops.machine.environment import script_jars
+from ops.terminal.output import log_to_stderr
+from pipelines.config.settings import load_settings
 from pipelines.scripts.definition import Inspection, Packages
 from pipelines.scripts.inspection import Inspector
-from pipelines.settings import load_settings
 from pipelines.spark import jvm
 from statestore.errors import InvalidInput, RollforwardError
 

@@ -20,13 +20,13 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from pipelines.admin.rewind import chosen, one_by_one, ranges_of
-from pipelines.admin.stages import StageState, content_of, internal_end, log_of, rewrite_of
-from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
+from pipelines.admin.stages import StageState, content_of, internal_end, rewrite_of
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries, log_of, require_unchanged
 from pipelines.metastore.embedded import deploy
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin

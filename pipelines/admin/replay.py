@@ -18,10 +18,11 @@ from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Any
 
-from pipelines import names
-from pipelines.admin.stages import log_of
-from pipelines.deploy import DEAD_LETTER_SETTINGS, DeployedQuery, deployed_chains
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.formats.value_decoder import NULL_VALUE
+from pipelines.metastore.deploy import DEAD_LETTER_SETTINGS, DeployedQuery, deployed_chains, log_of
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
 from pipelines.operators.dead_letters import LATE, NO_KEY
 from pipelines.plan.flow import flow_of
@@ -29,10 +30,8 @@ from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage
 from pipelines.plan.table_stages import SQL_BY_ROW
 from pipelines.reads.dead_letters import Letter, read_letters
-from pipelines.registry import PipelineDefinition
-from pipelines.resolve import record_size
-from pipelines.settings import Settings
 from pipelines.sources.replays import Address
+from pipelines.sources.resolve import record_size
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin

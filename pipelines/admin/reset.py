@@ -16,13 +16,13 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from pipelines import names
 from pipelines.admin.rewind import require_no_reader
-from pipelines.admin.stages import QueryRewrite, log_of, stages_of
-from pipelines.deploy import DeployedQuery, require_unchanged
+from pipelines.admin.stages import QueryRewrite, stages_of
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.formats.registry import result_key_codec
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, log_of, require_unchanged
+from pipelines.metastore.registry import Registry
 from pipelines.sources.archive import archived_spans
 from pipelines.sources.inputs import of_input
 from statestore.config import ObjectsConfig

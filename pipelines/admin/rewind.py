@@ -21,13 +21,13 @@ from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
+from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
-from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
 from statestore.log.batch_log import PARTIAL, Planned, Range, slot_of

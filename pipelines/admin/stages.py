@@ -9,16 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from pipelines import names
-from pipelines.deploy import DeployedQuery, deployed_chains
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, log_of
+from pipelines.metastore.registry import Registry
 from pipelines.reads.as_of import PastVersion
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.kafka.reader import Reader
-from statestore.log.batch_log import DONE, BatchesLog, Done, Order, Planned, Range, encode
+from statestore.log.batch_log import DONE, Done, Order, Planned, Range, encode
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry
 from statestore.timetravel.rewrite import Rewrite, Rewritten
@@ -30,11 +29,6 @@ def stages_of(deployed: DeployedQuery, registry: Registry) -> list[DeployedQuery
     if not deployed.stage.upstream and not deployed.stage.output.internal:
         return [deployed]
     return deployed_chains(registry.pipeline(deployed.pipeline))[deployed.stage.query]
-
-
-def log_of(deployed: DeployedQuery, settings: Settings) -> BatchesLog:
-    """The stage's batch log."""
-    return BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.stage.tasks)
 
 
 def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:

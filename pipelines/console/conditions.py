@@ -15,9 +15,9 @@ from itertools import product
 from math import prod
 from typing import Any
 
-from pipelines.console.values import Plain, literal
 from pipelines.formats.kafka import encode
 from pipelines.formats.row_decoder import fitted
+from pipelines.loading.insert_values import Plain, literal
 from pipelines.plan import Column as PlanColumn
 from pipelines.plan import GroupKey, Query
 from pipelines.reads.keys import stored_keys

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from pipelines import udf
+from pipelines.config.settings import Settings
 from pipelines.console.result import Result
 from pipelines.metastore.relations import SnapshotCatalogue
-from pipelines.settings import Settings
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.functions.registry import AGGREGATES, SCALARS

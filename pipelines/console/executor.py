@@ -11,17 +11,19 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
+from pipelines.config.settings import Settings
 from pipelines.console import describe
 from pipelines.console.result import Result
 from pipelines.console.select import Selects
-from pipelines.console.values import insertable, record_of
-from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats import schemas
+from pipelines.loading.insert_values import insertable, record_of
 from pipelines.loading.target import declared_conventions, partitions_for
 from pipelines.metastore.decide import droppable, query_pipeline
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
 from pipelines.metastore.embedded import execute, refresh, want
 from pipelines.metastore.file_relations import WholeCatalogue
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.source_schemas import schema_warnings
 from pipelines.metastore.statement import sql_statement
@@ -31,8 +33,6 @@ from pipelines.plan.conventions import Conventions
 from pipelines.plan.flow import Flow, flow_of
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.table_stages import in_stages
-from pipelines.registry import RUNNING, STOPPED, Registry
-from pipelines.settings import Settings
 from pipelines.sql import Parsed
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, invalid_input, locate, reject

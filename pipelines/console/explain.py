@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
 from pipelines.engine.sql.program import described

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from pipelines.deploy import sql_queries
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import sql_queries
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.reads.expressions import Spark
 from pipelines.reads.keys import typed_key
 from pipelines.reads.store_reader import Row, StoreReader
 from pipelines.reads.stored_table import completing
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
 from pipelines.sql.codes import Code
 from pipelines.sql.error import invalid_input
 from statestore.store import Isolation

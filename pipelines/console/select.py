@@ -7,19 +7,19 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any
 
+from pipelines.config.settings import Settings
 from pipelines.console.pull import Pull, plan_pull
 from pipelines.console.push import Chunk, StatefulPush, limited, printed
 from pipelines.console.result import Result
-from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.records import Records
 from pipelines.formats.registry import as_result
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
+from pipelines.metastore.registry import Registry
 from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.expressions import Spark
 from pipelines.reads.result_table import ResultTable, TableRead, newest_records
 from pipelines.reads.store_reader import StoreReader
 from pipelines.reads.topic_rows import RowDecoder, TopicTail
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.parser import tree as t

@@ -12,7 +12,7 @@ from __future__ import annotations
 import uuid
 from typing import TYPE_CHECKING
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.delivery.base import Delivery, Sink
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 import structlog
 
-from pipelines.names import require_name, spark_folder
-from pipelines.settings import AT_ONCE, load_settings
+from pipelines.config.names import require_name, spark_folder
+from pipelines.config.settings import AT_ONCE, load_settings
 from pipelines.spark import jvm
 from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, text_of
 from statestore.runtime import allocator, logs

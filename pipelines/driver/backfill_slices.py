@@ -18,8 +18,8 @@ from dataclasses import dataclass, replace
 
 from pipelines.driver.backfills import planned_recompute
 from pipelines.engine.time_index import Extent, TimeIndex
+from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.plan import Query
-from pipelines.recomputes import RecomputeRow
 from pipelines.sources.topic import SourceTopic
 from statestore.failpoints import reach
 from statestore.log.batch_log import Range, Recompute, count_offsets

@@ -14,7 +14,7 @@ from pipelines.driver.backfills import TAKINGS_MAX, Requests, given_up_of
 from pipelines.driver.poison_records import cause_of
 from pipelines.driver.resume import counted
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
-from pipelines.recomputes import RecomputeRow
+from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import DataCorrupted, Fenced, InvalidInput, RollforwardError, Unavailable, Unrecoverable
 from statestore.log.batch_log import Planned

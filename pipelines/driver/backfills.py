@@ -28,9 +28,9 @@ import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
 from pipelines.engine.backfill_job import Compared, Period
+from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
-from pipelines.recomputes import RecomputeRow, Recomputes
 from pipelines.sources.archive import holds
 from pipelines.sources.topic import SourceTopic
 from statestore.errors import InvalidInput

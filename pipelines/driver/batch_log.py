@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import structlog
 
-from pipelines import names
-from pipelines.deploy import DeployedQuery
+from pipelines.config import names
+from pipelines.metastore.deploy import DeployedQuery
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.failpoints import reach

@@ -19,7 +19,6 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from pipelines.deploy import DeployedQuery
 from pipelines.driver.backfills import period_of
 from pipelines.driver.poison_records import data_error
 from pipelines.driver.services import Services
@@ -34,6 +33,7 @@ from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.engine.time_index import Extent, find_extents
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.operators.base import BatchTime
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import Replays

@@ -21,7 +21,6 @@ from typing import Any
 
 import structlog
 
-from pipelines.deploy import DeployedQuery, require_unchanged
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.backfills import Requests
 from pipelines.driver.lockstep import Lockstep
@@ -31,6 +30,7 @@ from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.driver.triggers import TriggerSchedule
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.metastore.deploy import DeployedQuery, require_unchanged
 from pipelines.plan.stage import SCRIPT
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach

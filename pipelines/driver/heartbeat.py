@@ -15,9 +15,9 @@ import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
 from pipelines.driver.reporter import Reports
-from pipelines.processes import own_agent, started_of
-from pipelines.recomputes import Recomputes
-from pipelines.registry import Registry
+from pipelines.host.processes import own_agent, started_of
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import Registry
 
 log = structlog.get_logger()
 _INTERVAL_S = 2.0

@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import structlog
 
+from pipelines.config.settings import Settings
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.upstream_wait import UpstreamWait
-from pipelines.settings import Settings
 from pipelines.sources.clean_cuts import CleanCuts, Offsets
 from pipelines.sources.idle_inputs import IdleInputs, LaggingPartitions
 from pipelines.sources.inputs import StageSources

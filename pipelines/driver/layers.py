@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 import structlog
 
-from pipelines.deploy import DeployedQuery
+from pipelines.config.settings import Settings
 from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes, with_every_change
 from pipelines.driver.rounds import Member, Rounds
 from pipelines.driver.services import Services
 from pipelines.driver.upstream_wait import Blocker
 from pipelines.engine.runners import Runner
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.projection import Position, Projection
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from statestore.errors import RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
 

@@ -4,7 +4,7 @@ run`).
 It owns every query of the pipeline, writes a heartbeat to the registry, and exits with `EXIT_FENCED` when a newer
 driver exists. It stops between batches on SIGTERM or SIGINT, or when the pipeline's desired state is "stopped". A
 second signal aborts the running batches, and a third skips all remaining waits; so the sender decides how long a stop
-may take (`ops/control.py`). The store servers, the JVM and Spark's Python workers exit with the driver, even if it is
+may take (`ops/drivers/control.py`). The store servers, the JVM and Spark's Python workers exit with the driver, even if it is
 killed.
 """
 
@@ -23,31 +23,31 @@ import psutil
 import structlog
 from pyspark.sql import SparkSession
 
-from pipelines import names
-from pipelines.deploy import deployed_chains, deployed_queries, require_unchanged
+from pipelines.config import names
+from pipelines.config.home import in_home
+from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.backfills import Requests
 from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import Layers
+from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.watchdog import Watch
 from pipelines.engine import jit_warmup
-from pipelines.home import in_home
+from pipelines.host.processes import remove_left
+from pipelines.metastore.deploy import deployed_chains, deployed_queries, require_unchanged
 from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import STOPPED, BatchRow, PipelineDefinition, Registry
 from pipelines.metastore.service import Metastore
-from pipelines.metrics.driver import DriverMetrics
+from pipelines.metrics.traces import traces_of
 from pipelines.plan.sink import SQL_SINK
-from pipelines.processes import remove_left
-from pipelines.recomputes import Recomputes
-from pipelines.registry import STOPPED, BatchRow, PipelineDefinition, Registry
-from pipelines.settings import AT_ONCE, Settings
 from pipelines.spark import jvm
 from pipelines.spark.background import beside, early
 from pipelines.spark.session import SparkStart, start_session, start_workers
-from pipelines.traces import traces_of
 from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
 from statestore.runtime.aliases import forward_names

@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from pipelines.deploy import DeployedQuery, deployed_chains
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.flow import (
     AS_OF,
@@ -27,7 +28,6 @@ from pipelines.plan.query import EARLIEST, LATEST, Window, query_from_json, quer
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
 from pipelines.plan.trees import columns_of
-from pipelines.registry import PipelineDefinition
 from pipelines.sources.idle_inputs import Lateness
 from pipelines.sources.time_order import TimeOrder
 

@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from pipelines.config.settings import Settings
 from pipelines.driver.input_gate import InputGate, shifted
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.stage import StageDriver
-from pipelines.settings import Settings
 from pipelines.sources.time_order import TimeOrder
 from statestore.log.batch_log import slot_of, split_slot
 

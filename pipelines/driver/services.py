@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import SqlSinkRunner
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine.runners import Runner, runner_of
+from pipelines.metrics.traces import NO_TRACES, Traces
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
-from pipelines.settings import Settings
 from pipelines.spark.session import SparkStart
-from pipelines.traces import NO_TRACES, Traces
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,6 @@ import structlog
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 
-from pipelines.deploy import DeployedQuery
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.batch_runner import BatchRunner
 from pipelines.driver.poison_records import cause_of, data_error, excluding, replay_without_refused, without_refused
@@ -35,6 +34,7 @@ from pipelines.engine.local import NotComputed
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import RetryLater
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import batch_sizer_of
 from pipelines.sources.inputs import StageSources

@@ -10,7 +10,7 @@ import structlog
 
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine.job import StagedBatch, TaskResult
-from pipelines.traces import Traces
+from pipelines.metrics.traces import Traces
 from statestore.errors import Fenced, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.log.batch_log import Planned

@@ -14,6 +14,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
+from pipelines.config.settings import load_settings
 from pipelines.engine.attempt import ServedAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.exchange import Exchange
@@ -22,7 +23,6 @@ from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
 from pipelines.formats.records import GivenRecords
 from pipelines.plan.stage import stage_of
-from pipelines.settings import load_settings
 from pipelines.sources.parts import GivenPart, SourcePart
 from pipelines.spark.session import start_session
 from pipelines.sql import parse_pipeline

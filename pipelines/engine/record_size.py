@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.resolve import MAX_BYTES
+from pipelines.sources.resolve import MAX_BYTES
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

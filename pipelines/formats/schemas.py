@@ -19,7 +19,7 @@ from statestore.errors import InvalidConfig
 from statestore.kafka.schema_registry import Schema, SchemaRegistry
 
 if TYPE_CHECKING:
-    from pipelines.settings import Settings
+    from pipelines.config.settings import Settings
 
 _URL, _CONFIG, _PATIENCE = (
     f"ROLLFORWARD_{name}" for name in ("SCHEMA_REGISTRY_URL", "SCHEMA_REGISTRY", "REQUEST_TIMEOUT_S")

@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from pipelines.config.settings import Settings
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.base import Codec, Layout
 from pipelines.formats.encode import KeyEncoder, ValueEncoder
@@ -21,7 +22,6 @@ from pipelines.loading.names import column_named
 from pipelines.loading.target import partitions_for
 from pipelines.plan import Column, Source
 from pipelines.plan.conventions import Conventions
-from pipelines.settings import Settings
 from pipelines.sql.names import NAME, RESERVED
 from pipelines.sql.types import SqlType
 from statestore.errors import InvalidInput

@@ -34,14 +34,14 @@ from starlette.exceptions import HTTPException as StarletteHTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 from swagger_ui_bundle import swagger_ui_path
 
-from pipelines.database import unavailable
+from pipelines.config.settings import Settings
+from pipelines.metastore.database import unavailable
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.log import VALUE_BYTES_MAX
+from pipelines.metastore.schedules import BackfillSchedule, parse_schedule, schedule_of
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import DEPLOY, Statement, read_statement, schedule_backfill
 from pipelines.metastore.validate import DESIRED, PIPELINE, unknown_pipeline
-from pipelines.schedules import BackfillSchedule, parse_schedule, schedule_of
-from pipelines.settings import Settings
 from pipelines.sql import Code, SqlError
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
 

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from pipelines import names
-from pipelines.deploy import (
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import (
     BATCHES_SETTINGS,
     CHANGELOG_SETTINGS,
     DEAD_LETTER_SETTINGS,
@@ -21,13 +22,12 @@ from pipelines.deploy import (
     deployed_queries,
     output_settings,
 )
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.results import plans_to_deploy
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.validate import DESIRED, DROPPED, PIPELINE
 from pipelines.plan.editions import editions_of
-from pipelines.registry import PipelineDefinition
-from pipelines.resolve import is_deployed_as, result_settings
-from pipelines.settings import Settings
+from pipelines.sources.resolve import is_deployed_as, result_settings
 from pipelines.sql import SqlError, parse_pipeline
 from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.topic_settings import differences

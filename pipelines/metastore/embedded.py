@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from pipelines.config.settings import Settings
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.lent import keep
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.statement import DEPLOY, Statement, deploy_script, start_pipeline, stop_pipeline
 from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.schedules import BackfillSchedule, schedule_of
-from pipelines.settings import Settings
 from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import Unavailable
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pipelines.home import in_home
+from pipelines.config.home import in_home
 
 _LOCKS, _MARK = "locks", ".lent-"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from pipelines.names import command_topic
+from pipelines.config.names import command_topic
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin, Topic
 from statestore.kafka.producer import TransactionalProducer

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import orjson
 from sqlalchemy import Connection, Engine, delete, insert, select, update
 
-from pipelines.database import writing
 from pipelines.metastore.command import VERSION, Head
+from pipelines.metastore.database import writing
 from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.replay import Replay
 from pipelines.metastore.rows import Applied, Aside, Definition, Rows

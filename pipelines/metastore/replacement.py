@@ -17,7 +17,7 @@ from pipelines.plan import Query, same_plan
 from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
-from pipelines.resolve import resolved_as
+from pipelines.sources.resolve import resolved_as
 from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
 

@@ -37,14 +37,15 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
-from pipelines.database import open_database, prepare, unavailable
-from pipelines.deploy import KafkaWorld
+from pipelines.config.settings import Settings
 from pipelines.metastore import backup
 from pipelines.metastore.backup import Backup, Turned
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.command import CHECKPOINT, Command, Head, Unreadable, decode, encode
+from pipelines.metastore.database import open_database, prepare, unavailable
 from pipelines.metastore.decide import decide
 from pipelines.metastore.degraded import Fault, Reason
+from pipelines.metastore.deploy import KafkaWorld
 from pipelines.metastore.follower import Follower
 from pipelines.metastore.log import VALUE_BYTES_MAX, CommandLog
 from pipelines.metastore.projection import Position, Projection, Snapshot
@@ -53,7 +54,6 @@ from pipelines.metastore.rows import Applied
 from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.statement import DEPLOY, DROP, SQL, Statement, require_key
 from pipelines.metastore.validate import DROPPED, PIPELINE, Accepted, World, check
-from pipelines.settings import Settings
 from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
 from statestore.failpoints import reach

@@ -7,13 +7,13 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from pipelines.config.settings import Settings
 from pipelines.formats import schemas
 from pipelines.formats.mismatches import mismatches
 from pipelines.formats.registry import format_named, key_codec, value_codec
 from pipelines.formats.shapes import RECORD
 from pipelines.formats.subjects import Sample, TopicSchemas, no_sample
 from pipelines.plan import Source
-from pipelines.settings import Settings
 from pipelines.sql import SqlError
 from pipelines.sql.planner.inference import Surroundings, names_schema_format, with_inferred_columns
 from pipelines.sql.planner.pipeline import parse_in_any_edition

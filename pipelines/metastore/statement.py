@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from pipelines.metastore.command import NAME_LENGTH_MAX
+from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.plan.stage import Stage
-from pipelines.schedules import BackfillSchedule
 from pipelines.sql import Code, SqlError, parse_statement
 from pipelines.sql.error import invalid_input
 from pipelines.sql.parser.statements import count_statements

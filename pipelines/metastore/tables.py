@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import BigInteger, Boolean, Integer, String, Text
 from sqlalchemy.orm import Mapped, mapped_column
 
-from pipelines.database import Base
+from pipelines.metastore.database import Base
 
 
 class DefinitionRow(Base):

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.replacement import (
     all_entries,
@@ -36,6 +36,7 @@ from pipelines.metastore.replacement import (
     with_changes,
 )
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
+from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
 from pipelines.plan.flow import result_query
@@ -43,8 +44,7 @@ from pipelines.plan.layouts import with_layouts_of
 from pipelines.plan.replacement import ADDED, CHANGED
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
-from pipelines.resolve import is_deployed_as
-from pipelines.schedules import schedule_of, with_schedule
+from pipelines.sources.resolve import is_deployed_as
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
 from pipelines.sql.planner.pipeline import parse_in_any_edition
 from statestore.errors import InvalidInput

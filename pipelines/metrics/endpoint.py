@@ -20,7 +20,7 @@ from wsgiref.simple_server import WSGIServer
 import structlog
 from prometheus_client import CollectorRegistry, start_http_server
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 
 log = structlog.get_logger()
 HOST = "127.0.0.1"

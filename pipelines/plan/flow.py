@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.plan.expressions import Expression, tree_from_json, tree_to_json
 from pipelines.plan.query import Aggregate, Column, Output, Query, Source, Window, query_from_json, query_to_json
 from pipelines.plan.stage import NamedStore, Stage, StageInput, StageOutput, fingerprint_of

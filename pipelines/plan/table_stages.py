@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.plan.query import Query, query_from_json, query_to_json
 from pipelines.plan.stage import NamedStore, Stage, StageOutput, by_row_stage, fingerprint_of, stage_of
 

@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 
 import pyarrow as pa
 
-from pipelines.deploy import DeployedQuery
-from pipelines.home import in_home
-from pipelines.processes import remove_left
+from pipelines.config.home import in_home
+from pipelines.config.settings import Settings
+from pipelines.host.processes import remove_left
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.reads.store_reader import StoreReader, entries_of
-from pipelines.settings import Settings
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

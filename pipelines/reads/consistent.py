@@ -15,10 +15,10 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from pipelines.deploy import DeployedQuery
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.registry import Registry
 from pipelines.reads.store_reader import Row, StoreReader
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.errors import Unavailable
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog

@@ -6,9 +6,9 @@ from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any
 
-from pipelines import names
-from pipelines.deploy import deployed_queries
-from pipelines.registry import PipelineDefinition
+from pipelines.config import names
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.sources.replays import read_corrections
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin, is_same_id

@@ -13,17 +13,17 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.deploy import DeployedQuery, deployed_queries
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import bounds_of, decoder
 from pipelines.formats.records import GivenRecords, Records, partitions
 from pipelines.formats.registry import as_result
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.validate import Definitions
 from pipelines.operators.table_keys import RowKeys, key_numbers, newest_of_each
 from pipelines.plan import Source
 from pipelines.plan.editions import editions_of
-from pipelines.registry import PipelineDefinition
 from pipelines.sql import parse_pipeline
 from statestore.columnar.headers import HEADERS, to_pairs
 from statestore.config import KafkaConfig

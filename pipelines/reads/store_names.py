@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pipelines.deploy import DeployedQuery, deployed_queries, sql_queries
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries, sql_queries
+from pipelines.metastore.registry import Registry
 from pipelines.reads.store_reader import find_store
-from pipelines.registry import Registry
 from statestore.errors import InvalidInput
 
 

@@ -14,13 +14,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.deploy import DeployedQuery, sql_queries
+from pipelines.config.settings import Settings
 from pipelines.formats.result_keys import decode_key as decode_key
+from pipelines.metastore.deploy import DeployedQuery, sql_queries
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.plan import Aggregate, Query
 from pipelines.reads.keys import Key, same_key, stored_keys
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
 from statestore.columnar.murmur3 import task_of
 from statestore.config import RocksConfig, StoreSpec, TaskSpec
 from statestore.errors import InvalidInput, Unavailable

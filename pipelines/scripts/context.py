@@ -12,11 +12,11 @@ from typing import Any
 
 from pyspark import SparkConf, SparkContext
 
+from pipelines.config.settings import Settings
 from pipelines.scripts.definition import Packages
 from pipelines.scripts.session import SCRIPT_OPTIONS, script_conf
 from pipelines.scripts.spark_options import sort_options, submit_options
 from pipelines.scripts.variables import Secrets
-from pipelines.settings import Settings
 from pipelines.spark import jvm
 
 # A driver's JVM needs our options too.

@@ -23,7 +23,7 @@ class ScriptFailed(InvalidInput):
 
 @dataclass(frozen=True)
 class Packages:
-    """Maven packages, as `ops.environment.script_jars` takes them."""
+    """Maven packages, as `ops.machine.environment.script_jars` takes them."""
 
     coordinates: tuple[str, ...] = ()
     repositories: tuple[str, ...] = ()

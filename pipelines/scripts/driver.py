@@ -20,15 +20,16 @@ from pyspark import SparkContext
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
-from pipelines.child_environment import keep_environment
+from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.services import Services
+from pipelines.host.child_environment import keep_environment
 from pipelines.metastore.embedded import want
 from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.validate import PIPELINE
-from pipelines.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.scripts import program, variables
 from pipelines.scripts.bundle import Bundle
 from pipelines.scripts.context import ScriptContext
@@ -39,7 +40,6 @@ from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.launcher import Launcher
 from pipelines.scripts.live import LiveQuery, Queries
-from pipelines.settings import Settings
 from pipelines.spark.background import beside
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach

@@ -17,12 +17,12 @@ from pathlib import Path
 
 import structlog
 
-from pipelines.child_environment import child_environment
-from pipelines.deploy import deployed_chains
-from pipelines.registry import PipelineDefinition
+from pipelines.config.settings import Settings
+from pipelines.host.child_environment import child_environment
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.unfinished import Body, Unfinished, codes_in_use, find_unfinished
 from pipelines.scripts.variables import script_folder
-from pipelines.settings import Settings
 from statestore.errors import Unrecoverable
 from statestore.failpoints import reach
 

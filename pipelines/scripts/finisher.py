@@ -18,13 +18,13 @@ from pathlib import Path
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
-from pipelines.child_environment import keep_environment
+from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
-from pipelines.registry import PipelineDefinition, Registry
+from pipelines.host.child_environment import keep_environment
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.driver import ScriptDriver
 from pipelines.scripts.earlier_versions import NOT_REACHED
 from pipelines.scripts.live import LiveQuery
-from pipelines.settings import Settings
 from statestore.errors import text_of
 from statestore.failpoints import reach
 from statestore.runtime import logs

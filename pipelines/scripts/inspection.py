@@ -20,9 +20,10 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
+from pipelines.config.names import spark_folder
+from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import require_same_code
-from pipelines.names import spark_folder
 from pipelines.plan.stage import Stage
 from pipelines.scripts import program, variables
 from pipelines.scripts.bundle import Bundle, collect
@@ -34,7 +35,6 @@ from pipelines.scripts.libraries import is_installed
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner
 from pipelines.scripts.spark_options import without_included
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError
 
 _QUIET_S = 10.0

@@ -18,16 +18,16 @@ from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
 from pipelines.delivery.writer import Writer
-from pipelines.deploy import DeployedQuery, deployed_chains
 from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.services import Services
 from pipelines.engine.runners import ProgramRunner, Runner
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import PIPELINE
-from pipelines.registry import PipelineDefinition, Registry
 from pipelines.scripts.definition import QueryRecord, Script
 from pipelines.scripts.latest import Ends, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries

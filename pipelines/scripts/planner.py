@@ -14,6 +14,8 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import IllegalArgumentException, ParseException
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.config.settings import Settings
+from pipelines.config.urls import share_a_broker
 from pipelines.delivery.file_log import last_written
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
 from pipelines.delivery.hadoop import table_format
@@ -30,9 +32,7 @@ from pipelines.scripts.live import Queries
 from pipelines.scripts.offsets import continuation, read_checkpoint, with_starts
 from pipelines.scripts.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.variables import Secrets
-from pipelines.settings import Settings
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit
-from pipelines.urls import share_a_broker
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import Admin
 

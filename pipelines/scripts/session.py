@@ -9,7 +9,7 @@ from typing import Any
 from pyspark import SparkConf, SparkContext
 from pyspark.sql import SparkSession
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from pipelines.spark import jvm
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.scripts.worker_daemon"}

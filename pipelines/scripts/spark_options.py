@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pyspark
 
-from pipelines import urls
+from pipelines.config import urls
 from pipelines.scripts.definition import Packages
 from statestore.errors import InvalidInput
 

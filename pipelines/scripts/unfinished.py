@@ -11,17 +11,16 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pipelines.admin.stages import log_of
+from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
-from pipelines.deploy import DeployedQuery, deployed_chains, deployed_queries
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.versions import plan_for_rows
 from pipelines.engine.clock import is_unfinished
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries, log_of
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.replacement import all_entries
 from pipelines.plan.replacement import script_code
 from pipelines.plan.stage import Stage, stage_from_json
-from pipelines.registry import PipelineDefinition
-from pipelines.settings import Settings
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import DriverLog
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from pipelines.home import in_home
+from pipelines.config.home import in_home
 from pipelines.scripts.bundle import Bundle
 from statestore.errors import InvalidConfig
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from pipelines.config.settings import Settings
 from pipelines.driver.reporter import Reports
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query
 from pipelines.scripts.definition import Script
-from pipelines.settings import Settings
 
 # A function may write to a new folder in every batch, and each report is a command in the log.
 _REPORTS_MAX = 20

@@ -28,11 +28,11 @@ from dataclasses import dataclass
 from heapq import nlargest
 from statistics import linear_regression, mean
 
+from pipelines.config.settings import Settings
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.plan import Query
 from pipelines.plan.flow import STREAM_STREAM, Join, flow_of
 from pipelines.plan.stage import Stage
-from pipelines.settings import Settings
 
 _FIRST_RECORDS = 50_000
 _MIN_RECORDS = 1_000

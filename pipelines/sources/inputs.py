@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from pipelines.config.settings import Settings
 from pipelines.plan.editions import read_by
 from pipelines.plan.flow import flow_of, result_query
 from pipelines.plan.stage import Stage
 from pipelines.plan.table_stages import by_row_query
-from pipelines.settings import Settings
 from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.parts import Part, SourcePart
 from pipelines.sources.time_order import SortedPart, TimeOrder

@@ -18,7 +18,7 @@ from typing import Any
 import pyarrow as pa
 import structlog
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.plan.stage import Stage
 from pipelines.sources.parts import GivenPart, Part, SourcePart

@@ -21,8 +21,8 @@ from pathlib import Path
 
 import structlog
 
-from pipelines.child_environment import child_environment
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
+from pipelines.host.child_environment import child_environment
 
 log = structlog.get_logger()
 _TIMEOUT_S = 600.0

@@ -21,10 +21,10 @@ import psutil
 import structlog
 from pyspark import SparkConf, SparkContext
 
-from pipelines.child_environment import remove_foreign_spark
-from pipelines.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
-from pipelines.processes import remove_left
-from pipelines.settings import Settings
+from pipelines.config.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
+from pipelines.config.settings import Settings
+from pipelines.host.child_environment import remove_foreign_spark
+from pipelines.host.processes import remove_left
 from pipelines.spark.background import beside
 from pipelines.spark.job_queue import write_pools
 from statestore.errors import Unavailable

@@ -13,8 +13,8 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
+from pipelines.config.settings import Settings
 from pipelines.formats import schemas
-from pipelines.settings import Settings
 from pipelines.spark.background import beside, early
 from pipelines.spark.jvm import spark_conf
 from statestore.errors import Unavailable

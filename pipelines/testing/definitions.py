@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pipelines import names
-from pipelines.console.values import insertable, record_of
+from pipelines.config import names
+from pipelines.loading.insert_values import insertable, record_of
 from pipelines.metastore.command import Change
 from pipelines.metastore.decide import decide
 from pipelines.metastore.relations import SnapshotCatalogue

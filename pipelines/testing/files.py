@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pipelines import textfiles
+from pipelines.config import textfiles
 from statestore.errors import InvalidInput
 
 

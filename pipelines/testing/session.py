@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -32,7 +32,7 @@ from statestore.kafka.connection import (
     reader_settings,
     unavailable,
 )
-from statestore.kafka.offsets import END_WAIT_MS, LogBounds, list_offsets
+from statestore.kafka.offsets import END_WAIT_MS, LogBounds, list_all_offsets, list_offsets
 from statestore.kafka.offsets import OffsetsGone as OffsetsGone
 
 _REPLAY_CHUNK = 10_000
@@ -332,6 +332,20 @@ class Reader(LogBounds):
                 wanted=wanted,
                 first=first,
             )
+
+
+class StableReader(Reader):
+    """A reader for observers: a partition ends at its last stable offset, so no read waits for an open transaction.
+
+    A killed writer's transaction stays open until it times out or its successor starts. Use this only for partitions
+    with a single writer, where no committed record can follow an open transaction.
+    """
+
+    def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
+        where = [ck.TopicPartition(topic, partition) for partition in partitions]
+        wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
+        first, last = list_all_offsets(self._admin, self._config, wanted, committed=True)
+        return {partition: (first[topic, partition], last[topic, partition]) for partition in partitions}
 
 
 def _record(message: ck.Message, headers: tuple[Any, ...]) -> Record:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 
@@ -22,6 +22,11 @@ class _Aliases(MetaPathFinder, Loader):
         if fullname in self._moved or fullname in self._packages:
             return ModuleSpec(fullname, self, is_package=fullname in self._packages)
         return None
+
+    def get_code(self, fullname: str) -> CodeType:
+        """The code that `python -m` runs for an old name."""
+        source = f"import runpy; runpy.run_module({self._moved[fullname]!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, fullname, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
         if module.__name__ in self._moved:

@@ -10,7 +10,7 @@ import pytest
 
 from pipelines.engine.record_size import ResultLimit
 from pipelines.plan import EVERY_RECORD, ON_COMMIT, Window, query_from_json, query_to_json, same_plan
-from pipelines.resolve import resolved_as
+from pipelines.sources.resolve import resolved_as
 from pipelines.sql import SqlError
 from tests.support.sql_run import NOW_MS, SqlRun, query_of, record
 

@@ -16,7 +16,7 @@ from ops.alerts.alert import Alert, from_api, from_webhook
 from ops.alerts.incidents import QUIET_S, Incidents
 from ops.alerts.routes import RECOVER, ROUTES, Route
 from ops.dagster.alerts import alerts
-from pipelines.database import open_database
+from pipelines.metastore.database import open_database
 from statestore.errors import InvalidInput
 
 STALLED = Alert(

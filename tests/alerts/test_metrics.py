@@ -11,11 +11,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from rich.console import Console
 
-from ops import control
 from ops.cli.top import picture
-from ops.health import table_findings
-from ops.top import look
-from pipelines.deploy import deployed_queries
+from ops.drivers import control
+from ops.observability.health import table_findings
+from ops.observability.top import look
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metrics.catalogue import METRICS, RECOVERY_DONE
 from pipelines.metrics.endpoint import targets_folder
 from statestore.kafka.admin import Admin

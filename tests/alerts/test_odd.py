@@ -13,8 +13,8 @@ import requests
 from ops.alerts.alert import ALERTS_MAX, TEXT_MAX, from_webhook
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import ROUTES
-from pipelines.database import open_database
-from pipelines.registry import RUNNING
+from pipelines.metastore.database import open_database
+from pipelines.metastore.registry import RUNNING
 from tests.alerts.test_cli import shown
 from tests.alerts.test_incidents import STALLED
 from tests.alerts.test_real import TOKEN, tick, webhook

@@ -27,9 +27,9 @@ from ops.alerts.incidents import Incidents
 from ops.alerts.routes import ROUTES
 from ops.dagster.alerts import ALERT_TAG, alerts
 from ops.dagster.jobs import recover_pipeline
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
+from pipelines.metastore.registry import RUNNING
 from pipelines.metrics.endpoint import Endpoint, targets_folder
-from pipelines.registry import RUNNING
 from tests.ops.dagster_world import World
 from tests.support.present import present
 from tests.support.refusing import refusing_address

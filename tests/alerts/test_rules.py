@@ -15,7 +15,7 @@ from infra import jars, tools
 from ops import observability
 from ops.alerts.routes import ROUTES
 from ops.dagster.health import CHECKS
-from ops.runbooks import page_of
+from ops.observability.runbooks import page_of
 from pipelines.metrics.catalogue import METRICS, document
 from statestore import errors
 

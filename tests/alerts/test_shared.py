@@ -17,8 +17,8 @@ from ops.alerts.alert import from_api
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import ROUTES, is_own
 from ops.dagster import alerts as sensor
-from pipelines.registry import RUNNING
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import RUNNING
 from tests.alerts.test_real import tick
 from tests.ops.dagster_world import World
 from tests.support.refusing import refusing_address

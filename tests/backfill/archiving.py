@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from ops.environment import driver_environment
-from pipelines.settings import Settings
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.sources.archive import archive_topic, open_archive, read_piece
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infra.s3 import BUCKET
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.backfill.visits import Visits
 from tests.support.feed import create_topic
 from tests.support.s3 import S3ProxyServer

@@ -13,15 +13,15 @@ import confluent_kafka as ck
 import dagster as dg
 import pytest
 
-from ops import control
-from ops.archive import archive_all
+from ops.actions.archive import archive_all
 from ops.dagster.archive import archive_assets
 from ops.dagster.deployed import read_deployed
 from ops.dagster.resetting import reset_pipeline
-from ops.environment import driver_environment
+from ops.drivers import control
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, STOPPED
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.sources import archive as archive_module
 from pipelines.sources.archive import open_archive
 from pipelines.sources.parts import PartsInTurn

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from pipelines.sources.archive import open_archive
 from statestore.errors import DataCorrupted
 from statestore.failpoints import arm, is_armed

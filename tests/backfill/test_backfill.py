@@ -12,16 +12,16 @@ from pathlib import Path
 import dagster as dg
 import pytest
 
-from ops.backfill import Backfilled, backfill
+from ops.actions.backfill import Backfilled, backfill
 from ops.dagster.backfill import CHECK, backfill_assets
 from ops.dagster.deployed import read_deployed
-from ops.environment import driver_environment
-from pipelines import names
+from ops.machine.environment import driver_environment
 from pipelines.admin.stages import rewrite_of
-from pipelines.deploy import deployed_queries
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.plan import plan_hash
 from pipelines.reads.as_of import past_version
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import arm, is_armed
 from statestore.kafka.reader import Reader

@@ -8,11 +8,11 @@ from datetime import datetime
 import confluent_kafka as ck
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.driver.backfills import planned_recompute
+from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, HOUR_MS
-from pipelines.recomputes import RecomputeRow
-from pipelines.settings import Settings
 from pipelines.sources.topic import SourceTopic
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput

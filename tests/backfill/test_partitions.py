@@ -9,19 +9,19 @@ from typing import Any
 import dagster as dg
 import pytest
 
-from ops import backfill
+from ops.actions import backfill
 from ops.dagster.backfill_partitions import RECHECK_MAX_S, backfill_partitions, is_due
 from ops.dagster.backfill_schedules import BACKFILL_TAG, JOB, OP, scheduled_backfill
 from ops.dagster.definitions import build_definitions
 from ops.dagster.old_runs import delete_old_runs, delete_runs
-from ops.environment import settings_now
-from pipelines.data_starts import DataStartRow, DataStarts, record_start
+from ops.machine.environment import settings_now
 from pipelines.metastore.command import put
+from pipelines.metastore.data_starts import DataStartRow, DataStarts, record_start
+from pipelines.metastore.recomputes import RecomputeRow, Recomputes
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from pipelines.metastore.schedules import parse_schedule, with_schedule
 from pipelines.metastore.validate import DESIRED
 from pipelines.plan import query_to_json
-from pipelines.recomputes import RecomputeRow, Recomputes
-from pipelines.registry import RUNNING, STOPPED, Registry
-from pipelines.schedules import parse_schedule, with_schedule
 from pipelines.sql import parse_pipeline
 from tests.backfill.visits import DAY_MS, FIRST_MS, HOUR_MS, SQL
 from tests.ops.dagster_world import World, instance, world

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from ops.backfill import require_whole
+from ops.actions.backfill import require_whole
 from ops.dagster.backfill import backfill_assets
 from ops.dagster.deployed import Deployed
 from pipelines.driver.backfills import planned_recompute
+from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
-from pipelines.recomputes import RecomputeRow
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import Range

@@ -9,19 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from ops import backfill
-from pipelines.database import open_database
-from pipelines.deploy import deployed_queries
+from ops.actions import backfill
+from pipelines.config.settings import Settings
 from pipelines.driver.backfills import Requests
 from pipelines.driver.chain import Chain
+from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.stage import BatchAborted
 from pipelines.metastore.command import put
+from pipelines.metastore.database import open_database
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.recomputes import ASKED, FAILED, RUNNING, WITHDRAWN, RecomputeRow, Recomputes
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.validate import PIPELINE
 from pipelines.metrics.catalogue import RECOMPUTE_RUNNING
-from pipelines.metrics.driver import DriverMetrics
-from pipelines.recomputes import ASKED, FAILED, RUNNING, WITHDRAWN, RecomputeRow, Recomputes
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from pipelines.spark.session import SparkNotStarted
 from tests.ops.dagster_world import SQL, World, world
 from tests.support.chains import idle_chain

@@ -13,16 +13,16 @@ import pytest
 from dagster._utils.schedules import is_valid_cron_string, schedule_execution_time_iterator
 from typer.testing import CliRunner
 
+from ops.actions.schedule_warnings import source_warning
 from ops.cli.main import app
-from ops.environment import driver_environment
-from ops.schedule_warnings import source_warning
-from pipelines.cron import normalized_cron
-from pipelines.data_starts import DataStarts
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
+from pipelines.metastore.cron import normalized_cron
+from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.embedded import execute, metastore, refresh, stored_schedule
+from pipelines.metastore.registry import Registry
+from pipelines.metastore.schedules import BackfillSchedule, parse_schedule
 from pipelines.metastore.statement import deploy_script, drop_pipeline, start_pipeline, stop_pipeline
-from pipelines.registry import Registry
-from pipelines.schedules import BackfillSchedule, parse_schedule
-from pipelines.settings import Settings
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

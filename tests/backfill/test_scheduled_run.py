@@ -13,10 +13,10 @@ import pytest
 from infra.dagster import Dagster
 from ops.cli.context import DAGSTER_MODULE, dagster_yaml, stack_environment
 from ops.dagster.reload import ask_graphql
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.schedules import parse_schedule
 from pipelines.metastore.statement import schedule_backfill
-from pipelines.schedules import parse_schedule
-from pipelines.settings import Settings
 from tests.backfill.test_backfill import caught_up, compute
 from tests.backfill.visits import DAY_MS, HOUR_MS, SQL, Visits, await_shown, stored
 from tests.support.pipeline import PipelineUnderTest

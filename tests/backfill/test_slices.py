@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from pipelines.database import open_database
+from pipelines.config.settings import Settings
 from pipelines.driver.backfill_slices import Slices
 from pipelines.engine.time_index import Extent
-from pipelines.recomputes import DONE, RUNNING, RecomputeRow, Recomputes
-from pipelines.settings import Settings
+from pipelines.metastore.database import open_database
+from pipelines.metastore.recomputes import DONE, RUNNING, RecomputeRow, Recomputes
 from pipelines.sql import parse_pipeline
 from statestore.failpoints import arm, is_armed
 from statestore.log.batch_log import Range, Recompute, count_offsets

@@ -13,7 +13,7 @@ from typing import Any
 
 import confluent_kafka as ck
 
-from pipelines.deploy import deployed_queries
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.reads.store_reader import StoreReader
 from statestore.store import Isolation
 from tests.support.feed import read_topic

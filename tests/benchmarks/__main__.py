@@ -22,8 +22,8 @@ from pathlib import Path
 
 from infra.jars import read_lock
 from infra.stack import Stack
-from ops.environment import cache_folder, with_spark
-from pipelines.settings import Settings
+from ops.machine.environment import cache_folder, with_spark
+from pipelines.config.settings import Settings
 from tests.benchmarks import document, report
 from tests.benchmarks.rounds import Found, failures
 from tests.benchmarks.scenarios import SCENARIOS, Options

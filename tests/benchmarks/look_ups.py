@@ -20,7 +20,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from infra.stack import Stack
-from ops.environment import driver_environment
+from ops.machine.environment import driver_environment
 from pipelines.loading.load import load
 from tests.support.pipeline import PipelineUnderTest, settings_for
 

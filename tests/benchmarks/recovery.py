@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from infra.stack import Stack
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig
 from statestore.recovery.planner import Way

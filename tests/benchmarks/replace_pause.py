@@ -25,11 +25,11 @@ import confluent_kafka as ck
 import pyarrow as pa
 
 from infra.stack import Stack
-from ops import control
-from ops.replace import switch_driver
+from ops.actions.replace import switch_driver
+from ops.drivers import control
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 from statestore.columnar.columns import RECORDS
 from tests.benchmarks import topics
 from tests.support.waiting import await_

@@ -23,12 +23,12 @@ import psutil
 from confluent_kafka.admin import AdminClient
 
 from infra.stack import Stack
-from ops import control
-from ops.environment import with_spark
-from ops.warm_up import warm_up
+from ops.drivers import control
+from ops.machine.environment import with_spark
+from ops.machine.warm_up import warm_up
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
-from pipelines.registry import BatchRow, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import BatchRow, Registry
 from statestore.kafka.admin import Admin
 from tests.support.feed import SQL, Feed, create_topic, differences
 from tests.support.pipeline import members, settings_for

@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient
 from infra import jars, ports
 from infra.broker import JVM_OPTIONS, Broker
 from infra.java import find_java
-from ops import drift
-from pipelines.deploy import CHANGELOG_SETTINGS
+from ops.actions import drift
+from pipelines.metastore.deploy import CHANGELOG_SETTINGS
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader

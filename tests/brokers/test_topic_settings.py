@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from pipelines.resolve import keep_old_results, result_settings
+from pipelines.sources.resolve import keep_old_results, result_settings
 from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig

@@ -11,7 +11,7 @@ import confluent_kafka as ck
 import pytest
 
 from ops.demo import flights as demo_flights
-from pipelines import names
+from pipelines.config import names
 from statestore.config import KafkaConfig
 from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import POSITION, Position, encode

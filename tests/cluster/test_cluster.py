@@ -21,11 +21,11 @@ import pyspark
 import pytest
 
 from infra.ports import free_port
-from ops.environment import driver_environment
-from pipelines import names
-from pipelines.deploy import deployed_queries
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from ops.machine.environment import driver_environment
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import Registry
 from statestore.failpoints import arm
 from statestore.kafka.admin import Admin
 from tests.crash.matrix import check, script

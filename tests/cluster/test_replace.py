@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
 
-from ops import control
+from ops.drivers import control
 from tests.cluster.test_cluster import cluster  # noqa: F401
 from tests.support.replacing import Rounds
 from tests.support.scripts import ScriptWorld

@@ -4,11 +4,11 @@ from typer.testing import CliRunner
 from ops.cli.main import app
 from pipelines.console.executor import MetastoreExecutor
 from pipelines.console.session import Session
-from pipelines.deploy import deployed_chains
 from pipelines.driver.chain import Chain
+from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import deploy_script
-from pipelines.registry import Registry
 from tests.support.chains import services_of
 from tests.support.pipeline import settings_for
 
@@ -58,7 +58,7 @@ class Desk:
 @pytest.fixture
 def desk(tmp_path, kafka, unique, monkeypatch):
     settings = settings_for(tmp_path / "home", kafka, tasks=2, batch_interval_s=0.05)
-    monkeypatch.setattr("ops.environment.settings_now", lambda: settings)
+    monkeypatch.setattr("ops.machine.environment.settings_now", lambda: settings)
     made = Desk(settings, unique)
     yield made
     for services in made.services.values():

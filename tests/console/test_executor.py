@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from ops import control
-from ops.environment import driver_environment
+from ops.drivers import control
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.console.executor import MetastoreExecutor
 from pipelines.console.result import Result
 from pipelines.console.session import Session
 from pipelines.metastore.drift import find_drift, repair
 from pipelines.metastore.embedded import execute, metastore
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import deploy_script, start_pipeline
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from pipelines.spark.session import start_session
 from pipelines.sql import SqlError
 from statestore.errors import InvalidConfig, InvalidInput

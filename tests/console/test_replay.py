@@ -8,8 +8,8 @@ import pytest
 from ops.cli.dead_letters import _place
 from pipelines.admin.replay import obstacle, parse_corrections
 from pipelines.admin.reset import LATEST, Target, reset
-from pipelines.deploy import deployed_queries
 from pipelines.driver.poison_records import replay_without_refused
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
 from statestore import failpoints

@@ -5,9 +5,9 @@ import json
 import pytest
 from fastapi.testclient import TestClient
 
-from ops.query_routes import query_routes
-from pipelines.deploy import deployed_queries
+from ops.routes.query_routes import query_routes
 from pipelines.metastore.api import create_app
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import SqlError, parse_statement, print_tree
 from statestore.errors import InvalidInput
 

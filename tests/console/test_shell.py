@@ -13,9 +13,9 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
-from ops.cli.output import answer
 from ops.cli.sql_output import run_script, show, show_json
 from ops.cli.sql_shell import SqlCompleter, run_shell
+from ops.terminal.output import answer
 from pipelines.console.result import Result
 from pipelines.console.session import Session
 from pipelines.sql import Parsed, SqlError, parse_statement, print_tree

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.support.feed import SQL, Feed, create_topic
 from tests.support.pipeline import PipelineUnderTest
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import dagster as dg
 import pytest
 
-from ops import control
+from ops.drivers import control
 from pipelines.metastore.embedded import deploy
 from statestore.failpoints import AGENT_POINTS, arm
 from statestore.kafka.admin import Admin

@@ -19,15 +19,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ops import control
-from ops.environment import driver_environment
-from pipelines.deploy import deployed_queries
+from ops.drivers import control
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy as deploy_sql
+from pipelines.metastore.registry import Registry
 from pipelines.plan import query_from_json, query_to_json
 from pipelines.reads.consistent import ConsistentReader
 from pipelines.reads.store_reader import StoreReader
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.errors import EXIT_FENCED, InvalidConfig, InvalidInput, Unavailable
 from statestore.failpoints import REFUSE_POINTS, arm, is_armed
 from statestore.kafka.admin import Admin

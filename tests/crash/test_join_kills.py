@@ -7,11 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from ops.reset import reset_all
+from ops.actions.reset import reset_all
 from pipelines.admin.clone import clone
 from pipelines.admin.reset import EARLIEST, Target
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, STOPPED
+from pipelines.metastore.registry import RUNNING, STOPPED
 from statestore.failpoints import arm, is_armed
 from tests.crash.matrix import check, joins, script
 from tests.support.pipeline import PipelineUnderTest

@@ -11,8 +11,8 @@ from dataclasses import replace
 import confluent_kafka as ck
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.plan import query_from_json, query_to_json
-from pipelines.settings import Settings
 from tests.crash.conftest import CANARIES
 from tests.support.feed import create_topic, headers_of, read_topic
 from tests.support.metastore import replace_plan

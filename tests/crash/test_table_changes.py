@@ -13,9 +13,9 @@ import confluent_kafka as ck
 import pytest
 
 from pipelines.admin.reset import EARLIEST, Target, reset
-from pipelines.deploy import deployed_queries
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.reads.store_reader import StoreReader
-from pipelines.settings import Settings
 from statestore.failpoints import arm, is_armed
 from statestore.store import Isolation
 from tests.crash.conftest import SMALL_BATCHES

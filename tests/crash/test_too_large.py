@@ -10,7 +10,7 @@ from pathlib import Path
 import confluent_kafka as ck
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.failpoints import arm
 from tests.crash.conftest import DRIVERS, Start
 from tests.support.feed import Feed, create_topic, read_topic

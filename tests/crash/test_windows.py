@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.failpoints import DRIVER_POINTS, SERVER_POINTS, STORE_POINTS, arm, is_armed
 from tests.crash.conftest import SMALL_BATCHES, SPARKS
 from tests.support.feed import create_topic

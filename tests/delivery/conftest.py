@@ -2,7 +2,7 @@ from contextlib import closing
 
 import pytest
 
-from ops.environment import script_jars
+from ops.machine.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.stage import identity_of
 from statestore import failpoints

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import psutil
 from deltalake import DeltaTable
 
-from ops.environment import driver_environment, script_jars
+from ops.machine.environment import driver_environment, script_jars
 from tests.support.databases import MARIADB_DRIVER, PASSWORD, POSTGRES_DRIVER
 from tests.support.scripts import ScriptWorld
 from tests.support.sinks import DELTA

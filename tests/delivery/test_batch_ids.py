@@ -2,17 +2,17 @@
 
 from contextlib import closing
 
-from ops.past import rewind_all
-from ops.reset import reset_all
+from ops.actions.past import rewind_all
+from ops.actions.reset import reset_all
 from pipelines.admin.reset import Target
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
-from pipelines.deploy import deployed_queries
 from pipelines.engine.runners import ProgramRunner
 from pipelines.formats.internal import decode_rows
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
-from pipelines.registry import Registry
 from tests.support.chains import ChainWorld, services_of, two_stages
 
 

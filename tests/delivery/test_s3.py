@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from infra.s3 import BUCKET
-from ops.environment import script_jars
+from ops.machine.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import identity_of

@@ -10,10 +10,10 @@ import pyarrow.dataset
 import pytest
 from deltalake import DeltaTable
 
-from pipelines import names
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import prepare_sink
 from pipelines.plan.sink import sink_plan
-from pipelines.settings import Settings
 from pipelines.sql import SqlError, parse_pipeline
 from statestore.errors import InvalidConfig
 from statestore.kafka.producer import TransactionalProducer

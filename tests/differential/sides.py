@@ -15,8 +15,8 @@ from pyspark.sql.classic.dataframe import DataFrame
 
 from ops.demo.job import committed_rows
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
-from pipelines.registry import Registry
 from pipelines.scripts.definition import Script
 from pipelines.scripts.intercept import ScriptWriter
 from pipelines.scripts.launcher import Launcher

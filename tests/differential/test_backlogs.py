@@ -7,7 +7,7 @@ import pyarrow.dataset as ds
 import pytest
 from confluent_kafka import Producer
 
-from ops import control
+from ops.drivers import control
 from tests.support.scripts import ScriptWorld
 from tests.support.waiting import await_
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 import pytest
 from confluent_kafka import Producer
 
-from ops.environment import script_jars
+from ops.machine.environment import script_jars
 from statestore import failpoints
 from statestore.kafka.admin import Admin
 from tests.differential.cases import PARTITIONS, case_of

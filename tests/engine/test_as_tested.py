@@ -10,9 +10,9 @@ from pathlib import Path
 import confluent_kafka as ck
 import pytest
 
-from ops.testing import session
+from ops.machine.testing import session
+from pipelines.config.settings import Settings
 from pipelines.formats.windowed_keys import join_key
-from pipelines.settings import Settings
 from pipelines.testing.case import Case
 from pipelines.testing.records import Record, Window
 from pipelines.testing.run import results_of

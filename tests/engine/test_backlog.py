@@ -7,7 +7,7 @@ import json
 import confluent_kafka as ck
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present

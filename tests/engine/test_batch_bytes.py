@@ -8,7 +8,7 @@ from collections import defaultdict
 import confluent_kafka as ck
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from pipelines.deploy import deployed_queries
+from pipelines.config.settings import Settings
 from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 from statestore.errors import Fenced, Unavailable
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
 from statestore.log.batch_log import Done, Planned, Range

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute, want
+from pipelines.metastore.registry import STOPPED
 from pipelines.metastore.statement import drop_pipeline
-from pipelines.registry import STOPPED
-from pipelines.settings import Settings
 from tests.support.feed import SQL, create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.waiting import await_

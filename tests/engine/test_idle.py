@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.kafka.admin import Admin
 from tests.support.feed import SQL, Feed, create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.driver import EXIT_FAILED
 from pipelines.driver import __main__ as driver
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 from statestore.runtime import allocator
 
@@ -22,7 +22,7 @@ LAUNCHED = """
 import sys
 from pathlib import Path
 from pipelines.spark import jvm
-from pipelines.settings import load_settings
+from pipelines.config.settings import load_settings
 work = Path(sys.argv[1])
 options = {"spark.driver.defaultJavaOptions": sys.argv[2]} if sys.argv[2] else {}
 settings = load_settings(bootstrap_servers="unused:1", spark_conf=options)

@@ -9,8 +9,8 @@ import string
 import confluent_kafka as ck
 import pytest
 
-from pipelines.resolve import MAX_BYTES
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
+from pipelines.sources.resolve import MAX_BYTES
 from statestore.kafka.admin import Admin
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest

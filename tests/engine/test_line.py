@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from pipelines.spark.job_queue import Line
 from tests.engine.line_child import QUERIES
 

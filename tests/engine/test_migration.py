@@ -3,7 +3,7 @@
 import pytest
 
 from pipelines.plan.stage import stage_from_json
-from pipelines.resolve import is_deployed_as
+from pipelines.sources.resolve import is_deployed_as
 from tests.support.flows import SOURCES, FlowRun, message
 from tests.support.replacing import change_of, replace_sql, sql_stages
 from tests.support.sql_run import SqlRun, record

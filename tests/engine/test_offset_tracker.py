@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from infra.stack import Stack
+from pipelines.config.settings import Settings
 from pipelines.driver.chain import Chain
-from pipelines.settings import Settings
 from pipelines.sources import topic as source_module
 from pipelines.sources.batch_sizer import BatchSizer, Bounds
 from pipelines.sources.offset_tracker import OffsetTracker

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pipelines import processes
-from pipelines.processes import runs, started_of
+from pipelines.host import processes
+from pipelines.host.processes import runs, started_of
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from pipelines.admin.clone import clone
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from statestore.failpoints import arm, is_armed
 from tests.support.feed import create_topic, headers_of, read_topic
 from tests.support.pipeline import PipelineUnderTest

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.driver import stage as stage_module
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.engine.job import StagedBatch, TaskResult
-from pipelines.settings import Settings
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import DataCorrupted, Unavailable, Unrecoverable
 from statestore.log.batch_log import Done, Planned, Range, Recompute

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from ops.environment import driver_environment
+from ops.machine.environment import driver_environment
 
 CHILD = """
 import sys
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pipelines.spark import jvm
 from pipelines.spark.session import start_session
-from pipelines.settings import load_settings
+from pipelines.config.settings import load_settings
 
 context = start_session(load_settings(), "quiet", Path(sys.argv[1])).sparkContext
 # The JVM connects to the accumulator server with the first update.

@@ -11,9 +11,9 @@ import confluent_kafka as ck
 import pyarrow as pa
 import pytest
 
-from pipelines import names
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.operators.aggregate.state_codec import StateCodec, record_times
-from pipelines.settings import Settings
 from statestore.server.staging import SCHEMA
 from statestore.store import Isolation
 from tests.support.feed import create_topic, headers_of, read_topic

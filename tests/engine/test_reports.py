@@ -13,12 +13,12 @@ from sqlalchemy import delete
 from sqlalchemy.exc import OperationalError
 from structlog.testing import capture_logs
 
-from ops.control import is_of
+from ops.drivers.control import is_of
 from pipelines.driver import heartbeat as heart
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.reporter import Reports
-from pipelines.recomputes import Recomputes
-from pipelines.registry import DriverRow, Registry
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import DriverRow, Registry
 from tests.support.waiting import await_
 
 

@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from pipelines.resolve import result_settings
+from pipelines.sources.resolve import result_settings
 from pipelines.sql import parse_pipeline
 from statestore.kafka.admin import Admin
 

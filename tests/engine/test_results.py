@@ -8,10 +8,10 @@ from collections import defaultdict
 import confluent_kafka as ck
 import pytest
 
-from pipelines.deploy import deployed_queries
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.reads.keys import typed_key
 from pipelines.reads.store_reader import StoreReader
-from pipelines.settings import Settings
 from statestore.store import Isolation
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest

@@ -8,9 +8,9 @@ from pyspark import cloudpickle
 
 from ops.dagster.sql_outline import sql_outline
 from pipelines.console.explain import explain_flow
-from pipelines.deploy import DeployedQuery, KafkaWorld
 from pipelines.engine.runners import program_of
 from pipelines.metastore.decide import decide
+from pipelines.metastore.deploy import DeployedQuery, KafkaWorld
 from pipelines.metastore.statement import deploy_script
 from pipelines.metastore.validate import planned_stages
 from pipelines.plan.flow import flow_of

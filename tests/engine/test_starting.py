@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.driver.pipeline import PipelineDriver
-from pipelines.registry import PipelineDefinition, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from tests.support.feed import SQL, create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.waiting import await_

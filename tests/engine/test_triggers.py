@@ -7,15 +7,15 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewPartitions
 
-from ops.past import rewind_all
+from ops.actions.past import rewind_all
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
-from pipelines.deploy import deployed_queries
 from pipelines.driver.triggers import TriggerSchedule
 from pipelines.engine.runners import ProgramRunner
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import SCRIPT, StageInput
-from pipelines.registry import Registry
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit, TriggerLimits
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import slot_of

@@ -14,8 +14,8 @@ import pytest
 from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 
-from pipelines.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
-from pipelines.settings import Settings
+from pipelines.config.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
+from pipelines.config.settings import Settings
 from pipelines.spark.session import start_session, start_workers
 
 DAEMON = "pipelines.engine.worker_daemon"

@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from confluent_kafka import Producer
 
-from ops.replace import sql_file_changes
-from pipelines import names
+from ops.actions.replace import sql_file_changes
+from pipelines.config import names
 from pipelines.formats import schemas
 from pipelines.metastore import validate
 from pipelines.metastore.embedded import deploy

@@ -12,12 +12,12 @@ import pytest
 from google.protobuf.json_format import ParseDict
 from google.protobuf.message_factory import GetMessageClass
 
-from pipelines.console.written import key_bytes, value_bytes
 from pipelines.formats import schemas
 from pipelines.formats.foreign.detect import Sampled, conventions_of
 from pipelines.formats.foreign.partitioners import partitions_of
 from pipelines.formats.protobuf.schema import file_of
 from pipelines.formats.registry import conforming, key_codec, value_codec
+from pipelines.loading.written import key_bytes, value_bytes
 from pipelines.plan.conventions import Conventions
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from pipelines.console.written import key_bytes, value_bytes
 from pipelines.formats import schemas
 from pipelines.formats.foreign.detect import Sampled, conventions_of
 from pipelines.formats.registry import conforming, key_codec, value_codec
+from pipelines.loading.written import key_bytes, value_bytes
 from statestore.kafka import schema_registry
 from tests.formats.test_real_registry import of_key, of_value, source_of, their_writer, topic  # noqa: F401
 

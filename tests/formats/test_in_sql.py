@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
-from pipelines.console.written import value_bytes
 from pipelines.formats import registry, schemas
 from pipelines.formats.base import Codec, Format
 from pipelines.formats.encode import value_encoder
 from pipelines.formats.value_decoder import BlockValues
+from pipelines.loading.written import value_bytes
 from pipelines.plan import Column, Source
 from pipelines.sql import SqlError, parse_pipeline
 from pipelines.sql.planner.inference import with_inferred_columns

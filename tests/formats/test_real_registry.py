@@ -18,13 +18,13 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
-from pipelines import names
 from pipelines.admin.reset import EARLIEST, Target, reset
-from pipelines.deploy import deployed_queries
+from pipelines.config import names
 from pipelines.formats import schemas
 from pipelines.formats.protobuf.schema import file_of
 from pipelines.formats.registry import key_codec, value_codec
 from pipelines.formats.value_decoder import BlockValues
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import parse_pipeline
 from pipelines.sql.planner.inference import with_inferred_columns
 from statestore.kafka.schema_registry import Schema, SchemaRegistry

@@ -8,10 +8,10 @@ import pyarrow as pa
 import pytest
 from structlog.testing import capture_logs
 
+from pipelines.config.settings import Settings
 from pipelines.formats import schemas
 from pipelines.formats.value_decoder import BlockValues
 from pipelines.plan import Column, Source
-from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, Unavailable
 
 SOURCE = Source("S", "s", "avro", (Column("N", "n", "int"),), wrapped=False)

@@ -24,10 +24,10 @@ from infra import tools
 from infra.stack import KAFKA, MONITORING, S3, Stack
 from ops.cli.stack import monitored
 from ops.dagster.incidents import STEADY_S
-from ops.environment import on_local_stack, with_spark
+from ops.machine.environment import on_local_stack, with_spark
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, BatchRow
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, BatchRow
 from tests.game_day.faults import FAULTS, Fault
 from tests.game_day.verdict import FINISHED, RED, RUNS, Outage, unexpected
 from tests.support.feed import Feed, create_topic

@@ -18,7 +18,7 @@ import requests
 from infra import process
 from infra.dagster import DAEMON
 from infra.stack import KAFKA, S3, Stack
-from ops.environment import driver_environment
+from ops.machine.environment import driver_environment
 from tests.support.small_disk import SmallDisk
 from tests.support.watched import Watched
 

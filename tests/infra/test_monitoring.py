@@ -16,7 +16,7 @@ from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored
 from infra.stack import MONITORING, Stack
 from infra.tools import ToolMissing
 from ops.cli.stack import monitored
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 
 pytestmark = pytest.mark.usefixtures("leftovers")
 

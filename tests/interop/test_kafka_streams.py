@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from statestore import stores
 from statestore.config import KafkaConfig, StreamConfig
 from statestore.context import RecordContext

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.window import unpack
 from statestore.local.checkpoint import ChangelogPosition

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infra.errors import InfraError
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from tests.java import programs
 
 pytestmark = pytest.mark.full

@@ -1,7 +1,7 @@
 """Which queries advance together, which are waited for, and which sort their input."""
 
-from pipelines.deploy import DeployedQuery
 from pipelines.driver.query_graph import QueryGraph, QueryNode, with_every_change
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.plan import EVERY_RECORD
 from pipelines.plan.flow import flow_of
 from pipelines.plan.stage import stage_of

@@ -6,8 +6,8 @@ from contextlib import ExitStack, closing
 import confluent_kafka as ck
 import pytest
 
-from ops import control
 from ops.dagster.status import _state
+from ops.drivers import control
 from statestore.kafka.admin import Admin
 from tests.crash.matrix.script import caught_up
 from tests.support.feed import create_topic, read_topic

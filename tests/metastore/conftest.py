@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 
-from ops.environment import driver_environment
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import Statement
-from pipelines.settings import Settings
 from statestore.kafka.admin import Admin
 from tests.support import metastore_writer
 from tests.support.pipeline import settings_for

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import requests
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.metastore.conftest import Open, Serve, script
 from tests.support.served import TOKEN, Server
 from tests.support.waiting import await_

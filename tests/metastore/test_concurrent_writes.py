@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import pytest
 from sqlalchemy import event
 
-from pipelines.registry import BatchRow, Registry
+from pipelines.metastore.registry import BatchRow, Registry
 
 PROCESS = {"pid": 1, "process_started": 2.0, "host": "here"}
 COUNTS = ("batch", "records", "dead_letters", "late_records", "changed_keys", "lag", "state_keys", "state_bytes")

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from infra.stack import Stack
-from ops.past import require_stopped
+from ops.actions.past import require_stopped
+from pipelines.config.settings import Settings
 from pipelines.metastore.backup import Turned
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.degraded import MetastoreDegraded, Reason
 from pipelines.metastore.embedded import want
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import start_pipeline, stop_pipeline
-from pipelines.registry import RUNNING, STOPPED, Registry
-from pipelines.settings import Settings
 from statestore.errors import DataCorrupted, InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
 from tests.metastore.conftest import Open, script

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from ops.drift import find
+from ops.actions.drift import find
+from pipelines.config.settings import Settings
 from pipelines.metastore.drift import repair
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import drop_pipeline, start_pipeline
-from pipelines.settings import Settings
 from tests.metastore.conftest import Open, script
 
 

@@ -18,9 +18,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.metastore.command import decode
 from pipelines.metastore.service import Metastore
-from pipelines.settings import Settings
 from statestore.failpoints import CHECKPOINT_POINTS, LOG_RESTORE_POINTS, METASTORE_POINTS, arm, is_armed
 from tests.metastore.conftest import Open, script
 from tests.support.waiting import await_
@@ -106,11 +106,11 @@ def run_killed(service: Settings, points: Path, call: str) -> int:
     """Run one call on the opened metastore in a process of its own; gives how it ended."""
     import sys
 
-    from ops.environment import driver_environment
+    from ops.machine.environment import driver_environment
 
     program = (
         "from pathlib import Path\nfrom pipelines.metastore.embedded import metastore\n"
-        f"from pipelines.settings import load_settings\nwith metastore(load_settings()) as opened:\n    {call}\n"
+        f"from pipelines.config.settings import load_settings\nwith metastore(load_settings()) as opened:\n    {call}\n"
     )
     environment = {**driver_environment(service), "ROLLFORWARD_FAILPOINTS": str(points)}
     return subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=False).returncode

@@ -13,19 +13,24 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, inspect, text
 
-import ops.agent.tables
 import ops.alerts.incidents
-import pipelines.data_starts
+import ops.mailbox.tables
+import pipelines.metastore.data_starts
+import pipelines.metastore.migrations
+import pipelines.metastore.recomputes
+import pipelines.metastore.registry
 import pipelines.metastore.tables
-import pipelines.migrations
-import pipelines.recomputes
-import pipelines.registry
-from pipelines.database import Base, open_database
-from pipelines.migrations.upgrade import upgrade
+from pipelines.metastore.database import Base, open_database
+from pipelines.metastore.migrations.upgrade import upgrade
 from statestore.errors import FormatUnsupported, InvalidConfig
 
-assert ops.alerts.incidents and pipelines.metastore.tables and pipelines.recomputes and pipelines.registry
-assert pipelines.data_starts and ops.agent.tables
+assert (
+    ops.alerts.incidents
+    and pipelines.metastore.tables
+    and pipelines.metastore.recomputes
+    and pipelines.metastore.registry
+)
+assert pipelines.metastore.data_starts and ops.mailbox.tables
 
 
 def test_the_migrations_make_the_tables_that_the_program_uses(url: str) -> None:
@@ -70,14 +75,14 @@ def test_tables_from_before_there_were_migrations_are_brought_up(url: str) -> No
 @pytest.mark.parametrize("revision", ["0005", "0007"])
 def test_a_driver_from_before_there_were_agents_has_none(url: str, revision: str) -> None:
     engine, config = create_engine(url), Config()
-    config.set_main_option("script_location", str(Path(pipelines.migrations.__file__).parent))
+    config.set_main_option("script_location", str(Path(pipelines.metastore.migrations.__file__).parent))
     with engine.begin() as connection:
         config.attributes["connection"] = connection
         command.upgrade(config, revision)
         columns = "pipeline, pid, process_started, host, state, error, started_at, heartbeat_at, servers"
         connection.execute(text(f"INSERT INTO drivers ({columns}) VALUES ('p', 7, 1, 'h', 'running', '', 2, 3, '[]')"))
     engine.dispose()
-    with closing(pipelines.registry.Registry(url)) as registry, registry.engine.connect() as connection:
+    with closing(pipelines.metastore.registry.Registry(url)) as registry, registry.engine.connect() as connection:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
         assert [(7, "running", "")] == [(row.pid, row.state, row.agent) for row in registry.drivers().values()]
 
@@ -124,7 +129,7 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
         raise RuntimeError("killed before the end")
 
     with pytest.MonkeyPatch.context() as failing:
-        failing.setattr("pipelines.migrations.upgrade.upgrade", upgrade_and_fail)
+        failing.setattr("pipelines.metastore.migrations.upgrade.upgrade", upgrade_and_fail)
         with pytest.raises(RuntimeError, match="killed"):
             open_database(url)
     engine = create_engine(url)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pipelines import registry
-from pipelines.registry import Registry
+from pipelines.metastore import registry
+from pipelines.metastore.registry import Registry
 from tests.support.batches import batch_row
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from pipelines.deploy import deployed_queries
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy, execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.replacement import sql_changes, with_changes
 from pipelines.metastore.statement import drop_pipeline, sql_statement
 from pipelines.plan.stage import stage_of
-from pipelines.registry import Registry
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.database import open_database
 from pipelines.metastore.backup import Backup, Turned, turned
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.command import Head, Newer, Unreadable, decode, drop, encode, hash_of, put
+from pipelines.metastore.database import open_database
 from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.projection import Projection
 from pipelines.metastore.replay import Replay

@@ -18,9 +18,9 @@ import psutil
 import pytest
 
 from infra.stack import Stack
+from pipelines.config.settings import Settings
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import sql_statement
-from pipelines.settings import Settings
 from statestore.failpoints import arm
 from statestore.kafka.admin import Admin
 from tests.metastore.conftest import Open, Serve

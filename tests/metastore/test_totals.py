@@ -7,12 +7,12 @@ from contextlib import closing
 import pytest
 from sqlalchemy import text
 
-from ops import control
-from pipelines import registry as registry_module
+from ops.drivers import control
+from pipelines.metastore import registry as registry_module
 from pipelines.metastore.command import put
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.validate import PIPELINE
-from pipelines.recomputes import Recomputes
-from pipelines.registry import Registry
 from tests.support.batches import batch_row
 from tests.support.metastore import LocalLog
 

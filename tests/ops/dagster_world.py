@@ -16,10 +16,10 @@ import psutil
 import pytest
 from dagster._core.loader import LoadingContextForTest
 
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import metastore
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.plan import query_to_json
-from pipelines.registry import RUNNING, STOPPED, Registry
 from pipelines.sql import parse_pipeline
 from tests.support.batches import batch_row
 from tests.support.metastore import LocalLog, spoil

@@ -8,14 +8,15 @@ import pytest
 from sqlalchemy import update
 from typer.testing import CliRunner
 
-from ops import control, driver_logs
-from ops.agent import actions, client
-from ops.agent.tables import DELETE, END, LAUNCH, AgentRow, Mailbox
+from ops.agent import actions
 from ops.cli.main import app
 from ops.dagster import status
 from ops.dagster.jobs import launch_pipeline, recover_pipeline
-from ops.environment import settings_now
-from pipelines.registry import RUNNING, STOPPED, DriverRow
+from ops.drivers import control, driver_logs
+from ops.machine.environment import settings_now
+from ops.mailbox import client
+from ops.mailbox.tables import DELETE, END, LAUNCH, AgentRow, Mailbox
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from statestore.errors import FormatUnsupported, InvalidInput, Unavailable, Unrecoverable
 from tests.ops.dagster_world import instance, living_driver, world
 from tests.ops.test_dagster_jobs import failure, run

@@ -18,7 +18,7 @@ from typer.testing import CliRunner, Result
 from infra.errors import StartFailed
 from ops.cli import guard, lifecycle, stack
 from ops.cli.main import app
-from pipelines.registry import Registry
+from pipelines.metastore.registry import Registry
 from pipelines.sql import SqlError
 from statestore.errors import InvalidConfig, Unavailable
 from tests.support.metastore import LocalLog
@@ -252,7 +252,7 @@ def test_a_no_to_a_question_ends_with_1(home: Path, monkeypatch: pytest.MonkeyPa
 def ask(home: Path, monkeypatch: pytest.MonkeyPatch, answer: str) -> Result:
     """A command that asks before it begins."""
     _register(home)
-    monkeypatch.setattr("ops.reset.reset_all", lambda *_, **__: [])
+    monkeypatch.setattr("ops.actions.reset.reset_all", lambda *_, **__: [])
     return CliRunner().invoke(app, ["reset", "p", "--to", "earliest"], input=answer, prog_name="rollforward")
 
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import start_pipeline
-from pipelines.settings import Settings
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer

@@ -25,25 +25,25 @@ from typer.testing import CliRunner
 from infra import process
 from infra.errors import CopiedHome
 from infra.process import ProcessSpec
-from ops import control
-from ops.backups import back_up
+from ops.actions.backups import back_up
+from ops.actions.past import require_stopped
 from ops.cli import stack
 from ops.cli.context import registry_of
 from ops.cli.main import app
 from ops.cli.stack import stop_everything, stop_pipelines
 from ops.dagster import findings
 from ops.doctor.examine import examine
-from ops.environment import settings_now
-from ops.past import require_stopped
+from ops.drivers import control
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore import embedded
 from pipelines.metastore.command import put
 from pipelines.metastore.lent import lent
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import PIPELINE
 from pipelines.reads import as_of as past
-from pipelines.registry import RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
-from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable
 from tests.ops.dagster_world import World, living_driver, world
 

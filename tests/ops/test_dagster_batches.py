@@ -10,7 +10,7 @@ from dagster import AssetKey
 from sqlalchemy import update
 
 from ops.dagster.batches import BATCHES_PER_TICK_MAX, observe_batches
-from pipelines.registry import BatchRow
+from pipelines.metastore.registry import BatchRow
 from tests.ops.dagster_world import World, instance, world
 
 __all__ = ["instance", "world"]

@@ -15,7 +15,7 @@ from ops.dagster import deployed
 from ops.dagster.definitions import build_definitions
 from ops.dagster.keys import pipeline_keys, source_keys
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.decide import decide
 from pipelines.metastore.statement import deploy_script, sql_statement
 from pipelines.metastore.validate import PIPELINE

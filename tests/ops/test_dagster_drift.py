@@ -9,7 +9,7 @@ import pytest
 from dagster import AssetKey
 
 from ops.dagster.definitions import build_definitions
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import deploy_script
 from statestore.kafka.admin import Admin

@@ -7,10 +7,10 @@ from typing import Any
 import dagster as dg
 import pytest
 
-from ops import verification
+from ops.actions import verification
 from ops.dagster.definitions import build_definitions
 from ops.dagster.health import CHECKS
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.command import drop
 from pipelines.metastore.validate import PIPELINE
 from tests.ops.dagster_world import World, instance, world

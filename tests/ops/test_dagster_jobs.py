@@ -13,17 +13,17 @@ from dagster import AssetKey
 from dagster._core.remote_origin import RegisteredCodeLocationOrigin, RemoteJobOrigin, RemoteRepositoryOrigin
 from dagster._core.test_utils import create_run_for_test
 
-from ops import control
 from ops.dagster import jobs, recovery
 from ops.dagster.findings import look, summary
 from ops.dagster.jobs import JOBS, launch_pipeline, recover_pipeline, stop_pipeline
 from ops.dagster.recovery import outlived
 from ops.dagster.resetting import reset_pipeline
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG, _this_process, run_in_progress
-from ops.environment import Progress, settings_now
-from pipelines import names
+from ops.drivers import control
+from ops.machine.environment import Progress, settings_now
+from pipelines.config import names
 from pipelines.metastore.embedded import deploy, want
-from pipelines.registry import RUNNING, STOPPED
+from pipelines.metastore.registry import RUNNING, STOPPED
 from statestore.kafka.admin import Admin
 from tests.ops.dagster_world import SQL, World, instance, living_driver, world
 

@@ -11,9 +11,9 @@ import pytest
 
 from infra import process
 from infra.dagster import DAEMON, WEBSERVER
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, STOPPED
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, STOPPED
 from tests.support.feed import Feed, create_topic
 from tests.support.stores import all_differences
 from tests.support.waiting import await_

@@ -10,16 +10,16 @@ import pytest
 import yaml
 from sqlalchemy import delete
 
-from ops import control
 from ops.dagster import job_assets, live
 from ops.dagster.definitions import build_definitions
 from ops.dagster.health import CHECKS
 from ops.dagster.jobs import recover_pipeline
 from ops.dagster.reported import latest
 from ops.dagster.runs import PIPELINE_TAG
-from ops.environment import settings_now
+from ops.drivers import control
+from ops.machine.environment import settings_now
+from pipelines.metastore.registry import STOPPED, BatchRow
 from pipelines.plan import query_to_json
-from pipelines.registry import STOPPED, BatchRow
 from pipelines.sql import parse_pipeline
 from statestore.kafka.admin import Admin
 from tests.ops.dagster_world import SQL, instance, living_driver, report, shown_check, world
@@ -203,7 +203,7 @@ def test_materialize_all_starts_what_is_stopped_and_leaves_running_drivers_alone
 
     monkeypatch.setattr(control, "launch", launched)
     monkeypatch.setattr(job_assets, "want", lambda name, desired, *_: world.log.desire(name, desired))
-    monkeypatch.setattr("ops.snapshots.take_all", lambda *_: [])
+    monkeypatch.setattr("ops.actions.snapshots.take_all", lambda *_: [])
     everything = build_definitions(settings_now()).resolve_asset_graph().materializable_asset_keys
     assert materialize(instance, list(everything)).success
     assert started == ["sales"]

@@ -18,7 +18,7 @@ from ops.dagster.maintenance import (
     snapshot_pipelines,
     wait_s,
 )
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from pipelines.metastore.backup import load
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.statement import start_pipeline

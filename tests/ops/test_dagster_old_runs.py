@@ -18,7 +18,7 @@ from ops.dagster.definitions import build_definitions
 from ops.dagster.maintenance import snapshot_pipelines
 from ops.dagster.old_events import thin_events
 from ops.dagster.old_runs import delete_old_runs, delete_runs
-from ops.environment import settings_now
+from ops.machine.environment import settings_now
 from tests.ops.dagster_world import World, world
 
 __all__ = ["world"]

@@ -12,7 +12,6 @@ import psutil
 import pytest
 from sqlalchemy import update
 
-from ops.control import PipelineStatus
 from ops.dagster.incidents import (
     BACKOFF_MAX_S,
     POISONED,
@@ -27,9 +26,10 @@ from ops.dagster.incidents import (
 from ops.dagster.jobs import recover_pipeline
 from ops.dagster.reconcile import reconcile
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG
+from ops.drivers.control import PipelineStatus
 from pipelines.metastore.command import put
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from pipelines.metastore.validate import PIPELINE
-from pipelines.registry import RUNNING, STOPPED, DriverRow
 from tests.ops.dagster_world import World, instance, living_driver, world
 
 __all__ = ["instance", "living_driver", "world"]
@@ -203,7 +203,7 @@ NOW = 1_800_000_000.0
 def status(
     *, desired: str = RUNNING, state: str = "dead", alive: bool = False, recover: str = "died"
 ) -> PipelineStatus:
-    """What `ops.control.status` gives."""
+    """What `ops.drivers.control.status` gives."""
     return PipelineStatus("sales", desired, state, 7 if alive else None, alive, 1.0, "", recover, 0, 3, {})
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from infra.dagster import Dagster
-from ops import control
+from ops.drivers import control
 from ops.project.apply import apply_entry
 from ops.project.manifest import read_manifest
 from tests.support.replacing import Rounds

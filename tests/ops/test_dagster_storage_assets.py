@@ -4,12 +4,12 @@ import confluent_kafka as ck
 import dagster as dg
 import pytest
 
+from ops.actions.snapshots import repositories
 from ops.dagster.dead_letters import OTHER, REASONS_MAX, observe_dead_letters
 from ops.dagster.reported import latest
 from ops.dagster.snapshots import observe_snapshots
-from ops.environment import settings_now
-from ops.snapshots import repositories
-from pipelines import names
+from ops.machine.environment import settings_now
+from pipelines.config import names
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.snapshots.manifest import Manifest, SnapshotFile, Step

@@ -11,14 +11,16 @@ import pytest
 import structlog
 from typer.testing import CliRunner
 
-from ops import control, environment, recovery_plans
+from ops.actions import recovery_plans
+from ops.actions.recovery_plans import UNRECOVERABLE
 from ops.cli.main import app
-from ops.recovery_plans import UNRECOVERABLE
+from ops.drivers import control
+from ops.machine import environment
+from pipelines.config.settings import Settings
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore.embedded import want
 from pipelines.metastore.lent import lent
-from pipelines.registry import RUNNING, STOPPED, PipelineDefinition, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, STOPPED, PipelineDefinition, Registry
 from pipelines.spark import jvm
 from statestore.errors import Fenced, Unavailable
 from tests.ops.dagster_world import World, world

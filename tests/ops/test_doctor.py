@@ -11,10 +11,10 @@ from ops.cli.main import app
 from ops.doctor.examine import examine
 from ops.doctor.finding import Level
 from ops.doctor.machine import machine as machine_findings
-from pipelines import names
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 from statestore.kafka.admin import Admin
 from tests.backfill.archiving import archive
 from tests.support.batches import batch_row

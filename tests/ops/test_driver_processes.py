@@ -5,7 +5,7 @@ import sys
 
 import psutil
 
-from ops.driver_processes import end_process
+from ops.drivers.driver_processes import end_process
 
 PARENT = (
     "import subprocess, sys; child = subprocess.Popen(['sleep', '600']); print(child.pid, flush=True); sys.stdin.read()"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ops.snapshots import collect_dropped, repositories
-from pipelines.deploy import deployed_queries
+from ops.actions.snapshots import collect_dropped, repositories
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy, execute
 from pipelines.metastore.statement import drop_pipeline
 from statestore.snapshots.collect import Collected

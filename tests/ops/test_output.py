@@ -16,8 +16,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from ops.cli import output
-from pipelines.textfiles import decode_text, read_text
+from ops.terminal import output
+from pipelines.config.textfiles import decode_text, read_text
 from statestore.errors import InvalidInput
 
 LOOKS_LIKE_MARKUP = [

@@ -6,11 +6,11 @@ import pytest
 from typer.testing import CliRunner
 
 from ops.cli.main import app
-from ops.environment import driver_environment
+from ops.machine.environment import driver_environment
 from ops.project.manifest import read_manifest
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import describe_pipeline, stop_pipeline
-from pipelines.registry import Registry
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 

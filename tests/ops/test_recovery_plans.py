@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ops.recovery_plans import UNRECOVERABLE, _plan
+from ops.actions.recovery_plans import UNRECOVERABLE, _plan
 from statestore.config import StoreSpec, TaskSpec
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.log.batch_log import DONE, POSITION, BatchesLog, Position, encode, encode_fields

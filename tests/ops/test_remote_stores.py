@@ -10,15 +10,15 @@ import pytest
 from typer.testing import CliRunner
 
 from infra.ports import free_port
+from ops.actions.remote_stores import RemoteStore, RemoteStores
 from ops.cli.main import app
-from ops.environment import driver_environment
-from ops.remote_stores import RemoteStore, RemoteStores
-from pipelines.deploy import deployed_chains, deployed_queries
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.driver.chain import Chain
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
+from pipelines.metastore.deploy import deployed_chains, deployed_queries
 from pipelines.metastore.embedded import deploy
-from pipelines.settings import Settings
 from pipelines.spark.session import SparkStart
 from statestore.config import StoreSpec, TaskSpec
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint

@@ -7,9 +7,9 @@ import signal
 import pytest
 from typer.testing import CliRunner
 
-from ops import control
 from ops.cli.main import app
-from ops.environment import driver_environment
+from ops.drivers import control
+from ops.machine.environment import driver_environment
 from statestore import failpoints
 from tests.support.replacing import Rounds
 from tests.support.scripts import ScriptWorld

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ops.control import driver_text
-from pipelines.registry import DriverRow
+from ops.drivers.control import driver_text
+from pipelines.metastore.registry import DriverRow
 
 
 def test_restores_are_told_by_task_with_rate_and_time_left() -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from ops import runbooks
 from ops.cli.main import app
+from ops.observability import runbooks
 from statestore.errors import Fenced
 
 PAGES = Path(__file__).parents[2] / "docs" / "runbooks"

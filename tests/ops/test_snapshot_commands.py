@@ -24,10 +24,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner, Result
 
 from ops.cli.main import app
-from ops.health import Finding, table_findings
-from pipelines.deploy import deployed_queries
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from ops.observability.health import Finding, table_findings
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import Registry
 from statestore.config import KafkaConfig, RocksConfig, TaskSpec
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import TaskDatabase

@@ -15,9 +15,9 @@ from prometheus_client import CollectorRegistry, Gauge, start_http_server
 from rich.console import Console
 
 from ops.cli.top import picture
-from ops.top import look
+from ops.observability.top import look
+from pipelines.metastore.registry import Registry
 from pipelines.metrics import catalogue
-from pipelines.registry import Registry
 from tests.support.batches import batch_row
 from tests.support.metastore import LocalLog
 
@@ -83,5 +83,5 @@ def test_the_rate_counts_every_batch_since_the_driver_started(registry, driver, 
     started = registry.driver("p").started_at
     for number in range(250):
         registry.add_batch(batch_row("p", "q", 4 + number, records=4, finished_at=started + 1))
-    monkeypatch.setattr("ops.top.time", type("Clock", (), {"time": lambda: started + 10}))
+    monkeypatch.setattr("ops.observability.top.time", type("Clock", (), {"time": lambda: started + 10}))
     assert 100 == look(registry)[0].queries[0].records_per_s

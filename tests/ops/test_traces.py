@@ -13,8 +13,8 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from pipelines.settings import Settings
-from pipelines.traces import NO_TRACES, traces_of
+from pipelines.config.settings import Settings
+from pipelines.metrics.traces import NO_TRACES, traces_of
 from tests.support.feed import SQL, Feed, create_topic
 from tests.support.pipeline import PipelineUnderTest
 

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Barrier
 
-from ops.verification import _work_folder
-from pipelines.settings import Settings
+from ops.actions.verification import _work_folder
+from pipelines.config.settings import Settings
 from statestore.integrity.store_check import StoreCheck
 from statestore.integrity.verification import Verified
 from statestore.local.checkpoint import TaskDatabase

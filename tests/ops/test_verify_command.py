@@ -9,9 +9,9 @@ import uuid
 import pytest
 import structlog
 
-from ops.verification import verify_all
-from pipelines.deploy import deployed_queries
-from pipelines.settings import Settings
+from ops.actions.verification import verify_all
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
 from statestore.config import KafkaConfig, RocksConfig
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin

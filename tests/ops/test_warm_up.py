@@ -6,9 +6,9 @@ import sys
 import pytest
 
 from infra.java import find_java
-from ops import warm_up
-from ops.environment import driver_environment, with_spark
-from pipelines.settings import Settings
+from ops.machine import warm_up
+from ops.machine.environment import driver_environment, with_spark
+from pipelines.config.settings import Settings
 from pipelines.spark import class_archive, jvm
 
 

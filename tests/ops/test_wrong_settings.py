@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from ops.cli.main import app
-from ops.environment import driver_environment
-from pipelines.database import engine_for
-from pipelines.settings import Settings, load_settings
-from pipelines.urls import redact
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings, load_settings
+from pipelines.config.urls import redact
+from pipelines.metastore.database import engine_for
 from statestore.errors import InvalidConfig
 
 SECRET = "hunter2"

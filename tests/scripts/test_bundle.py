@@ -11,16 +11,16 @@ import pytest
 
 from ops.dagster.catalogue import pipeline_assets
 from ops.dagster.deployed import deployed
+from pipelines.config.settings import Settings
 from pipelines.metastore.command import CODE
 from pipelines.metastore.embedded import execute, metastore
+from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, add_query, deploy_job, drop_pipeline, start_pipeline, stop_pipeline
-from pipelines.registry import Registry
 from pipelines.scripts import variables
 from pipelines.scripts.bundle import BYTES_MAX, Bundle, collect
 from pipelines.scripts.definition import QueryRecord, Request, Script
 from pipelines.scripts.inspection import Inspector
 from pipelines.scripts.spark_options import sort_options, submit_options
-from pipelines.settings import Settings
 from statestore.errors import DataCorrupted, InvalidConfig, InvalidInput
 
 RUN = """

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from pipelines.names import dead_letter_topic
+from pipelines.config.names import dead_letter_topic
 from statestore.failpoints import ISOLATE_POINTS, arm, is_armed
 from tests.support.scripts import ScriptWorld
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pipelines.names import dead_letter_topic
+from pipelines.config.names import dead_letter_topic
 from tests.support.scripts import ScriptWorld
 
 JOB = """

@@ -2,11 +2,11 @@
 
 import pytest
 
-from ops import control
 from ops.demo import flights, job
 from ops.demo.watch import Watch
-from pipelines.deploy import deployed_queries
-from pipelines.registry import Registry
+from ops.drivers import control
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import Registry
 from statestore.kafka.admin import Admin
 from tests.support.waiting import await_
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.scripts import planner
 from pipelines.scripts.bundle import collect
@@ -13,7 +14,6 @@ from pipelines.scripts.inspection import Inspector
 from pipelines.scripts.live import Queries
 from pipelines.scripts.query import STATELESS, CompiledQuery, RunsOnSpark
 from pipelines.scripts.variables import Secrets
-from pipelines.settings import Settings
 from statestore.errors import InvalidInput
 
 KNOWN = QueryRecord("out", SPARK, STATELESS.reason, "", "foreach", "at-least-once", "rows come again")

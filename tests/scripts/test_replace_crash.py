@@ -5,8 +5,7 @@ import signal
 import psutil
 import pytest
 
-from pipelines.admin.stages import log_of
-from pipelines.deploy import deployed_queries
+from pipelines.metastore.deploy import deployed_queries, log_of
 from statestore import failpoints
 from tests.support.scripts import ScriptWorld
 from tests.support.waiting import await_

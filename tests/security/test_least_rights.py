@@ -26,9 +26,9 @@ from typer.testing import CliRunner
 from infra import jars
 from infra.broker import Broker
 from infra.java import find_java
-from ops.access import Access, accesses
+from ops.actions.access import Access, accesses
 from ops.cli.main import app
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.support.feed import SQL, Feed, differences
 
 pytestmark = pytest.mark.full

@@ -12,7 +12,7 @@ from pipelines.plan import query_from_json, query_to_json, same_plan
 from pipelines.plan.editions import ALL_ORIGINAL
 from pipelines.plan.stage import stage_of
 from pipelines.plan.trees import columns_of
-from pipelines.resolve import resolved_as
+from pipelines.sources.resolve import resolved_as
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import MemoryQuery, Message
 from tests.benchmarks.workloads import WORKLOADS

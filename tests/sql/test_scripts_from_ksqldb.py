@@ -3,10 +3,10 @@
 import pytest
 from confluent_kafka import Producer
 
-from pipelines.deploy import KafkaWorld
+from pipelines.metastore.deploy import KafkaWorld
 from pipelines.plan import same_plan
 from pipelines.plan.stage import stage_from_json
-from pipelines.resolve import resolved_as
+from pipelines.sources.resolve import resolved_as
 from pipelines.sql import parse_pipeline
 from pipelines.sql.planner.pipeline import notices_of
 from statestore.errors import RollforwardError

@@ -14,11 +14,11 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from ops.agent.tables import Mailbox
 from ops.cli.main import app
-from ops.driver_processes import detached_drivers
-from ops.environment import driver_environment
-from pipelines.registry import Registry
+from ops.drivers.driver_processes import detached_drivers
+from ops.machine.environment import driver_environment
+from ops.mailbox.tables import Mailbox
+from pipelines.metastore.registry import Registry
 from tests.support.waiting import await_
 
 _UNSHARE = ("unshare", *(["--map-root-user"] if os.geteuid() else []), "--pid", "--fork", "--mount-proc")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pipelines.registry import BatchRow
+from pipelines.metastore.registry import BatchRow
 
 
 def batch_row(pipeline: str, query: str, batch: int, **figures: Any) -> BatchRow:

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from pipelines import names
-from pipelines.deploy import DeployedQuery, KafkaWorld
+from pipelines.config import names
 from pipelines.driver.chain import Chain
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.engine.batch_input import internal_branch
 from pipelines.engine.program import Branch, Program, Routing
 from pipelines.engine.runners import ProgramRunner
+from pipelines.metastore.deploy import DeployedQuery, KafkaWorld
 from pipelines.plan.stage import Stage, StageInput, StageOutput, stage_from_json
 from pipelines.spark.session import SparkStart
 from pipelines.sql.planner.pipeline import parse_pipeline

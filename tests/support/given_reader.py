@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from pipelines.deploy import DeployedQuery
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.plan import Query
 from pipelines.reads.store_reader import StoreReader
-from pipelines.settings import Settings
 from statestore.config import TaskSpec
 from statestore.store import Isolation
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from pipelines.config.settings import Settings
 from pipelines.metastore.command import Command, decode
 from pipelines.metastore.service import Metastore
-from pipelines.settings import Settings
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ from sqlalchemy import Engine, text
 
 from pipelines.metastore.command import Change, Command, Head, encode, put
 from pipelines.metastore.projection import Projection
+from pipelines.metastore.registry import STOPPED
 from pipelines.metastore.validate import DESIRED, PIPELINE
-from pipelines.registry import STOPPED
 from statestore.kafka.reader import Record
 
 

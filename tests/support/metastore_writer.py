@@ -15,6 +15,7 @@ import random
 import sys
 from pathlib import Path
 
+from pipelines.config.settings import load_settings
 from pipelines.metastore.embedded import metastore
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import (
@@ -27,7 +28,6 @@ from pipelines.metastore.statement import (
     start_pipeline,
     stop_pipeline,
 )
-from pipelines.settings import load_settings
 from statestore.errors import InvalidInput, RollforwardError
 
 SQL = """CREATE STREAM bids (auction BIGINT, price BIGINT) WITH (kafka_topic='{topic}', value_format='json');

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 
-from ops.environment import driver_environment, with_jars
+from ops.machine.environment import driver_environment, with_jars
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy, want
-from pipelines.registry import RUNNING, Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import RUNNING, Registry
 from tests.support.waiting import TooLate, await_
 
 

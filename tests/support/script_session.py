@@ -5,8 +5,8 @@ from pathlib import Path
 
 from pyspark.sql import SparkSession
 
+from pipelines.config.settings import Settings
 from pipelines.scripts.session import script_conf
-from pipelines.settings import Settings
 
 
 def start_script_session(

@@ -5,8 +5,8 @@ import subprocess
 import sys
 import textwrap
 
-from ops.environment import driver_environment
-from pipelines.registry import Registry
+from ops.machine.environment import driver_environment
+from pipelines.metastore.registry import Registry
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader

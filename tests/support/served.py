@@ -12,8 +12,8 @@ from typing import Any
 
 import requests
 
-from ops.environment import driver_environment
-from pipelines.settings import Settings
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from tests.support.waiting import await_
 
 TOKEN = "a-token-for-tests-only"

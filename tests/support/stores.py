@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ops.verification import Against, verify_all
-from pipelines.deploy import deployed_queries
+from ops.actions.verification import Against, verify_all
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.reads.store_reader import StoreReader
-from pipelines.registry import PipelineDefinition
-from pipelines.settings import Settings
 from statestore.store import Isolation
 from tests.support.feed import Feed, compare, differences
 from tests.support.pipeline import PipelineUnderTest

@@ -10,11 +10,11 @@ from typing import Any
 import psutil
 
 from infra.dagster import Dagster
-from ops import control
 from ops.cli.context import DAGSTER_MODULE, dagster_yaml, stack_environment
+from ops.drivers import control
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
-from pipelines.registry import Registry
-from pipelines.settings import Settings
+from pipelines.metastore.registry import Registry
 from tests.support.feed import SQL, Feed
 
 LAUNCH = """mutation Launch($job: String!, $config: RunConfigData!, $location: String!, $repository: String!) {

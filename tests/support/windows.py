@@ -12,7 +12,7 @@ from typing import Any
 
 import confluent_kafka as ck
 
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
 from pipelines.plan import EVERY_RECORD, Window
 from pipelines.reads.store_reader import StoreReader
 from statestore.columnar.murmur3 import task_of

@@ -4,22 +4,22 @@ from contextlib import closing
 
 import pytest
 
-from ops.archive import source_topics
-from ops.backfill import periods_of
+from ops.actions.archive import source_topics
+from ops.actions.backfill import periods_of
+from ops.actions.past import rewind_all
+from ops.actions.recovery_plans import plans_of
+from ops.actions.reset import reset_all
+from ops.actions.verification import verify_pipeline
 from ops.doctor.kafka import pipelines as doctor_findings
-from ops.health import table_findings
-from ops.past import rewind_all
-from ops.recovery_plans import plans_of
-from ops.reset import reset_all
-from ops.verification import verify_pipeline
+from ops.observability.health import table_findings
 from pipelines.admin import clone as clone_module
 from pipelines.admin.reset import Target
-from pipelines.deploy import deployed_queries
 from pipelines.engine.runners import ProgramRunner
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.drift import find_drift
 from pipelines.metastore.embedded import execute, metastore
+from pipelines.metastore.registry import BatchRow, Registry
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
-from pipelines.registry import BatchRow, Registry
 from pipelines.scripts.definition import ROLLFORWARD, QueryRecord, Script
 from statestore import failpoints
 from statestore.errors import InvalidInput, InvariantBroken

@@ -12,20 +12,20 @@ from unittest.mock import patch
 
 import pytest
 
-from ops.past import rewind_all
-from ops.reset import reset_all
-from pipelines import names
+from ops.actions.past import rewind_all
+from ops.actions.reset import reset_all
 from pipelines.admin import clone as clone_module
 from pipelines.admin.clone import Cloned, clone
 from pipelines.admin.reset import EARLIEST, Target, reset
 from pipelines.admin.rewind import rewind
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.config import names
+from pipelines.config.settings import Settings
 from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
 from pipelines.metastore.embedded import deploy
+from pipelines.metastore.registry import Registry
 from pipelines.plan import plan_hash
 from pipelines.reads.as_of import past_version
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.columnar.murmur3 import task_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable

@@ -11,16 +11,16 @@ from typing import Any
 import psutil
 import pytest
 
-from ops.past import require_stopped
+from ops.actions.past import require_stopped
 from pipelines.admin import clone as clone_module
 from pipelines.admin.clone import clone
 from pipelines.admin.rewind import chosen, one_by_one, require_rewritable, rewind
-from pipelines.deploy import DeployedQuery
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.embedded import want
+from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, Window, query_to_json
 from pipelines.reads.as_of import require_travel
-from pipelines.registry import RUNNING, STOPPED
-from pipelines.settings import Settings
 from pipelines.sql import parse_statement
 from pipelines.sql.parser.tree import CreateAs, CreateSource
 from pipelines.sql.planner.catalog import Relations

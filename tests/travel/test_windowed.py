@@ -14,7 +14,7 @@ import pytest
 
 from ops.cli.past import time_ms
 from pipelines.admin.rewind import rewind
-from pipelines.deploy import DeployedQuery
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.reads.as_of import PastReader, past_version
 from statestore.columnar.murmur3 import task_of

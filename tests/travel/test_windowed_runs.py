@@ -11,10 +11,10 @@ import pytest
 
 from pipelines.admin.clone import clone
 from pipelines.admin.rewind import rewind
-from pipelines.deploy import DeployedQuery, deployed_queries
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries
 from pipelines.plan import EVERY_RECORD
 from pipelines.reads.as_of import past_version
-from pipelines.settings import Settings
 from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.windows import QUERIES, SQL, WindowFeed

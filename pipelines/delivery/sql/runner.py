@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from pipelines.config.settings import Settings
 from pipelines.delivery.base import error_text
 from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.sql.changes import read_changes
@@ -19,7 +20,6 @@ from pipelines.engine.sink_runner import RetryLater, SinkRunner
 from pipelines.engine.task_context import AttemptContext
 from pipelines.plan.sink import SinkPlan, columns_of, sink_plan
 from pipelines.plan.stage import Stage
-from pipelines.settings import Settings
 from statestore.errors import InvalidConfig, InvariantBroken
 from statestore.failpoints import reach
 

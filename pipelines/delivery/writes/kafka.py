@@ -19,12 +19,12 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from pipelines.config.urls import share_a_broker
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.ledger import later_batch_error
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 from pipelines.delivery.writes.kafka_witness import are_latest
-from pipelines.urls import share_a_broker
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach

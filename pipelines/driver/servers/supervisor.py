@@ -29,10 +29,10 @@ from typing import Any
 
 import structlog
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.driver.servers.handle import Answer, LocalServer, RemoteServer
 from pipelines.driver.servers.warm_pool import Standby
-from pipelines.processes import runs
+from pipelines.host.processes import runs
 from pipelines.spark.background import beside
 from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, Unavailable

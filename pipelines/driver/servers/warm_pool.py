@@ -10,7 +10,7 @@ import sys
 from collections import deque
 from pathlib import Path
 
-from pipelines.child_environment import child_environment
+from pipelines.host.child_environment import child_environment
 
 
 class Standby:

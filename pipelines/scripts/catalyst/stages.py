@@ -13,9 +13,9 @@ from functools import partial
 
 import pyarrow as pa
 
+from pipelines.config.names import internal_topic
 from pipelines.engine.batch_input import internal_branch
 from pipelines.engine.program import KEY, ArrowSegment, Branch, Program, Routing, Segment, SparkSegment, Step
-from pipelines.names import internal_topic
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import Measured, note_maxima

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from pipelines import names
+from pipelines.config import names
 from pipelines.plan import Query, Source
 from pipelines.plan.editions import ALL_ORIGINAL, NONE_DEPLOYED, Editions
 from pipelines.plan.flow import stages_of

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from infra.stack import Stack
-from ops.environment import cache_folder, with_spark
-from pipelines.settings import Settings
+from ops.machine.environment import cache_folder, with_spark
+from pipelines.config.settings import Settings
 from tests.benchmarks import report
 from tests.benchmarks.__main__ import DOCS, shared_versions, tell
 from tests.benchmarks.nexmark import tables

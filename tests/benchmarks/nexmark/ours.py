@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pandas as pd
 
-from pipelines.deploy import deployed_queries, source_positions
-from pipelines.registry import BatchRow
+from pipelines.metastore.deploy import deployed_queries, source_positions
+from pipelines.metastore.registry import BatchRow
 from tests.benchmarks import topics
 from tests.benchmarks.nexmark import check
 from tests.benchmarks.nexmark.backlog import Backlog, Offsets

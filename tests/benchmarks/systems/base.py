@@ -17,7 +17,7 @@ from typing import ClassVar
 
 import pyarrow as pa
 
-from pipelines.settings import Settings
+from pipelines.config.settings import Settings
 from tests.benchmarks import cpu, outputs, topics
 from tests.benchmarks.outputs import Expected
 from tests.benchmarks.progress import Groups

@@ -10,8 +10,8 @@ from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
 
-from pipelines import names
-from pipelines.deploy import deployed_queries
+from pipelines.config import names
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import SqlError
 from statestore.server.client import StoreClient
 from tests.benchmarks.systems.base import NotPossible, System

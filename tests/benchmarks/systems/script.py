@@ -4,8 +4,8 @@ from functools import cached_property
 from importlib.metadata import version
 
 from ops.scripts.deploy import deploy_script
-from pipelines import names
-from pipelines.registry import Registry
+from pipelines.config import names
+from pipelines.metastore.registry import Registry
 from pipelines.scripts.definition import ROLLFORWARD, Request
 from tests.benchmarks.systems.base import NotPossible
 from tests.benchmarks.systems.spark import PROGRAM, Spark

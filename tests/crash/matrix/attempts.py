@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from pipelines.deploy import deployed_queries
+from pipelines.metastore.deploy import deployed_queries
 from statestore.errors import RollforwardError
 from statestore.server.client import StoreClient
 from statestore.server.staging import EMIT_VALUE, SCHEMA

@@ -23,11 +23,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from traceback import extract_stack
 
-from pipelines.deploy import deployed_queries
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import Registry
 from pipelines.reads.consistent import ConsistentReader, View
 from pipelines.reads.store_reader import Row, StoreReader
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.columnar.murmur3 import task_of
 from statestore.errors import RollforwardError, Unavailable
 from statestore.kafka.reader import Reader

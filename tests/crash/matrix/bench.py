@@ -1,7 +1,7 @@
 """The test bench of the matrix: a broker of its own, the pipeline, its supervisor, its input and its auditor.
 
 The pipeline reaches its broker through a proxy, which may be cut; the input does not. The supervisor is the production
-one: the same two functions that Dagster's sensor and recovery run call, `status` and `launch` of `ops.control`. Transactions time out after `TRANSACTION_S`, a silent process after `ANSWER_S`.
+one: the same two functions that Dagster's sensor and recovery run call, `status` and `launch` of `ops.drivers.control`. Transactions time out after `TRANSACTION_S`, a silent process after `ANSWER_S`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import psutil
 
 from infra import ports
 from infra.stack import Stack
-from ops import control
-from ops.environment import with_spark
-from pipelines.deploy import deployed_queries
+from ops.drivers import control
+from ops.machine.environment import with_spark
+from pipelines.config.settings import AT_ONCE, Settings
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy, want
-from pipelines.registry import RUNNING, Registry
-from pipelines.settings import AT_ONCE, Settings
+from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 from tests.crash.matrix import check, joins, script
@@ -53,6 +53,7 @@ class Bench:
 
     queries: tuple[str, ...] = ("hot", "uniq", "cheap", "balances")
     more_settings: Mapping[str, Any] = {}
+    batch_interval_s = 0.3
 
     def __init__(self, home: Path, seed: int, *, small: bool = False, spark_start: str = AT_ONCE) -> None:
         self.home = home
@@ -85,7 +86,7 @@ class Bench:
                 bootstrap_servers=self.network.address,
                 state_dir=self.disk.path / "state",
                 service="matrix",
-                batch_interval_s=0.3,
+                batch_interval_s=self.batch_interval_s,
                 **unusual,
                 **self.more_settings,
                 tasks=2,
@@ -252,10 +253,10 @@ class Bench:
         """The newest batch that has been reported, for `progressed`."""
         return max((row.id for row in self.registry.newest_batches(NAME)), default=0)
 
-    def progressed(self, mark: int) -> bool:
-        """Whether every query has finished two batches since: the first may have been under way then."""
+    def progressed(self, mark: int, batches: int = 2) -> bool:
+        """Whether every query has finished that many batches since the mark. The first may have begun before it."""
         after = [row.query for row in self.registry.batches(pipeline=NAME, after=mark)]
-        return all(after.count(name) >= 2 for name in self.queries)
+        return all(after.count(name) >= batches for name in self.queries)
 
     def await_caught_up(self) -> None:
         """Pause the input and wait until all of it has been processed."""
@@ -318,6 +319,9 @@ class JoinsBench(ScriptBench):
 
     queries = joins.QUERIES
     more_settings = joins.SETTINGS
+    # Two cores need about this long for one Spark job per stage. With a shorter interval, the queries of one stage take
+    # most of the CPU, and every fault waits for the queries of several.
+    batch_interval_s = 4.0
 
     def _workload(self, bootstrap: str, seed: int) -> Any:
         return joins.JoinLoad(bootstrap, NAME, seed)

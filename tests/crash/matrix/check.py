@@ -10,11 +10,11 @@ from pathlib import Path
 
 import psutil
 
-from pipelines import names
-from pipelines.deploy import deployed_queries
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import Registry
 from pipelines.reads.store_reader import StoreReader
-from pipelines.registry import Registry
-from pipelines.settings import Settings
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader

@@ -18,10 +18,10 @@ import confluent_kafka as ck
 import psutil
 from confluent_kafka.admin import AdminClient
 
-from ops import control
-from pipelines import names
+from ops.drivers import control
+from pipelines.config import names
 from pipelines.metastore.embedded import want
-from pipelines.registry import RUNNING, Registry
+from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import Unavailable
 from statestore.failpoints import arm, is_armed
 from tests.crash.matrix import check

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.settings import AT_ONCE
+from pipelines.config.settings import AT_ONCE
 from tests.crash.matrix.bench import Bench, JoinsBench, ScriptBench
 from tests.crash.matrix.run import run
 

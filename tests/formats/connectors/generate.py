@@ -7,7 +7,7 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from tests.java import programs
 
 HERE = Path(__file__).parent

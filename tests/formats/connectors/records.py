@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from pipelines.config.settings import Settings
 from pipelines.formats import schemas
 from pipelines.formats.registry import key_codec, value_codec
 from pipelines.formats.value_decoder import BlockDecoder
 from pipelines.metastore.source_schemas import schema_warnings
-from pipelines.settings import Settings
 from pipelines.sql import parse_pipeline
 from pipelines.sql.planner.inference import Surroundings, with_inferred_columns
 from statestore.kafka.schema_registry import Schema

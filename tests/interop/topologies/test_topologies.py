@@ -8,7 +8,7 @@ from itertools import islice
 
 import pytest
 
-from ops.environment import cache_folder
+from ops.machine.environment import cache_folder
 from tests.interop.topologies import differences
 from tests.interop.topologies.cases import CASES, SOURCES, TABLES, Record, as_of, closing, cut, in_turn, records
 from tests.interop.topologies.differences import Result

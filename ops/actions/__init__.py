@@ -1,0 +1,1 @@
+"""Operations on deployed pipelines that the command line, Dagster and the agent share."""

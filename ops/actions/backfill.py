@@ -1,0 +1,181 @@
+"""Requests a backfill from a pipeline's running driver and waits for the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from ops.drivers import control
+from ops.machine.environment import Progress
+from pipelines.metastore.deploy import deployed_chains, sql_queries
+from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recomputes
+from pipelines.metastore.registry import RUNNING, Registry
+from pipelines.plan import Query
+from pipelines.plan.periods import DAY_MS, backfill_queries, require_time_group
+from statestore.errors import InvalidInput, Unavailable
+
+_POLL_S = 0.2
+
+
+class PipelineStopped(Unavailable):
+    """The pipeline was stopped while a backfill with `await_driver` was waiting."""
+
+
+@dataclass(frozen=True)
+class Backfilled:
+    """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
+
+    `figures` are the counts of `Compared`.
+    """
+
+    query: str
+    period_from: str
+    period_to: str
+    dry_run: bool
+    batch: int | None
+    figures: dict[str, int]
+
+    @classmethod
+    def of(cls, row: RecomputeRow) -> Backfilled:
+        """The result of the slices of a request that have finished so far."""
+        return cls(row.query, moment(row.from_ms), moment(row.next_ms), row.dry_run, row.batch, row.counts)
+
+    @property
+    def corrected(self) -> int:
+        """Keys that differed from the stream's own result."""
+        return sum(self.figures.get(name, 0) for name in ("changed", "added", "removed"))
+
+    def to_json(self) -> dict[str, Any]:
+        plain = asdict(self)
+        return {**plain, **plain.pop("figures"), "corrected": self.corrected}
+
+
+def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
+    """The queries to backfill: the named one, or all that are grouped by time. Raises `InvalidInput`."""
+    row = registry.pipeline(pipeline)
+    queries = [deployed.query for deployed in sql_queries(row)]
+    others = deployed_chains(row).keys() - {each.name for each in queries}
+    if not queries or (query or "").lower() in others:
+        raise InvalidInput(
+            "only a SQL aggregation of one source can be backfilled, not a join or a script",
+            pipeline=pipeline,
+            hint=f"to compute everything again, run `rollforward reset {pipeline} --to earliest`",
+        )
+    return backfill_queries(queries, () if query is None else (query.lower(),))
+
+
+def require_whole(query: Query, from_ms: int, to_ms: int) -> None:
+    """Raises `InvalidInput` unless the period has whole hours, or whole days where the result has no hours."""
+    step_ms = require_time_group(query).unit_ms
+    if from_ms >= to_ms:
+        hint = "--to is exclusive and must be later than --from"
+        raise InvalidInput("time range is empty", start=moment(from_ms), end=moment(to_ms), hint=hint)
+    if from_ms % step_ms or to_ms % step_ms:
+        unit = "days" if step_ms == DAY_MS else "hours"
+        message = f"time range must consist of whole {unit} in UTC"
+        raise InvalidInput(message, query=query.name, start=moment(from_ms), end=moment(to_ms))
+
+
+def backfill(
+    registry: Registry,
+    pipeline: str,
+    query: Query,
+    *,
+    from_ms: int,
+    to_ms: int,
+    dry_run: bool,
+    timeout_s: float = 3600.0,
+    tell: Progress = lambda _step, _detail: None,
+    on_asked: Callable[[str], None] = lambda _id: None,
+    published: bool = False,
+    await_driver: bool = False,
+) -> Backfilled:
+    """Have the driver recompute `from_ms` (inclusive) to `to_ms` (exclusive); returns what differed.
+
+    `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
+    driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.
+    Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
+    """
+    require_whole(query, from_ms, to_ms)
+    deployed_at = registry.pipeline(pipeline).deployed_at
+    if not await_driver:
+        _require_running(registry, pipeline)
+    rows = Recomputes(registry.engine)
+    request = rows.ask(
+        pipeline,
+        query.name,
+        from_ms=from_ms,
+        to_ms=to_ms,
+        dry_run=dry_run,
+        deployed_at=deployed_at,
+        published=published,
+    )
+    on_asked(request)
+    row = _wait(registry, rows, request, pipeline, timeout_s, tell, await_driver)
+    if row.state == FAILED:
+        changed = row.next_ms > from_ms and not dry_run
+        raise InvalidInput(
+            f"backfill failed; it is complete up to {moment(row.next_ms)}" if changed else "backfill failed",
+            pipeline=pipeline,
+            query=query.name,
+            start=moment(from_ms),
+            end=moment(to_ms),
+            reason=row.error,
+        )
+    return Backfilled.of(row)
+
+
+def _require_running(registry: Registry, pipeline: str) -> None:
+    if control.status(registry, pipeline).state not in ("starting", "recovering", "running"):
+        raise Unavailable(
+            "pipeline is not running, and a backfill needs its driver",
+            pipeline=pipeline,
+            hint=f"run `rollforward start {pipeline}`",
+        )
+
+
+def _wait(
+    registry: Registry,
+    rows: Recomputes,
+    request: str,
+    pipeline: str,
+    timeout_s: float,
+    tell: Progress,
+    until_stop: bool,
+) -> RecomputeRow:
+    """Wait until the request is done or has failed.
+
+    If the driver dies, keep waiting: the next driver resumes the request.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        row = rows.get(request)
+        if row is None:
+            raise Unavailable("backfill request is missing from the database", request=request, hint="run it again")
+        if row.state in (DONE, FAILED):
+            return row
+        status = control.status(registry, pipeline)
+        if until_stop and status.desired != RUNNING:
+            fate = "is cancelled" if rows.withdraw(request) else "continues at the next start"
+            raise PipelineStopped(f"pipeline was stopped; the backfill {fate}", pipeline=pipeline, query=row.query)
+        state = status.state
+        progress = f", done up to {moment(row.next_ms)}" if row.next_ms > row.from_ms else ""
+        tell(row.query, f"{row.state}{progress}; pipeline {state}")
+        if time.monotonic() > deadline:
+            withdrawn = rows.withdraw(request)
+            raise Unavailable(
+                "backfill timed out and was cancelled" if withdrawn else "timed out waiting; the backfill continues",
+                pipeline=pipeline,
+                request=request,
+                state=state,
+                hint=f"check the pipeline with `rollforward top {pipeline} --once`",
+            )
+        time.sleep(_POLL_S)
+
+
+def moment(time_ms: int) -> str:
+    """Format epoch milliseconds as a UTC time such as `2026-03-01T12:00`."""
+    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M")

@@ -1,0 +1,39 @@
+"""Adds driver checks to the metastore's drift detection, for the command line and for Dagster's asset check."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from ops.drivers import control
+from pipelines.config.settings import Settings
+from pipelines.metastore.drift import Finding, find_drift
+from pipelines.metastore.embedded import metastore
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+
+
+def find(settings: Settings) -> list[Finding]:
+    """All differences. A finding's `act` can still be called after this function has returned."""
+    with metastore(settings) as opened, closing(Registry(settings.metastore)) as registry:
+        return find_drift(opened, settings) + _jobs(settings, registry)
+
+
+def _jobs(settings: Settings, registry: Registry) -> list[Finding]:
+    """Find drivers that do not match their pipeline's desired state."""
+    findings = []
+    for name in registry.pipeline_names():
+        try:
+            now = control.status(registry, name)
+        except (KeyError, TypeError, ValueError):
+            # `find_drift` already reports an unreadable definition.
+            continue
+        if now.desired == RUNNING and not now.alive:
+            text = f"the pipeline should be running, but its driver is {now.state}"
+            findings.append(
+                Finding(name, "job", text, hint=f"wait for Dagster to start it, or run `rollforward start {name}`")
+            )
+        if now.desired == STOPPED and now.alive:
+            text = f"the pipeline should be stopped, but driver {now.pid} is running"
+            findings.append(
+                Finding(name, "job", text, hint=f"wait for Dagster to stop it, or run `rollforward stop {name}`")
+            )
+    return findings

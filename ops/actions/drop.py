@@ -1,0 +1,51 @@
+"""Deleting a dropped pipeline's files: on this machine, on the agent's, and on remote store servers."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+
+from ops.actions.remote_stores import RemoteStores
+from ops.actions.replace import current_body
+from ops.mailbox import client
+from ops.mailbox.tables import DELETE
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.replacement import all_entries
+from statestore.config import TaskSpec
+from statestore.errors import RollforwardError
+
+
+def remote_tasks(settings: Settings, registry: Registry, row: PipelineDefinition) -> list[TaskSpec]:
+    """The tasks that may have stores on remote servers, those of removed queries included. Call it before the drop."""
+    if not settings.store_server_addresses:
+        return []
+    stages = deployed_queries(replace(row, queries=all_entries(current_body(settings, registry, row.name))))
+    return [spec for stage in stages for spec in stage.task_specs(settings.states)]
+
+
+def delete_files(settings: Settings, pipeline: str, remote: list[TaskSpec]) -> dict[str, str]:
+    """Delete a pipeline's files after its drop.
+
+    Returns the servers and agent that may still have some, each with the reason.
+    """
+    delete_folders(settings, pipeline)
+    left = RemoteStores(settings).delete(remote)
+    if settings.agent:
+        try:
+            client.ask_configured(settings, DELETE, pipeline, lambda _step, _detail: None)
+        except RollforwardError as error:
+            left[f"agent {settings.agent}"] = error.message
+    return left
+
+
+def delete_folders(settings: Settings, pipeline: str) -> None:
+    """Delete the pipeline's stores, scripts and checkpoints on this machine."""
+    for folder in (settings.states, settings.home / "scripts", settings.home / "checkpoints"):
+        shutil.rmtree(folder / pipeline, ignore_errors=True)
+
+
+def left_texts(pipeline: str, left: dict[str, str]) -> list[str]:
+    """What the user has to do about each entry of `delete_files`."""
+    return [f"Delete the folder {pipeline} in the state directory of {at} yourself: {why}" for at, why in left.items()]

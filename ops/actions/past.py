@@ -1,0 +1,53 @@
+"""Rewinds pipelines for the command line, and checks that a pipeline is stopped before a rewind, reset or clone."""
+
+from __future__ import annotations
+
+from ops.drivers import control
+from ops.machine.environment import Progress
+from pipelines.admin.rewind import Rewound, chosen, one_by_one, rewind
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.embedded import require_current
+from pipelines.metastore.registry import STOPPED, Registry
+from statestore.errors import InvalidInput
+
+
+def rewind_all(
+    registry: Registry,
+    settings: Settings,
+    pipeline: str,
+    query: str | None,
+    *,
+    batch: int | None,
+    at_ms: int | None,
+    dry_run: bool,
+    tell: Progress,
+) -> list[Rewound]:
+    """Rewind a stopped pipeline's queries. A dry run only checks that this is possible, and is allowed while it runs.
+
+    Queries are rewound one at a time. If this is interrupted between two, run it again.
+    """
+    if not dry_run:
+        require_stopped(settings, registry, pipeline)
+    found = chosen(registry.pipeline(pipeline), query, batch)
+    if not dry_run and len(found) > 1:
+        # Dry-run all queries first, so that none is changed if one is rejected.
+        rewind_all(registry, settings, pipeline, query, batch=batch, at_ms=at_ms, dry_run=True, tell=tell)
+
+    def rewound(one: DeployedQuery) -> Rewound:
+        return rewind(one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, tell=tell)
+
+    return [rewound(one) for one in found] if dry_run else one_by_one(found, rewound)
+
+
+def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hint: str = "") -> None:
+    """Raise `InvalidInput` if the pipeline is running, starting or marked as running, since it could start
+    mid-operation.
+
+    The desired state is read from the command log, not from a stale copy. Raises `MetastoreDegraded` or `Unavailable`
+    if that fails.
+    """
+    require_current(settings)
+    if control.is_running(settings, registry, pipeline) or registry.pipeline(pipeline).desired != STOPPED:
+        hint = hint or f"run `rollforward stop {pipeline}` first"
+        raise InvalidInput("pipeline is not stopped", pipeline=pipeline, hint=hint)

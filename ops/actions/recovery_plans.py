@@ -1,0 +1,132 @@
+"""Computes every task's recovery plan read-only, without owning, fencing or stopping the task.
+
+Commit records are read without `init_transactions`, so an open transaction counts as uncommitted. The task's store
+server, which does initialize its producer, may find one more committed batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from ops.actions.remote_stores import RemoteStores
+from ops.machine.environment import Progress
+from ops.mailbox import client
+from ops.mailbox.tables import PLAN
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import PipelineDefinition
+from statestore.config import TaskSpec
+from statestore.errors import Unrecoverable
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
+from statestore.local.checkpoint import Checkpoint
+from statestore.log.batch_log import BatchesLog, Position
+from statestore.recovery.checks import has_later, require_positions
+from statestore.recovery.facts import Found, gather, with_done, with_snapshots
+from statestore.recovery.planner import Option, every_way, none_because, plan_recovery
+from statestore.recovery.replay import require_no_records
+from statestore.runtime.clock import Moment
+from statestore.server.folders import stored_version
+from statestore.snapshots.service import Snapshots
+
+# The value of `way` if no strategy can recover the task.
+UNRECOVERABLE = "unrecoverable"
+
+
+def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> list[dict[str, Any]]:
+    """One plan per task, with its `local_batch`. If no strategy works, `way` is `unrecoverable` and `reason` says why.
+
+    With remote store servers, `server` is the one to which a new driver would assign the task.
+    """
+    if settings.agent:
+        return list(client.ask_configured(settings, PLAN, row.name, tell, request_timeout_s=settings.request_timeout_s))
+    config = settings.kafka_config()
+    admin, reader = Admin(config), Reader(config)
+    admin.check()
+    snapshot_config = settings.snapshot_config()
+    snapshots = None if snapshot_config is None else Snapshots(snapshot_config)
+    plans, remote = [], RemoteStores(settings)
+    turns = remote.placement()
+    for deployed in deployed_queries(row):
+        log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.stage.tasks)
+        for spec in deployed.task_specs(settings.states):
+            tell(spec.name, "reading the last commit, the local store and the snapshots")
+            server = next(turns)
+            stored = _stored(spec, server, remote)
+            plan = _plan(spec, log, reader, admin, snapshots, transactions=settings.transactions, stored=stored)
+            plans.append({**plan, "server": server} if server else plan)
+    return plans
+
+
+def _stored(spec: TaskSpec, server: str, remote: RemoteStores) -> tuple[Checkpoint | None, str]:
+    """`stored_version`, on the remote server if there is one."""
+    if not server:
+        return stored_version(spec)
+    if server in remote.unreachable:
+        return None, f"store server {server} cannot be reached"
+    found = remote.at(server, spec)
+    return (None, "") if found is None else (found.checkpoint, found.problem)
+
+
+def _plan(
+    spec: TaskSpec,
+    log: BatchesLog,
+    reader: Reader,
+    admin: Admin,
+    snapshots: Snapshots | None,
+    *,
+    transactions: bool,
+    stored: tuple[Checkpoint | None, str] | None = None,
+) -> dict[str, Any]:
+    checkpoint, problem = stored or stored_version(spec)
+    asked = Moment()
+    local_batch = None if checkpoint is None else checkpoint.batch
+    position = log.position(spec.number)
+    try:
+        found = gather(spec, reader, admin, position, checkpoint, problem, asked)
+        # Read uncommitted, so as not to wait for the driver's open transaction. The value only says where to look.
+        done = log.driver_log(uncommitted=True).done
+        found = with_done(found, spec, reader, done, transactions=transactions)
+        if snapshots is None:
+            found = replace(found, snapshots_problem="snapshots are turned off")
+        else:
+            found = with_snapshots(found, snapshots.repository(spec, found.batches_topic_id))
+        _require_positions(spec, log, found)
+    except Unrecoverable as error:
+        return _unrecoverable(spec, error, none_because(error), position, local_batch)
+    try:
+        if position is None:
+            require_no_records(spec, reader, found.changelog_first)
+        return {**plan_recovery(spec, found).to_json(), "local_batch": local_batch}
+    except Unrecoverable as error:
+        ways = every_way(spec, found) or none_because(error)
+        return _unrecoverable(spec, error, ways, position, local_batch)
+
+
+def _require_positions(spec: TaskSpec, log: BatchesLog, found: Found) -> None:
+    if not has_later(spec, found):
+        return
+    standing = log.standing(spec.number)
+    # If the task has committed in the meantime, data after the commit record read earlier is no evidence of loss.
+    if standing.position == found.position:
+        require_positions(spec, found, standing)
+
+
+def _unrecoverable(
+    spec: TaskSpec, error: Unrecoverable, ways: Iterable[Option], position: Position | None, local_batch: int | None
+) -> dict[str, Any]:
+    return {
+        "task": spec.name,
+        "way": UNRECOVERABLE,
+        "reason": str(error),
+        "batch": None if position is None else position.batch,
+        "start": 0,
+        "end": 0,
+        "discard_local": False,
+        "offsets": 0,
+        "estimated_seconds": None,
+        "ways": [way.to_json() for way in ways],
+        "local_batch": local_batch,
+    }

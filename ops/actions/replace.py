@@ -1,0 +1,69 @@
+"""The driver switch of `deploy --replace`. `pipelines.metastore.replacement` validates and stores the change.
+
+    1 store    one metastore command gives the pipeline its new code
+    2 stop     the old driver finishes its current batch, takes a snapshot and exits
+    3 start    a new driver continues with the same stores, if the pipeline is marked as running
+
+If this is killed after step 1, the old driver still stops by itself. Dagster or a repeated command starts the new one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ops.drivers import control
+from ops.machine.environment import Progress
+from pipelines.config.settings import Settings
+from pipelines.metastore.embedded import require_current
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.metastore.replacement import sql_changes
+from pipelines.metastore.source_schemas import completed
+from pipelines.metastore.validate import PIPELINE
+from pipelines.plan.replacement import QueryChange
+from statestore.errors import InvalidInput
+from statestore.failpoints import reach
+
+
+def current_body(settings: Settings, registry: Registry, pipeline: str) -> dict[str, Any]:
+    """The pipeline's current definition from the command log, or an empty definition if it is not deployed."""
+    require_current(settings)
+    with registry.engine.connect() as connection:
+        return Snapshot(connection).get(PIPELINE, pipeline) or {"sql": "", "queries": []}
+
+
+def sql_file_changes(settings: Settings, registry: Registry, pipeline: str, sql: str) -> list[QueryChange]:
+    """What these statements would do to each query. Raises `InvalidInput` if the pipeline is a script."""
+    body = current_body(settings, registry, pipeline)
+    if "script" in body:
+        raise InvalidInput("SQL cannot replace a PySpark script", pipeline=pipeline, hint="deploy under another name")
+    return sql_changes(pipeline, body, completed(sql, settings, body, replaces=True), settings.tasks)[1]
+
+
+def is_switching(registry: Registry, row: PipelineDefinition) -> bool:
+    """Whether the pipeline is marked as running, and no driver has run its latest revision yet."""
+    driver = registry.driver(row.name)
+    return row.desired == RUNNING and driver is not None and driver.revision not in (None, row.revision)
+
+
+def switch_driver(
+    settings: Settings, registry: Registry, before: PipelineDefinition, tell: Progress = lambda _step, _detail: None
+) -> int | None:
+    """Steps 2 and 3.
+
+    `before` is the definition before step 1. Returns the driver's pid, if one now runs here or under the agent.
+    """
+    name, driver = before.name, registry.driver(before.name)
+    if driver is not None and control.is_out_of_reach(settings, driver):
+        # It stops by itself, and is restarted on its own machine.
+        return None
+    revision = registry.pipeline(name).revision
+    # A driver of release 0.1.0 does not record its revision.
+    if (before.revision if driver is None or driver.revision is None else driver.revision) != revision:
+        reach("replace.stored")
+        tell(name, "waiting for the old driver to finish its batch")
+        control.end_driver(registry, name)
+        reach("replace.stopped")
+    if registry.pipeline(name).desired != RUNNING:
+        return None
+    return control.launch(settings, registry, name, on_progress=tell)

@@ -1,0 +1,147 @@
+"""Manages a deployed pipeline's snapshots.
+
+Store servers take them; listing and garbage collection use the storage directly.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from ops.machine.environment import Progress
+from ops.mailbox import client as agents
+from ops.mailbox.tables import SNAPSHOT
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from statestore.config import SnapshotConfig
+from statestore.errors import InvalidConfig, Unavailable
+from statestore.kafka.admin import Admin
+from statestore.server.client import StoreClient
+from statestore.server.transport import may_listen
+from statestore.snapshots.collect import Collected, collect
+from statestore.snapshots.layout import TaskLayout, pipeline_prefix, stored_tasks, topic_folder
+from statestore.snapshots.manifest import Manifest
+from statestore.snapshots.repository import Repository, Unreadable
+from statestore.snapshots.service import Snapshots
+
+
+def config_of(settings: Settings) -> SnapshotConfig:
+    """The snapshot configuration. Raises `InvalidConfig` if snapshots are turned off."""
+    config = settings.snapshot_config()
+    if config is None:
+        raise InvalidConfig(
+            "snapshots are turned off",
+            hint="set snapshot_url to a location, or remove the setting to use the default folder",
+        )
+    return config
+
+
+def repositories(row: PipelineDefinition, settings: Settings) -> dict[str, Repository]:
+    """Each task's snapshots, by the task's name."""
+    snapshots = Snapshots(config_of(settings))
+    return {
+        spec.name: snapshots.repository(spec, deployed.batches_topic_id)
+        for deployed in deployed_queries(row)
+        for spec in deployed.task_specs(settings.states)
+    }
+
+
+def take_all(registry: Registry, pipeline: str, tell: Progress) -> list[dict[str, Any]]:
+    """Snapshot every task that has committed something; raises `Unavailable` when no driver runs."""
+    row = registry.pipeline(pipeline)
+    if row.script is not None and not row.queries:
+        # All its queries run on Spark.
+        return []
+    driver = registry.driver(pipeline)
+    servers = [] if driver is None else [s for s in driver.servers if may_listen(s["socket"])]
+    if driver is not None and len(servers) < len(driver.servers) and (agent := agents.agent_of(driver)):
+        return list(agents.ask(registry, agent, SNAPSHOT, pipeline, tell))
+    if not servers:
+        raise Unavailable(
+            "cannot take a snapshot: the pipeline is not running",
+            pipeline=pipeline,
+            hint=f"run `rollforward start {pipeline}` first; by default, stopping a pipeline also takes a snapshot",
+        )
+
+    def of_server(server: dict[str, Any]) -> list[dict[str, Any]]:
+        with StoreClient(server["socket"], pipeline=pipeline) as client:
+            metrics = {task["task"]: task for task in client.act("figures")["tasks"]}
+            taken = []
+            for task in server["tasks"]:
+                if metrics.get(task, {}).get("batch", -1) < 0:
+                    continue
+                tell(task, "copying and uploading")
+                taken.append(client.snapshot(task))
+            return taken
+
+    with ThreadPoolExecutor(max_workers=len(servers)) as workers:
+        return sorted((taken for found in workers.map(of_server, servers) for taken in found), key=lambda t: t["task"])
+
+
+def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]]:
+    """All snapshots by task, oldest first.
+
+    `new_bytes` is the size of the files that no older snapshot of the task has.
+    """
+    found = []
+    for task, repository in repositories(row, settings).items():
+        seen: set[str] = set()
+        for manifest in reversed(list(repository.newest_first())):
+            if isinstance(manifest, Unreadable):
+                found.append({"task": task, "key": manifest.key, "problem": manifest.reason})
+            else:
+                found.append(_described(task, repository, manifest, seen))
+                seen.update(file.sha256 for file in manifest.files)
+    return found
+
+
+def _described(task: str, repository: Repository, manifest: Manifest, seen: set[str]) -> dict[str, Any]:
+    return {
+        "task": task,
+        "key": repository.layout.manifest(manifest.batch),
+        "problem": "",
+        "batch": manifest.batch,
+        "taken_at_ms": manifest.taken_at_ms,
+        "offsets": {name: at.offset for name, at in manifest.stores.items()},
+        "files": len(manifest.files),
+        "bytes": manifest.total_bytes,
+        "new_bytes": sum(file.bytes for file in manifest.files if file.sha256 not in seen),
+    }
+
+
+def collect_dropped(
+    registry: Registry, pipeline: str, settings: Settings, tell: Progress, *, dry_run: bool
+) -> list[Collected]:
+    """Garbage-collect the snapshots of dropped pipelines with this name. A dry run only reports what would be deleted.
+
+    Snapshots are stored under the id of their query's batches topic, and a redeployed pipeline has new ids. A query
+    counts as dropped if that id is neither in Kafka nor in the deployed definition. Kafka is queried after the storage
+    is listed, so a live query in the listing is always found.
+    """
+    config, admin = config_of(settings), Admin(settings.kafka_config())
+    admin.check()
+    objects = Snapshots(config).objects
+    stored = stored_tasks(info.key for info in objects.list(pipeline_prefix(names.require_name(pipeline, "pipeline"))))
+    topics = admin.describe(sorted({names.batches_topic(pipeline, task.query) for task in stored}))
+    row = registry.find(pipeline)
+    deployed = [] if row is None else [one.batches_topic_id for one in deployed_queries(row)]
+    living = {topic_folder(topic_id) for topic_id in [*deployed, *(topic.topic_id for topic in topics.values())]}
+    collected = []
+    for task in stored:
+        if task.topic_folder not in living:
+            tell(task.prefix, "finding expired snapshots and unreferenced files")
+            repository = Repository(objects, TaskLayout(task.prefix, task.topic_folder))
+            collected.append(collect(repository, config, dry_run=dry_run, dropped=True))
+    return collected
+
+
+def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, dry_run: bool) -> list[Collected]:
+    """Garbage-collect every task's snapshots. A dry run only reports what would be deleted."""
+    config = config_of(settings)
+    collected = []
+    for task, repository in repositories(row, settings).items():
+        tell(task, "finding expired snapshots and unreferenced files")
+        collected.append(collect(repository, config, dry_run=dry_run))
+    return collected

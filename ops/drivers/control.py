@@ -1,0 +1,376 @@
+"""Starts, stops and monitors detached drivers, for both the command line and Dagster.
+
+A driver runs in its own process session, so it outlives the run or terminal that started it. A file lock and the
+driver's registry row prevent concurrent launches. If two drivers do run, the newer one fences the older one in Kafka.
+With the `agent` setting, these functions delegate to the agent, which calls them on its own machine.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
+from pathlib import Path
+
+from infra.process import MARK
+from ops.drivers import driver_logs
+from ops.drivers.driver_logs import driver_log
+from ops.drivers.driver_processes import Adopted, await_gone, detached_drivers, end_process, exit_text
+from ops.drivers.driver_status import (
+    HEARTBEAT_STALE_S,
+    LIVING,
+    STOPPING,
+    PipelineStatus,
+    counting,
+    driver_text,
+    is_alive,
+    is_elsewhere,
+    is_of,
+    is_up,
+    status,
+    statuses,
+)
+from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
+from ops.mailbox import client
+from ops.mailbox.tables import END, LAUNCH
+from pipelines.config.home import in_home
+from pipelines.config.settings import Settings
+from pipelines.host.processes import runs
+from pipelines.metastore.embedded import want
+from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+
+__all__ = [
+    "HEARTBEAT_STALE_S",
+    "LIVING",
+    "STOPPING",
+    "PipelineStatus",
+    "counting",
+    "driver_log",
+    "driver_text",
+    "end_driver",
+    "end_drivers_of",
+    "end_running",
+    "is_alive",
+    "is_elsewhere",
+    "is_launching",
+    "is_of",
+    "is_out_of_reach",
+    "is_running",
+    "is_up",
+    "launch",
+    "start",
+    "status",
+    "statuses",
+    "stop",
+]
+_LOOK_S = 0.2
+# How long `start` waits for a driver that is stopping. The process that stops it has its own timeout.
+_STOPPING_S = 60.0
+# How long a stop waits for a starting driver to write its row, and then for its launcher to see it exit.
+_LAUNCH_S = 60.0
+_LOCKS = "locks"
+
+
+def is_running(settings: Settings, registry: Registry, name: str) -> bool:
+    """Whether the pipeline has a live driver, or one that is starting and has no row yet."""
+    # Check the lock first: a launcher releases it only after it has seen the driver's row.
+    if _is_starting(settings, registry, name):
+        return True
+    driver = registry.driver(name)
+    return driver is not None and is_alive(driver)
+
+
+def is_out_of_reach(settings: Settings, driver: DriverRow) -> bool:
+    """Whether the driver is alive on another machine, where this process can neither stop nor replace it."""
+    return is_alive(driver) and is_elsewhere(driver) and not (settings.agent and driver.agent)
+
+
+def _is_starting(settings: Settings, registry: Registry, name: str) -> bool:
+    return is_launching(settings, name) or name in client.launching(registry, settings.agent)
+
+
+@contextmanager
+def _launching(settings: Settings, name: str) -> Iterator[None]:
+    in_home(settings.home, _LOCKS)
+    with _launch_lock(settings, name).open("w") as file:
+        flock(file, LOCK_EX)
+        yield
+
+
+def _launch_lock(settings: Settings, name: str) -> Path:
+    return settings.home / _LOCKS / f"{name}.launch"
+
+
+def is_launching(settings: Settings, name: str) -> bool:
+    """Whether a process on this machine is starting the pipeline's driver now."""
+    try:
+        with _launch_lock(settings, name).open() as file:
+            # A shared lock, so that concurrent checks do not mistake each other for a launch.
+            flock(file, LOCK_SH | LOCK_NB)
+    except FileNotFoundError:
+        return False
+    except BlockingIOError:
+        return True
+    return False
+
+
+def launch(
+    settings: Settings,
+    registry: Registry,
+    name: str,
+    *,
+    timeout_s: float = 900.0,
+    accept_loss: bool = False,
+    on_progress: Progress = lambda _step, _detail: None,
+) -> int:
+    """Start a detached driver unless a healthy one exists. Returns its pid once it is running or has finished.
+
+    A driver with a stale heartbeat, or from an earlier deployment, is killed first. One that is stopping gets a minute
+    to exit. Raises `Unavailable` with the cause if the driver does not start, if one is alive on another machine, or if
+    the agent is down.
+    """
+    registry.pipeline(name)
+    accept_loss = accept_loss or settings.accept_loss
+    if settings.agent:
+        how = {"timeout_s": timeout_s, "accept_loss": accept_loss}
+        return int(client.ask(registry, settings.agent, LAUNCH, name, on_progress, **how))
+    with _launching(settings, name):
+        # Do this before reading the row, which the orphan may write at any moment.
+        orphan = _orphan(settings, registry, name)
+        running = _running(registry, name, on_progress)
+        earlier = registry.driver(name)
+        process: subprocess.Popen[bytes] | Adopted
+        if running is not None:
+            process, earlier = running, None
+        elif orphan is not None and orphan.poll() is None:
+            process, earlier = orphan, None if earlier is None or _is_row_of(earlier, orphan) else earlier
+        else:
+            process = _spawn(settings.model_copy(update={"accept_loss": accept_loss}), registry, name, on_progress)
+            reach("launch.spawned")
+        return _await_running(settings, registry, name, process, earlier, timeout_s, on_progress)
+
+
+def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progress) -> subprocess.Popen[bytes]:
+    on_progress("driver", "looking for Java")
+    row = registry.pipeline(name)
+    environment = driver_environment(with_jars(with_spark(settings, on_progress), row, on_progress))
+    # Remove the stack's marker, so that stopping Dagster's processes does not kill a driver that Dagster started.
+    environment.pop(MARK, None)
+    in_home(settings.home, driver_logs.FOLDER)
+    with driver_log(settings, name).open("ab") as output:
+        return subprocess.Popen(
+            [sys.executable, "-m", "pipelines.driver", name, *(["--script"] if row.script else [])],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            env=environment,
+            start_new_session=True,
+        )
+
+
+def _orphan(settings: Settings, registry: Registry, name: str) -> Adopted | None:
+    """A driver whose launcher was killed and that has not written its row yet.
+
+    One older than `_LAUNCH_S` is ignored.
+    """
+    driver = registry.driver(name)
+    for pipeline, process in detached_drivers(settings.home):
+        if pipeline != name or process.age_s > _LAUNCH_S:
+            continue
+        # One that started shortly before the driver in the row has been fenced by it.
+        if driver is None or not (
+            _is_row_of(driver, process) or 0 < driver.process_started - process.started < _LAUNCH_S
+        ):
+            return process
+    return None
+
+
+def _is_row_of(driver: DriverRow, process: Adopted) -> bool:
+    return driver.pid == process.pid and runs(driver.pid, driver.process_started)
+
+
+def _running(registry: Registry, name: str, on_progress: Progress) -> Adopted | None:
+    """The healthy driver of the current deployment, or None.
+
+    Any other live driver is killed, after a wait if it is stopping.
+    """
+    row, driver = registry.pipeline(name), registry.driver(name)
+    if driver is None or not is_alive(driver):
+        return None
+    if is_elsewhere(driver):
+        raise Unavailable(
+            "driver runs on another machine",
+            pipeline=name,
+            host=driver.host,
+            pid=driver.pid,
+            hint=f"`rollforward stop {name}` stops it there; a dead one is detected after {HEARTBEAT_STALE_S:.0f} s",
+        )
+    seen = status(registry, name)
+    # The pipeline may have been dropped and redeployed without the old driver noticing.
+    if is_up(seen) and is_of(driver, row.deployed_at):
+        return Adopted(driver.pid, driver.process_started)
+    if driver.state == STOPPING and not seen.needs_recovery:
+        on_progress("driver", f"waiting for driver {driver.pid} to stop")
+        await_gone(driver.pid, _STOPPING_S)
+    end_process(driver.pid, timeout_s=0)
+    return None
+
+
+def _await_running(
+    settings: Settings,
+    registry: Registry,
+    name: str,
+    process: subprocess.Popen[bytes] | Adopted,
+    earlier: DriverRow | None,
+    timeout_s: float,
+    on_progress: Progress,
+) -> int:
+    """Wait until the driver runs, and return its pid.
+
+    The `earlier` driver's row is ignored: in a container it may have the same pid.
+    """
+    before = None if earlier is None else earlier.started_at
+    deadline, log = time.monotonic() + timeout_s, driver_log(settings, name)
+    while time.monotonic() < deadline:
+        # Poll the process first, because a driver writes its final state before it exits.
+        code, driver = process.poll(), registry.driver(name)
+        if driver is not None and (driver.pid != process.pid or driver.started_at == before or is_elsewhere(driver)):
+            driver = None
+        if driver is not None:
+            on_progress("driver", driver_text(driver))
+            if driver.state in ("running", FINISHED):
+                return process.pid
+        if code is not None:
+            reason = "" if driver is None else driver.error
+            if not reason:
+                # The log of a killed process does not say that it was killed.
+                reason = exit_text(code) if isinstance(code, int) and code < 0 else _tail(settings, name)
+            raise Unavailable("driver did not start", pipeline=name, exit_code=code, error=reason, log=log)
+        time.sleep(0.1)
+    raise Unavailable("driver is not running yet", pipeline=name, seconds=timeout_s, log=log)
+
+
+def _tail(settings: Settings, name: str) -> str:
+    found = driver_logs.read(settings, name, lines=5)
+    return "" if found is None else " | ".join(found.text.splitlines())
+
+
+def start(
+    settings: Settings,
+    registry: Registry,
+    name: str,
+    *,
+    accept_loss: bool = False,
+    on_progress: Progress = lambda _step, _detail: None,
+) -> int:
+    """Mark the pipeline as running and launch its driver.
+
+    Returns the pid once it runs. Raises the errors of `launch`.
+    """
+    want(name, RUNNING, settings, registry)
+    return launch(settings, registry, name, accept_loss=accept_loss, on_progress=on_progress)
+
+
+def stop(settings: Settings, registry: Registry, name: str, *, timeout_s: float = 60.0) -> bool:
+    """Mark the pipeline as stopped, and wait for the driver to finish its batch. Returns False if none was running.
+
+    Shortly before `timeout_s` the driver is told to abort the batch, and after it the driver is killed. Neither loses
+    data: the batch rolls back and runs again at the next start. A driver on another machine exits by itself. Raises the
+    errors of `end_driver`.
+    """
+    want(name, STOPPED, settings, registry)
+    return end_running(settings, registry, name, timeout_s=timeout_s)
+
+
+def end_running(
+    settings: Settings,
+    registry: Registry,
+    name: str,
+    *,
+    timeout_s: float = 60.0,
+    whatever_desired: bool = False,
+    on_progress: Progress = lambda _step, _detail: None,
+) -> bool:
+    """Like `end_driver`, but also waits for a driver that is still starting, which cannot be stopped until it has a
+    row.
+
+    Another process may be starting one, such as Dagster during a crash loop. The launch is not waited for if the
+    pipeline is marked as running, since someone may have restarted it, unless `whatever_desired` is set. Also raises
+    `Unavailable` if the launch has neither finished nor failed after a minute.
+    """
+    ended, deadline = False, time.monotonic() + _LAUNCH_S
+    while True:
+        # Check the lock first: a launcher releases it only after it has seen the driver's row.
+        launching = _is_starting(settings, registry, name)
+        if end_driver(registry, name, timeout_s=timeout_s):
+            # Restart the timeout, because stopping the driver may have used it up.
+            ended, deadline = True, time.monotonic() + _LAUNCH_S
+        if not launching or (not whatever_desired and _is_desired(registry, name)):
+            return ended
+        on_progress(name, "its driver is being started, waiting for it")
+        if time.monotonic() >= deadline:
+            hint = "it will exit when it sees that the pipeline is stopped; repeat the command"
+            raise Unavailable("driver is still being started", pipeline=name, seconds=_LAUNCH_S, hint=hint)
+        time.sleep(_LOOK_S)
+
+
+def end_driver(registry: Registry, name: str, *, timeout_s: float = 60.0) -> bool:
+    """Stop the driver after its current batch, without changing the desired state. Returns False if none was running.
+
+    A driver that an agent started is stopped by that agent. Any other driver on another machine, or one whose agent is
+    down, is only waited for: it exits when it sees that the pipeline is marked as stopped. In that case, raises
+    `Unavailable` if the pipeline is marked as running or the driver is still alive after `timeout_s`.
+    """
+    driver = registry.driver(name)
+    agent = client.agent_of(driver) if driver is not None and driver.state in LIVING else ""
+    if driver is not None and agent and not client.problem(registry, agent):
+        # A restarted agent finds no driver if its predecessor has ended it.
+        was_alive = is_alive(driver)
+        return client.ask(registry, agent, END, name, started_at=driver.started_at, timeout_s=timeout_s) or was_alive
+    if driver is None or not is_alive(driver):
+        return False
+    if is_elsewhere(driver):
+        _await_end(registry, driver, timeout_s)
+    else:
+        end_process(driver.pid, timeout_s=timeout_s)
+    return True
+
+
+def end_drivers_of(home: Path, *, timeout_s: float = 60.0) -> list[str]:
+    """Stop every detached driver of this home directory on this machine, without the registry. Returns their pipelines.
+
+    Drivers are identified by their command line and environment. A foreground `rollforward run` is not found, because
+    its home may be implied by its working directory alone.
+    """
+    drivers = list(detached_drivers(home))
+    for _, process in drivers:
+        end_process(process.pid, timeout_s=timeout_s)
+    return sorted({name for name, _ in drivers})
+
+
+def _await_end(registry: Registry, driver: DriverRow, timeout_s: float) -> None:
+    where = {"pipeline": driver.pipeline, "host": driver.host, "pid": driver.pid}
+    if _is_desired(registry, driver.pipeline):
+        if reason := client.problem(registry, client.agent_of(driver)):
+            raise Unavailable(reason, **where, hint=client.START_HINT)
+        hint = f"run `rollforward stop {driver.pipeline}`, or kill it on that machine"
+        raise Unavailable("driver runs on another machine and the pipeline is marked as running", **where, hint=hint)
+    deadline = time.monotonic() + timeout_s
+    while True:
+        now = registry.driver(driver.pipeline)
+        if now is None or now.started_at != driver.started_at or not is_alive(now):
+            return
+        if time.monotonic() >= deadline:
+            hint = "it exits after its current batch; repeat the command, or kill it on that machine"
+            raise Unavailable("driver on another machine has not stopped", **where, seconds=timeout_s, hint=hint)
+        time.sleep(_LOOK_S)
+
+
+def _is_desired(registry: Registry, name: str) -> bool:
+    row = registry.find(name)
+    return row is not None and row.desired == RUNNING

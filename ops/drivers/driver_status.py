@@ -1,0 +1,181 @@
+"""A pipeline's observed state, from its driver's row and, where this machine can see it, the driver's process."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from ops.mailbox.client import agent_of
+from pipelines.host.processes import runs
+from pipelines.metastore.registry import DEAD, RUNNING, BatchRow, DriverRow, Registry
+
+HEARTBEAT_STALE_S = 15.0
+_CLOCK_SKEW_S = 60.0
+_UP = ("starting", "recovering", "running")
+STOPPING = "stopping"
+LIVING = (*_UP, STOPPING)
+
+
+@dataclass(frozen=True)
+class PipelineStatus:
+    """A pipeline's desired and observed states.
+
+    `needs_recovery` is the reason for a recovery run, or empty if none is needed.
+    """
+
+    pipeline: str
+    desired: str
+    state: str
+    pid: int | None
+    alive: bool
+    heartbeat_age_s: float | None
+    error: str
+    needs_recovery: str
+    records: int
+    lag: int
+    newest_batches: dict[str, int]
+    metrics_url: str | None = None
+    spark_url: str | None = None
+    # For a script: where each query runs, where its state is, what its sink guarantees, and how many writes
+    # replays have repeated in doubt.
+    queries: tuple[dict[str, Any], ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def is_alive(driver: DriverRow) -> bool:
+    """Whether the process that wrote the row is still running. On another machine, this is judged by its heartbeat."""
+    if is_elsewhere(driver):
+        return driver.state in LIVING and time.time() - driver.heartbeat_at <= HEARTBEAT_STALE_S
+    return runs(driver.pid, driver.process_started)
+
+
+def is_elsewhere(driver: DriverRow) -> bool:
+    """Whether the driver is on another machine, where its pid cannot be checked.
+
+    The host name alone does not decide this: a machine may be renamed, and an agent's container may share this one's
+    name.
+    """
+    is_foreign = driver.host != socket.gethostname() or bool(agent_of(driver))
+    return is_foreign and not runs(driver.pid, driver.process_started)
+
+
+def is_of(driver: DriverRow, deployed_at: float) -> bool:
+    """Whether the driver may belong to this deployment, and not to an earlier pipeline of the same name.
+
+    Allows for clock skew.
+    """
+    return driver.started_at >= deployed_at - _CLOCK_SKEW_S
+
+
+def status(registry: Registry, name: str) -> PipelineStatus:
+    """Desired and observed state of one pipeline."""
+    row = registry.pipeline(name)
+    driver = counting(registry.driver(name), row.deployed_at)
+    found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
+    return replace(found, queries=() if row.script is None else tuple(map(_query_status, row.script["queries"])))
+
+
+def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
+    shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
+    repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
+    return {"query": query["name"], **shown, "repeated_writes": repeated}
+
+
+def statuses(
+    registry: Registry, deployed_at: Mapping[str, float]
+) -> dict[str, tuple[PipelineStatus, DriverRow | None]]:
+    """The status and latest driver of several pipelines, read with a fixed number of database queries.
+
+    `deployed_at` maps the pipelines to their deployment times, in Unix seconds.
+    """
+    drivers, records = registry.drivers(), registry.all_records()
+    newest: dict[str, list[BatchRow]] = defaultdict(list)
+    for batch in registry.newest_batches():
+        newest[batch.pipeline].append(batch)
+    found: dict[str, tuple[PipelineStatus, DriverRow | None]] = {}
+    for name, desired in registry.desires().items():
+        if name in deployed_at:
+            driver = counting(drivers.get(name), deployed_at[name])
+            found[name] = _status(name, desired, driver, newest[name], records.get(name, 0)), driver
+    return found
+
+
+def counting(driver: DriverRow | None, deployed_at: float) -> DriverRow | None:
+    """The driver, or None if it is dead and belonged to an earlier pipeline of the same name, whose failure is
+    irrelevant.
+    """
+    if driver is None or is_of(driver, deployed_at) or is_alive(driver):
+        return driver
+    return None
+
+
+def _status(
+    name: str, desired: str, driver: DriverRow | None, newest: Sequence[BatchRow], records: int
+) -> PipelineStatus:
+    alive = driver is not None and is_alive(driver)
+    age = None if driver is None else max(0.0, time.time() - driver.heartbeat_at)
+    return PipelineStatus(
+        pipeline=name,
+        desired=desired,
+        state="never started" if driver is None else _state(driver, alive),
+        pid=driver.pid if driver is not None and alive else None,
+        alive=alive,
+        heartbeat_age_s=None if age is None else round(age, 1),
+        error="" if driver is None else driver.error,
+        needs_recovery=_why_recover(desired, driver, alive, age),
+        records=records,
+        lag=sum(batch.lag for batch in newest),
+        newest_batches={batch.query: batch.batch for batch in newest},
+        metrics_url=None if driver is None or not alive else _metrics_url(driver),
+        spark_url=None if driver is None or not alive else driver.spark_url,
+    )
+
+
+def _metrics_url(driver: DriverRow) -> str | None:
+    here = driver.metrics_port and not is_elsewhere(driver)
+    return f"http://127.0.0.1:{driver.metrics_port}/metrics" if here else None
+
+
+def _state(driver: DriverRow, alive: bool) -> str:
+    return DEAD if driver.state in LIVING and not alive else driver.state
+
+
+def is_up(status: PipelineStatus) -> bool:
+    """Whether a driver is alive, is not stopping, and needs no recovery."""
+    return status.alive and status.state in _UP and not status.needs_recovery
+
+
+def _why_recover(desired: str, driver: DriverRow | None, alive: bool, age: float | None) -> str:
+    if desired != RUNNING or driver is None:
+        return ""
+    elsewhere = is_elsewhere(driver)
+    if driver.state in LIVING and not alive and not elsewhere:
+        return f"driver {driver.pid} died"
+    if driver.state == DEAD:
+        return f"driver {driver.pid} on {driver.host} died" + (f": {driver.error}" if driver.error else "")
+    if driver.state == "failed":
+        return f"driver {driver.pid} failed: {driver.error}"
+    if driver.state in LIVING and age is not None and age > HEARTBEAT_STALE_S:
+        where = f" on {driver.host}" if elsewhere else ""
+        return f"driver {driver.pid}{where} has sent no heartbeat for {age:.0f} s"
+    return ""
+
+
+def driver_text(driver: DriverRow) -> str:
+    """The driver's state, followed by the progress of each task that is being restored."""
+    restoring = [restoring_text(one) for server in driver.servers for one in server.get("restoring", [])]
+    return "; ".join([driver.state, *restoring])
+
+
+def restoring_text(figures: dict[str, Any]) -> str:
+    """Format one task's `RestoreMeter` metrics: `counts-0 40 %, 12,000 records, 3,000/s, 6.0 s left`."""
+    text = f"{figures['task']} {figures['percent']} %, {figures['amount']:,} {figures['unit']}"
+    if figures["left_s"] is None:
+        return text
+    return f"{text}, {figures['per_second']:,}/s, {figures['left_s']} s left"

@@ -1,0 +1,1 @@
+"""What this machine provides: effective settings, Java, Spark sessions and warm caches."""

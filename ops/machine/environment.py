@@ -1,0 +1,130 @@
+"""This machine's effective settings: the configured ones, with defaults from the local stack and the caches.
+
+The command line, Dagster and the demo all get their settings here, so they use the same cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from infra import jars, packages
+from infra.jars import default_cache
+from infra.java import find_java
+from infra.s3 import BUCKET
+from infra.stack import Stack
+from pipelines.config.settings import Settings, load_settings
+from pipelines.formats import schemas
+from pipelines.host.child_environment import child_environment
+from statestore.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from pipelines.metastore.registry import PipelineDefinition
+
+Progress = Callable[[str, str], None]
+
+
+def settings_now(**overrides: object) -> Settings:
+    """The settings, with the local stack's broker and S3 server as defaults.
+
+    Starts no process and downloads nothing.
+    """
+    return on_local_stack(load_settings(**overrides))
+
+
+def on_local_stack(settings: Settings) -> Settings:
+    """Fill unset addresses from the local stack in `settings.home`, and connect this process to the Schema Registry."""
+    updates: dict[str, object] = {}
+    stack = Stack(settings.home)
+    if not settings.bootstrap_servers:
+        updates["bootstrap_servers"] = stack.status().bootstrap_servers or ""
+    if not settings.schema_registry_url:
+        # Use it even while it is down, so that a pipeline waits for it.
+        updates["schema_registry_url"] = stack.schema_registry.url or ""
+    if not settings.alertmanager_url:
+        updates["alertmanager_url"] = stack.status().alertmanager_url or ""
+    urls = (settings.snapshot_url, settings.archive_url)
+    if any(url.startswith("s3://") for url in urls) and not settings.s3_endpoint_url:
+        updates |= _local_s3(settings, stack)
+    settings = settings.model_copy(update=updates)
+    schemas.connect(settings)
+    return settings
+
+
+def _local_s3(settings: Settings, stack: Stack) -> dict[str, object]:
+    """The settings for the local stack's S3 server, if there is one and a configured URL names its bucket.
+
+    They apply even while the server is down. Otherwise a process started then would use the AWS bucket of that name.
+    """
+    endpoint = stack.s3.endpoint
+    urls = (settings.snapshot_url, settings.archive_url)
+    if endpoint is None or not any(url.removeprefix("s3://").partition("/")[0] == BUCKET for url in urls):
+        return {}
+    updates: dict[str, object] = {"s3_endpoint_url": endpoint, "s3_addressing": "path"}
+    if not settings.s3_credentials_file:
+        updates["s3_credentials_file"] = str(stack.s3.credentials_file)
+    if not settings.s3_region:
+        updates["s3_region"] = "us-east-1"
+    return updates
+
+
+def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail: None) -> Settings:
+    """The settings with `java_home`, and with the JVM class archive if it exists. Raises `JavaMissing` if there is no
+    Java.
+
+    A missing archive is built in the background for later starts.
+    """
+    # Imported late, because most commands start no driver.
+    from ops.machine import warm_up
+    from pipelines.spark.class_archive import is_made
+
+    if settings.java_home is None:
+        settings = settings.model_copy(update={"java_home": find_java(cache_folder()).home})
+    if warm_up.lacks_archive(settings):
+        on_progress("class archive", "making it in the background; later starts will be faster")
+        warm_up.in_background(settings)
+    elif settings.class_archive is None and is_made(archive := warm_up.cached_archive(settings)):
+        settings = settings.model_copy(update={"class_archive": archive})
+    return settings
+
+
+def script_jars(
+    coordinates: Sequence[str] = (), repositories: Sequence[str] = (), excludes: Sequence[str] = ()
+) -> list[Path]:
+    """Spark's Kafka connector and these Maven packages, downloaded unless they are cached. Raises `InfraError`."""
+    java = find_java(cache_folder())
+    named = packages.resolve(coordinates, java, repositories=repositories, excludes=excludes)
+    return [*jars.resolve("connector", java), *named]
+
+
+def with_jars(
+    settings: Settings, row: PipelineDefinition, on_progress: Progress = lambda _step, _detail: None
+) -> Settings:
+    """Settings with the jars that the pipeline's driver needs. Only a script needs any. Raises `InfraError`."""
+    if row.script is None:
+        return settings
+    on_progress("jars", "resolving the script's packages")
+    return settings.model_copy(update={"spark_jars": [*script_jars(**row.script["packages"]), *settings.spark_jars]})
+
+
+def cache_folder() -> Path:
+    """Where downloads are kept, also after `down --wipe`: `$XDG_CACHE_HOME/rollforward`."""
+    return default_cache()
+
+
+def driver_environment(settings: Settings) -> dict[str, str]:
+    """A driver process's environment, with all settings as variables.
+
+    This is the only way that secrets are passed to it.
+    """
+    if not settings.bootstrap_servers:
+        raise InvalidConfig("no Kafka is configured", hint="run `rollforward up`, or set bootstrap_servers")
+    fields = {name: value for name, value in settings.model_dump(mode="json").items() if value is not None}
+    spelled = {
+        f"ROLLFORWARD_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
+        for name, value in fields.items()
+    }
+    return child_environment(**spelled, PYTHONUNBUFFERED="1", PYSPARK_PYTHON=sys.executable)

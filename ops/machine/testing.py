@@ -1,0 +1,39 @@
+"""Spark sessions for `rollforward test` and the pytest plugin."""
+
+from __future__ import annotations
+
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from infra.java import find_java
+from ops.machine.environment import cache_folder, script_jars, settings_now
+from pipelines.testing.session import script_session, small_session
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+    from pipelines.testing.scripts import ScriptUnderTest
+
+
+def session() -> SparkSession:
+    """The shared Spark session, started on first use. It needs only Java."""
+    return small_session(_java_home())
+
+
+def start_script(script: Path | str, *arguments: str) -> ScriptUnderTest:
+    """Run a PySpark script up to its first wait, in a session of its own. Downloads Spark's Kafka connector once."""
+    from pipelines.testing.scripts import ScriptUnderTest
+
+    return ScriptUnderTest(script_session(_java_home(), _connector()), script, arguments)
+
+
+@cache
+def _connector() -> list[Path]:
+    return script_jars()
+
+
+@cache
+def _java_home() -> Path:
+    """The Java home. Cached, because finding it starts a JVM, which takes longer than a test case."""
+    return settings_now().java_home or find_java(cache_folder()).home

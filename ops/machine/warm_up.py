@@ -1,0 +1,87 @@
+"""One-time work that makes drivers start faster: compile the Numba loops and make the JVM's class archive.
+
+`python -m ops.machine.warm_up` does what is missing. No driver waits for it: one that starts earlier is only slower.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from infra.files import FileLock
+from infra.jars import default_cache
+from infra.java import find_java
+from pipelines.config.settings import Settings, load_settings
+from pipelines.host.child_environment import child_environment
+from pipelines.spark.class_archive import archive_path, is_made, is_supported, make_archive
+
+_LOCK_TIMEOUT_S = 900.0
+_LOWEST_PRIORITY = 19
+
+
+def cached_archive(settings: Settings) -> Path:
+    """Where the cache keeps the class archive for the Java of these settings."""
+    return archive_path(settings, default_cache() / "classes")
+
+
+def lacks_archive(settings: Settings) -> bool:
+    """Whether a class archive should be made for the Java of these settings."""
+    return settings.class_archive is None and is_supported(settings) and not is_made(cached_archive(settings))
+
+
+def warm_up(settings: Settings) -> None:
+    """Do the missing work in this process; waits for another process that is doing it."""
+    from pipelines.engine import jit_warmup
+    from statestore.columnar import search
+    from statestore.integrity import column_hashes
+
+    if settings.java_home is None:
+        settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})
+    archive = cached_archive(settings)
+    with FileLock(archive.with_suffix(".lock"), timeout_s=_LOCK_TIMEOUT_S):
+        jit_warmup.ready()
+        column_hashes.ready()
+        search.ready()
+        if lacks_archive(settings):
+            make_archive(settings, archive)
+
+
+def in_background(settings: Settings) -> None:
+    """Warm up for later starts in a detached process of the lowest priority."""
+    os.setpriority(os.PRIO_PROCESS, _spawn(settings, detached=True).pid, _LOWEST_PRIORITY)
+
+
+@contextmanager
+def meanwhile(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
+    """Warm up in another process while the block runs, and wait for it at the end. An exception cancels it."""
+    with _spawn(settings, detached=False) as process:
+        try:
+            yield process
+        except BaseException:
+            process.kill()
+            raise
+
+
+def _spawn(settings: Settings, *, detached: bool) -> subprocess.Popen[bytes]:
+    paths = {"ROLLFORWARD_JAVA_HOME": settings.java_home, "ROLLFORWARD_CLASS_ARCHIVE": settings.class_archive}
+    return subprocess.Popen(
+        [sys.executable, "-m", "ops.machine.warm_up"],
+        env=child_environment(**{name: str(path) for name, path in paths.items() if path is not None}),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL if detached else None,
+        start_new_session=detached,
+    )
+
+
+if __name__ == "__main__":
+    import structlog
+
+    from statestore.runtime import logs
+
+    logs.to_stderr(structlog.dev.ConsoleRenderer(colors=False))
+    warm_up(load_settings())

@@ -1,0 +1,1 @@
+"""Requests to the agent and its answers, exchanged through database tables."""

@@ -1,0 +1,160 @@
+"""Measures the health of a pipeline's tables from the registry, the source topics' end offsets and the snapshots.
+
+The results are only displayed, by Dagster's asset checks. No automatic action depends on them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ops.actions.snapshots import repositories
+from ops.drivers import control
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, source_positions
+from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
+from pipelines.plan import Query
+from pipelines.plan.stage import Stage, stage_of
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import StableReader
+from statestore.log.batch_log import BatchesLog
+from statestore.snapshots.manifest import Manifest
+
+DAY_S = 86_400.0
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of one check of one table. `figure` is the value to plot, and `text` describes it.
+
+    A check that could not run counts as failed, and has an `error` instead of a figure.
+    """
+
+    check: str
+    passed: bool
+    text: str
+    figure: float | None
+    error: Exception | None = None
+
+
+def table_findings(
+    settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage
+) -> list[Finding]:
+    """Run all checks of a query, given any of its stages. An error in one check does not stop the others.
+
+    Raises if the pipeline is not deployed.
+    """
+    name = stage_of(query).query
+    newest = next((row for row in registry.newest_batches(pipeline) if row.query == name), None)
+    row = registry.pipeline(pipeline)
+    desired = row.desired == RUNNING
+
+    def waiting() -> list[Finding]:
+        first = deployed_chains(row)[name][0].stage if stage_of(query).upstream else stage_of(query)
+        lag = _lag(admin, first, newest)
+        return [_fresh(settings, newest, lag, desired=desired), _lag_finding(settings, lag, desired=desired)]
+
+    return [
+        *_guarded(waiting, "fresh", "lag"),
+        *_guarded(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
+        *_guarded(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
+        *_guarded(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
+    ]
+
+
+def _guarded(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
+    """The findings of `look`. If it raises any exception, a failed finding for each of `checks`."""
+    try:
+        return look()
+    except Exception as error:
+        return [Finding(check, False, f"the check could not run: {error}", None, error) for check in checks]
+
+
+def _lag(admin: Admin, first: Stage, newest: BatchRow | None) -> int:
+    lag, positions = 0, source_positions(first, {} if newest is None else newest.offsets)
+    for source, (topic, done) in zip(first.inputs, positions, strict=True):
+        found = admin.describe([topic]).get(topic)
+        if found is None:
+            continue
+        if newest is None:
+            starts = {int(partition): offset for partition, offset in source.start.items()}
+            done = admin.begins(topic, partitions=found.partitions) | starts
+        ends = admin.ends(topic, partitions=found.partitions)
+        lag += sum(max(0, end - done.get(partition, 0)) for partition, end in ends.items())
+    return lag
+
+
+def _fresh(settings: Settings, newest: BatchRow | None, lag: int, *, desired: bool) -> Finding:
+    if newest is None:
+        return Finding("fresh", not (desired and lag), f"no batch has finished yet; {lag} records are waiting", 0.0)
+    age = time.time() - newest.finished_at
+    late = desired and lag > 0 and age > settings.check_output_age_s_max
+    return Finding("fresh", not late, f"the newest batch is {age:.0f} s old; {lag} records are waiting", round(age, 1))
+
+
+def _lag_finding(settings: Settings, lag: int, *, desired: bool) -> Finding:
+    bound = settings.check_lag_records_max
+    return Finding("lag", not desired or lag <= bound, f"{lag} records behind (limit: {bound})", float(lag))
+
+
+def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
+    status = control.status(registry, pipeline)
+    age = status.heartbeat_age_s or 0.0
+    well = status.alive and status.state == "running" and not status.needs_recovery
+    heartbeat = "" if status.heartbeat_age_s is None else f", last heartbeat {age:.0f} s ago"
+    text = status.needs_recovery or f"{status.state}, desired {status.desired}{heartbeat}"
+    return Finding("driver", well or not desired, text, age)
+
+
+def _snapshots(
+    settings: Settings, registry: Registry, row: PipelineDefinition, query: str, *, desired: bool
+) -> Finding:
+    """Check the snapshot age. As in the metric, a task's age is 0 while its newest snapshot holds all its commits."""
+    if settings.snapshot_config() is None:
+        return Finding("snapshot_age", True, "snapshots are turned off", 0.0)
+    reader = StableReader(settings.kafka_config())
+    tasks = [(each, spec) for each in deployed_chains(row)[query] for spec in each.task_specs(settings.states)]
+    kept = repositories(row, settings)
+    ages: list[float] = []
+    without = 0
+    for deployed, spec in tasks:
+        position = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).position(spec.number)
+        if position is None:
+            continue
+        snapshot = kept[spec.name].newest_readable()
+        without += snapshot is None
+        whole = snapshot is not None and snapshot.batch >= position.batch
+        ages.append(0.0 if whole else time.time() - _lacking_since(registry, deployed, snapshot))
+    if not ages:
+        return Finding("snapshot_age", True, "no task has committed a batch yet", 0.0)
+    age = round(max(ages), 1)
+    text = f"{sum(map(bool, ages))} of {len(ages)} tasks have committed batches that are in no snapshot"
+    if any(ages):
+        text += f", the oldest for {age:.0f} s"
+    if without:
+        text += f"; {without} have no snapshot yet"
+    # A stopped pipeline takes no snapshots, so none is overdue.
+    return Finding("snapshot_age", not desired or age <= settings.check_snapshot_age_s_max, text, age)
+
+
+def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None) -> float:
+    """When the first batch after the snapshot finished, or when the snapshot was taken if that is later.
+
+    Now, if neither is known.
+    """
+    behind = registry.first_batch(
+        deployed.pipeline, deployed.stage.query, after=-1 if snapshot is None else snapshot.batch
+    )
+    times = [] if snapshot is None else [snapshot.taken_at_ms / 1000]
+    if behind is not None:
+        times.append(behind.finished_at)
+    return max(times, default=time.time())
+
+
+def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: str) -> Finding:
+    count = registry.dead_letters(pipeline, query, since=time.time() - DAY_S)
+    bound = settings.check_dead_letters_max
+    return Finding(
+        "dead_letters", count <= bound, f"{count} dead letters in the last 24 hours (limit: {bound})", float(count)
+    )

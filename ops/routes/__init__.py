@@ -1,0 +1,1 @@
+"""HTTP routes that read tables and run queries."""

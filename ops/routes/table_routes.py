@@ -1,0 +1,89 @@
+"""HTTP routes that read whole tables, for the `rollforward` client package."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+from fastapi import APIRouter, Query, Request
+from fastapi.responses import StreamingResponse
+
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+ARROW_STREAM = "application/vnd.apache.arrow.stream"
+BATCH_HEADER = "Rollforward-Batch"
+
+
+def table_routes(settings: Settings) -> APIRouter:
+    """The routes. They import the decoders when they are first used."""
+    routes = APIRouter(tags=["tables"])
+
+    @routes.get("/pipelines/{name}/tables", summary="List a pipeline's SQL tables with their columns")
+    def tables(name: str, request: Request) -> list[dict[str, Any]]:
+        from pipelines.reads.result_table import result_tables
+
+        row = registry_of(request, settings).pipeline(name)
+        with request.app.state.service.metastore.projection.snapshot() as definitions:
+            found = result_tables(row, definitions).values()
+        return [
+            {
+                "name": table.name,
+                "topic": table.source.topic,
+                "columns": {each.name: str(each.type) for each in table.schema},
+            }
+            for table in found
+        ]
+
+    @routes.get(
+        "/pipelines/{name}/tables/{table}/rows",
+        summary="Read a table as of one committed batch, as an Arrow IPC stream",
+        response_class=StreamingResponse,
+    )
+    def rows(
+        name: str,
+        table: str,
+        request: Request,
+        timeout_s: Annotated[float, Query(gt=0, le=600, description="How long to wait for a batch to finish.")] = 60,
+    ) -> StreamingResponse:
+        """The `Rollforward-Batch` header has the batch's number."""
+        from pipelines.reads.result_table import TableRead, find_table
+
+        row = registry_of(request, settings).pipeline(name)
+        with request.app.state.service.metastore.projection.snapshot() as definitions:
+            found = find_table(row, definitions, table)
+        read = TableRead(found, settings.kafka_config(), timeout_s=timeout_s)
+        body = _stream(found.schema, read.batches())
+        return StreamingResponse(body, media_type=ARROW_STREAM, headers={BATCH_HEADER: str(read.batch)})
+
+    return routes
+
+
+def registry_of(request: Request, settings: Settings) -> Registry:
+    """The server's registry, opened at the first request that needs it."""
+    state = request.app.state
+    if not hasattr(state, "registry"):
+        state.registry = Registry(settings.metastore)
+    registry: Registry = state.registry
+    return registry
+
+
+def _stream(schema: pa.Schema, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
+    """Encode the batches as an Arrow IPC stream.
+
+    An error aborts the response, so a client cannot mistake it for complete.
+    """
+    import pyarrow as pa
+
+    sink = io.BytesIO()
+    with pa.ipc.new_stream(sink, schema) as writer:
+        for rows in batches:
+            writer.write_batch(rows)
+            yield sink.getvalue()
+            sink.seek(0)
+            sink.truncate()
+    yield sink.getvalue()

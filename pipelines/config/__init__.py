@@ -1,0 +1,1 @@
+"""Settings, the home directory, and the names of topics and folders."""

@@ -1,0 +1,93 @@
+"""The settings reference, docs/settings.md. `python -m ops.cli.reference` writes it."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+from pydantic.fields import FieldInfo
+
+from pipelines.config.settings import Settings
+
+# Sections of the page, each with the first of its settings.
+PARTS = {
+    "Locations and Kafka": "home",
+    "Spark and store servers": "spark_master",
+    "Batches": "batch_interval_s",
+    "Failures": "batch_attempts",
+    "Metrics, alerts and checks": "metrics",
+    "Snapshots": "snapshot_url",
+    "Archive": "archive_url",
+    "S3": "s3_endpoint_url",
+}
+# Upper bounds from here on only guard against overflow, and are not worth listing.
+_NO_REAL_BOUND = 1e9
+
+_HEAD = """# Settings
+
+<!-- Generated from pipelines/config/settings.py by `python -m ops.cli.reference`. Do not edit. -->
+
+Settings are read from `rollforward.toml` in the working directory, or from the file that `ROLLFORWARD_CONFIG` names. The
+file is optional.
+
+```toml
+bootstrap_servers = "kafka-1:9093,kafka-2:9093"
+snapshot_url = "s3://my-bucket/snapshots"
+
+[kafka]
+"security.protocol" = "SASL_SSL"   # quote keys that contain dots, and every value
+```
+
+An environment variable overrides the file. Its name is `ROLLFORWARD_` plus the setting in capitals, and it takes a list or a
+table as JSON: `ROLLFORWARD_TASKS=8`, `ROLLFORWARD_KAFKA='{"sasl.password": "…"}'`.
+
+- Settings that end in `_s` are in seconds. Relative paths are resolved against the working directory.
+- An unknown name in the file, or an invalid value, is an error. The message names the setting and does not repeat its value.
+- Only `kafka`, `schema_registry`, `schema_registry_url`,
+  `sinks`, `spark_conf`, `metastore_url`, `otlp_endpoint`, `alertmanager_url` and `alert_webhook_url` may contain
+  credentials. Other settings appear in logs and in Dagster.
+- Each command reads the settings when it starts. Dagster, and the drivers that it starts, keep the settings that
+  `rollforward up` had. After a change, run `rollforward down` and `rollforward up`, and start each pipeline again.
+"""
+
+
+def document() -> str:
+    """docs/settings.md, without its final newline."""
+    titles = {first: title for title, first in PARTS.items()}
+    lines = [_HEAD.rstrip()]
+    for name, field in Settings.model_fields.items():
+        if name in titles:
+            lines += ["", f"## {titles[name]}", "", "| Setting | Default | Description |", "|---|---|---|"]
+        text = markdown(f"{field.description} {_allowed(field)}".strip()).replace("|", "\\|")
+        lines.append(f"| `{name}` | {_default(field)} | {text} |")
+    return "\n".join(lines)
+
+
+def markdown(text: str) -> str:
+    """Prose with `code` spans, with the characters escaped that Markdown would take for tags or emphasis."""
+    return re.sub(r"`[^`]*`|[<*]", lambda found: found[0] if len(found[0]) > 1 else f"\\{found[0]}", text)
+
+
+def _allowed(field: FieldInfo) -> str:
+    if get_origin(field.annotation) is Literal:
+        return f"Values: {', '.join(f'`{value}`' for value in get_args(field.annotation) if value)}."
+    bounds: dict[str, Any] = {
+        name: getattr(rule, name) for rule in field.metadata for name in ("ge", "le") if hasattr(rule, name)
+    }
+    if bounds.get("le", _NO_REAL_BOUND) >= _NO_REAL_BOUND:
+        return ""
+    return f"Range: {bounds['ge']} to {bounds['le']}." if "ge" in bounds else f"At most {bounds['le']}."
+
+
+def _default(field: FieldInfo) -> str:
+    """The default in the settings file's syntax, or a dash if it is empty or depends on the machine."""
+    value = field.get_default()
+    if value is None or value in ("", [], {}):
+        return "–"
+    return f"`{json.dumps(str(value) if isinstance(value, Path) else value)}`"
+
+
+if __name__ == "__main__":
+    print(document())

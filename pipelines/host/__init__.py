@@ -1,0 +1,1 @@
+"""Processes on this machine: the environment that they get, and whether they still run."""

@@ -1,0 +1,349 @@
+"""Creates a pipeline's Kafka topics, records their ids, and verifies those at each start.
+
+A pipeline's topics are created only here. Every step is idempotent, so an interrupted deploy can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from pipelines.config import names
+from pipelines.config.settings import Settings
+from pipelines.formats.registry import register_result_schemas, result_key_codec, result_value_codec
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan import Query, Source
+from pipelines.plan.conventions import Conventions
+from pipelines.plan.flow import result_query
+from pipelines.plan.sink import sink_plan
+from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
+from pipelines.sources.resolve import MAX_BYTES, record_size, resolved, result_settings, started
+from statestore.config import StoreSpec, TaskSpec
+from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
+from statestore.kafka.admin import Admin, is_same_id
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog, slot_of_label, split_slot
+from statestore.log.changelog_topic import EVENT_TIMES, compacted
+
+# The batches topic is read from its beginning at every start. Small segments let compaction keep it short.
+BATCHES_SETTINGS = {
+    "cleanup.policy": "compact",
+    "segment.bytes": str(1024 * 1024),
+    "segment.ms": "600000",
+    "min.cleanable.dirty.ratio": "0.1",
+}
+CHANGELOG_SETTINGS = compacted()
+DEAD_LETTER_SETTINGS = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+# The driver trims an internal topic, which frees whole segments. A row is never split over records.
+INTERNAL_SETTINGS = {**DEAD_LETTER_SETTINGS, "segment.bytes": str(128 * 1024 * 1024)}
+_SINK_TOMBSTONES_MS = 30 * 24 * 3600 * 1000
+_INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
+
+
+@dataclass(frozen=True)
+class DeployedQuery:
+    """One stage of a query, with the ids of the topics that it owns. `origin` is the pipeline it was cloned from."""
+
+    pipeline: str
+    plan: Query | Stage
+    batches_topic_id: str
+    changelog_topic_id: str
+    origin: str = ""
+    internal_topic_id: str = ""
+
+    @cached_property
+    def stage(self) -> Stage:
+        """The plan as a stage."""
+        return stage_of(self.plan)
+
+    @property
+    def sql(self) -> Query | None:
+        """The plan of a single-stage SQL query; None for any other stage."""
+        definition = self.stage.definition
+        return definition if isinstance(definition, Query) else None
+
+    @property
+    def query(self) -> Query:
+        """Like `sql`, for features that need a single-stage SQL query. Raises `InvalidInput` for any other stage."""
+        if self.sql is None:
+            raise InvalidInput(
+                "this works only for a SQL query with one source and one stage",
+                pipeline=self.pipeline,
+                query=self.stage.query,
+            )
+        return self.sql
+
+    @property
+    def batches_topic(self) -> str:
+        """The topic with the stage's batch plans and its tasks' commit records."""
+        return names.batches_topic(self.pipeline, self.stage.name)
+
+    @property
+    def changelog_topic(self) -> str:
+        """The changelog topic that all of the stage's stores share."""
+        return names.changelog_topic(self.pipeline, self.stage.name)
+
+    def task_specs(self, states: Path) -> list[TaskSpec]:
+        """The specs of the stage's tasks, in task order."""
+        stage = self.stage
+        mechanisms = tuple((each.name, each.mechanism) for each in stage.stores)
+        store = StoreSpec(
+            stage.name, self.changelog_topic, self.changelog_topic_id, stage.retention_ms, mechanisms=mechanisms
+        )
+        return [
+            TaskSpec(
+                pipeline=self.pipeline,
+                query=stage.name,
+                number=number,
+                tasks=stage.tasks,
+                batches_topic=self.batches_topic,
+                output_topic=stage.output.topic,
+                dead_letter_topic=names.dead_letter_topic(self.pipeline),
+                store=store,
+                folder=names.task_folder(states, self.pipeline, stage.name, number),
+            )
+            for number in range(stage.tasks)
+        ]
+
+
+def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
+    """All stages of a definition's queries."""
+    return [
+        DeployedQuery(
+            row.name,
+            stage_from_json(q["plan"]),
+            q["batches_topic_id"],
+            q["changelog_topic_id"],
+            row.origin,
+            q.get("internal_topic_id", ""),
+        )
+        for q in row.queries
+    ]
+
+
+def sql_queries(row: PipelineDefinition) -> list[DeployedQuery]:
+    """The single-stage SQL queries of a definition, which can be read by key and backfilled."""
+    return [deployed for deployed in deployed_queries(row) if deployed.sql is not None]
+
+
+def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list[tuple[str, dict[int, int]]]:
+    """Split a `BatchRow.offsets` by input: each input's topic, with its end offset by partition."""
+    found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
+    for label, (_, end) in offsets.items():
+        number, partition = split_slot(slot_of_label(label))
+        found[number][1][partition] = end
+    return found
+
+
+def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedQuery]]:
+    """The stages of each query, by the query's name. A definition lists a query's stages in their order."""
+    chains: dict[str, list[DeployedQuery]] = {}
+    for deployed in deployed_queries(row):
+        chains.setdefault(deployed.stage.query, []).append(deployed)
+    return chains
+
+
+class KafkaWorld:
+    """The metastore's `World` for a real cluster: looks up, creates and deletes the Kafka resources of definitions.
+
+    A query may already have run, so a replacement must continue from its offsets and state instead of discarding them.
+    """
+
+    replaces_queries = False
+
+    def __init__(self, settings: Settings) -> None:
+        self.default_tasks = settings.tasks
+        self._settings = settings
+        self._config = settings.kafka_config()
+        self._replication = settings.replication_factor
+        self._admin = Admin(self._config)
+
+    def require_sources(self, topics: list[str]) -> None:
+        """Raises `InvalidConfig` unless the topics exist."""
+        missing = sorted(set(topics) - set(self._admin.describe(sorted(set(topics)))))
+        if missing:
+            raise InvalidConfig(
+                "source topic does not exist",
+                topic=", ".join(missing),
+                bootstrap_servers=self._config.bootstrap_servers,
+                hint="create it, or correct kafka_topic in the CREATE STREAM statement",
+            )
+
+    def require_topic(
+        self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
+    ) -> None:
+        """Ensure that a stream's or table's topic exists.
+
+        It is created only if `partitions` is given. Raises `InvalidConfig`.
+        """
+        if topic in self._admin.describe([topic]):
+            return
+        if partitions is None:
+            hint = "create the topic, or set PARTITIONS in the WITH clause to have it created"
+            raise InvalidConfig("topic does not exist", topic=topic, hint=hint)
+        settings = {**EVENT_TIMES, **({} if retention_ms is None else {"retention.ms": str(retention_ms)})}
+        self._admin.create(topic, partitions=partitions, settings=settings, replication=replicas or self._replication)
+
+    def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
+        """Create or check the tables of external sinks. Raises `InvalidConfig`."""
+        # It imports the engine, which most commands do not need.
+        from pipelines.delivery.sql.runner import prepare_sink
+
+        for plan in filter(None, map(sink_plan, sinks)):
+            prepare_sink(plan, self._settings)
+        return sinks
+
+    def register_schemas(self, query: Query) -> None:
+        """Register the schemas of the query's results. Raises `InvalidConfig` if the registry rejects one."""
+        register_result_schemas(query)
+
+    def partitions_of(self, topic: str) -> int:
+        """The topic's number of partitions; 0 if there is no such topic."""
+        found = self._admin.describe([topic]).get(topic)
+        return 0 if found is None else found.partitions
+
+    def conventions_of(self, query: Query, target: Source) -> Conventions:
+        """How an INSERT INTO query has to write its target. Raises `InvalidInput` if it cannot."""
+        # It imports Arrow, which most commands do not need.
+        from pipelines.loading.target import conventions_in
+
+        return conventions_in(target, result_key_codec(query), result_value_codec(query), self._config, is_table=False)
+
+    def topic_id(self, topic: str) -> str:
+        """The topic's id, empty if there is no such topic."""
+        found = self._admin.describe([topic]).get(topic)
+        return "" if found is None else found.topic_id
+
+    def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
+        """Create a stage's topics, and return its plan and their ids. Raises `InvalidInput` if they hold an earlier
+        pipeline's state.
+
+        The stage's inputs must exist, so call this for a query's stages in order.
+        """
+        stage = stage_of(plan)
+        changelog = names.changelog_topic(pipeline, stage.name)
+        batches = names.batches_topic(pipeline, stage.name)
+        self._require_unused([changelog, batches], pipeline)
+        if (result := result_query(stage)) is not None:
+            self.register_schemas(result)
+        if isinstance(stage.definition, Query):
+            stage = stage_of(resolved(stage.definition, self._admin))
+        stage = started(stage, self._admin)
+        if (sink := sink_plan(stage)) is not None and sink.is_table:
+            self._keep_tombstones(sink.source.topic)
+        dead_letters = names.dead_letter_topic(pipeline)
+        size = record_size([each.topic for each in stage.inputs], self._admin)
+        wanted = {
+            dead_letters: (1, {**DEAD_LETTER_SETTINGS, **size}),
+            **self._output_topic(pipeline, stage, size),
+            changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **size}),
+            # One partition per task, and one for the driver.
+            batches: (stage.tasks + 1, BATCHES_SETTINGS),
+        }
+        if result is not None and result.output_replicas is not None:
+            output = {stage.output.topic: wanted[stage.output.topic]}
+            self._admin.create_all(output, replication=result.output_replicas)
+        made = self._admin.create_all(wanted, replication=self._replication)
+        if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
+            # Another query of the pipeline, with smaller records, created the topic.
+            self._admin.configure(dead_letters, size)
+        ids = {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
+        if stage.output.internal:
+            ids["internal_topic_id"] = made[stage.output.topic].topic_id
+        return {"plan": stage.text, **ids}
+
+    def _keep_tombstones(self, topic: str) -> None:
+        """Raise the topic's tombstone retention. A lagging sink would miss deletions that compaction has removed."""
+        if int(self._admin.configs(topic).get("delete.retention.ms", "0")) < _SINK_TOMBSTONES_MS:
+            self._admin.configure(topic, {"delete.retention.ms": str(_SINK_TOMBSTONES_MS)})
+
+    def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
+        """The partitions and settings of the stage's output topic, if it is to be created."""
+        output = stage.output
+        if isinstance(stage.definition, Query):
+            return {output.topic: (output.partitions, {**result_settings(stage.definition, self._admin), **size})}
+        if output.internal:
+            if self._holds_records(output.topic):
+                raise _left_behind(output.topic, pipeline)
+            max_bytes = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
+            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(max_bytes)})}
+        if not output.topic or self._admin.describe([output.topic]):
+            return {}
+        if (result := result_query(stage)) is not None:
+            return {output.topic: (output.partitions or stage.tasks, {**result_settings(result, self._admin), **size})}
+        return {output.topic: (output.partitions or stage.tasks, {**output_settings(output), **size})}
+
+    def _holds_records(self, name: str) -> bool:
+        topic = self._admin.describe([name]).get(name)
+        return topic is not None and any(self._admin.ends(name, partitions=topic.partitions).values())
+
+    def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
+        """Delete the groups, and the topics that still have the given ids. Returns the names of what was deleted."""
+        present = self._admin.describe(sorted(topics))
+        ours = [name for name, topic in present.items() if topic.topic_id == topics[name]]
+        self._admin.delete(ours)
+        for name in ours:
+            self._admin.await_gone(name)
+        left = sorted(set(groups) & self._admin.groups()) if groups else []
+        self._admin.delete_groups(left)
+        return ours + left
+
+    def _require_unused(self, topics: list[str], pipeline: str) -> None:
+        """Check that existing state topics are compacted and empty, so that no state is inherited from an earlier
+        pipeline.
+        """
+        for topic in self._admin.describe(topics).values():
+            _require_compacted(self._admin, topic.name)
+            if self._holds_records(topic.name):
+                raise _left_behind(topic.name, pipeline)
+
+
+def output_settings(output: StageOutput) -> dict[str, str]:
+    """The settings of a stage's result topic, if deploy has to create it."""
+    return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
+
+
+def _left_behind(topic: str, pipeline: str) -> InvalidInput:
+    return InvalidInput(
+        "topic holds the state of an earlier pipeline of this name",
+        topic=topic,
+        pipeline=pipeline,
+        hint="use another name, or delete the topic if nothing needs it",
+    )
+
+
+def _require_compacted(admin: Admin, topic: str) -> None:
+    policy = admin.configs(topic).get("cleanup.policy", "")
+    if policy != "compact":
+        raise InvalidConfig(
+            "topic must be compacted, or retention will delete state",
+            topic=topic,
+            cleanup_policy=policy,
+            hint="set cleanup.policy=compact",
+        )
+
+
+def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
+    """Reject a batches topic, changelog or internal topic that is missing or was recreated since the deploy."""
+    expected = {
+        deployed.batches_topic: deployed.batches_topic_id,
+        deployed.changelog_topic: deployed.changelog_topic_id,
+    }
+    if deployed.internal_topic_id:
+        expected[deployed.stage.output.topic] = deployed.internal_topic_id
+    found = admin.describe(list(expected))
+    for topic, topic_id in expected.items():
+        if topic not in found or not is_same_id(topic_id, found[topic].topic_id):
+            raise Unrecoverable(
+                "topic is missing" if topic not in found else "topic was deleted and recreated",
+                topic=topic,
+                recorded_topic_id=topic_id,
+                hint="restore it from a backup, or deploy the pipeline under another name",
+            )
+
+
+def log_of(deployed: DeployedQuery, settings: Settings) -> BatchesLog:
+    """The stage's batch log."""
+    return BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.stage.tasks)

@@ -1,0 +1,1 @@
+"""The Alembic migrations of the database schema, one per file. `pipelines.metastore.database` runs them."""

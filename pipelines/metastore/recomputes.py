@@ -1,0 +1,180 @@
+"""Backfill requests: database rows that the command line or Dagster writes, and the pipeline's driver executes.
+
+    asked ──the driver starts──► running ──the last slice is done──► done
+      │                            ├──a slice fails; earlier ones stay committed──► failed
+      │                            ▼ only a dry run
+      └──the caller cancels──► withdrawn
+
+A row is only a request. The work is recorded in the batches topic, as a planned batch with the request's id. So a lost
+row loses only the request, and a request that runs twice changes nothing the second time.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from typing import Any
+
+from sqlalchemy import JSON, BigInteger, Boolean, ColumnElement, Engine, Float, String, Text, case, func, select, update
+from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
+
+from pipelines.metastore.database import Base
+
+ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
+_TAKEN = "taken"
+
+
+class RecomputeRow(Base):
+    """One request, for the range from `from_ms` (inclusive) to `to_ms` (exclusive). The `_at` times are Unix seconds.
+
+    `report` sums the comparison counts of the finished slices, which end at `done_until_ms`. While the request is open,
+    it also counts the attempts at the current slice. Dagster's partitions are filled up to `published_until_ms`.
+    """
+
+    __tablename__ = "recomputes"
+    id: Mapped[str] = mapped_column(String(64), primary_key=True)
+    pipeline: Mapped[str] = mapped_column(String(100), index=True)
+    query: Mapped[str] = mapped_column(String(100))
+    from_ms: Mapped[int] = mapped_column(BigInteger)
+    to_ms: Mapped[int] = mapped_column(BigInteger)
+    dry_run: Mapped[bool] = mapped_column(Boolean)
+    state: Mapped[str] = mapped_column(String(20), default=ASKED)
+    asked_at: Mapped[float] = mapped_column(Float)
+    finished_at: Mapped[float | None] = mapped_column(Float, default=None)
+    batch: Mapped[int | None] = mapped_column(BigInteger, default=None)
+    report: Mapped[dict[str, Any]] = mapped_column(JSON, default=dict)
+    error: Mapped[str] = mapped_column(Text, default="")
+    done_until_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
+    published_until_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
+
+    @property
+    def next_ms(self) -> int:
+        """Where the next slice begins; everything before it is done."""
+        if self.state == DONE:
+            return self.to_ms
+        return self.from_ms if self.done_until_ms is None else self.done_until_ms
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The comparison counts of the finished slices."""
+        return {name: count for name, count in self.report.items() if name != _TAKEN}
+
+    @property
+    def taken(self) -> int:
+        """How many drivers have started the current slice and not stopped cleanly."""
+        return int(self.report.get(_TAKEN, 0))
+
+
+_DONE_UNTIL = func.coalesce(RecomputeRow.done_until_ms, RecomputeRow.from_ms)
+
+
+class Recomputes:
+    """Reads and updates backfill requests, in short transactions."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._sessions = sessionmaker(engine, expire_on_commit=False)
+
+    def ask(
+        self,
+        pipeline: str,
+        query: str,
+        *,
+        from_ms: int,
+        to_ms: int,
+        dry_run: bool,
+        deployed_at: float = 0.0,
+        published: bool = False,
+    ) -> str:
+        """Add a request, and return its id.
+
+        `deployed_at` is the pipeline's deployment time in Unix seconds. A pipeline rejects requests older than its
+        deployment, so the request is never stamped earlier, even if the deploying machine's clock was ahead.
+        `published` means that the caller is a Dagster run, which fills the partitions itself.
+        """
+        row = RecomputeRow(
+            id=uuid.uuid4().hex,
+            pipeline=pipeline,
+            query=query,
+            from_ms=from_ms,
+            to_ms=to_ms,
+            dry_run=dry_run,
+            asked_at=max(time.time(), deployed_at),
+            published_until_ms=to_ms if published else None,
+        )
+        with self._begin() as session, session.begin():
+            session.add(row)
+            return row.id
+
+    def get(self, request: str) -> RecomputeRow | None:
+        """The request with this id, or None."""
+        with self._begin() as session:
+            return session.get(RecomputeRow, request)
+
+    def next(self, pipeline: str, query: str) -> RecomputeRow | None:
+        """The query's oldest open request, including one that an earlier driver started."""
+        open_ = select(RecomputeRow).where(*_open(pipeline), RecomputeRow.query == query)
+        with self._begin() as session:
+            return session.scalars(open_.order_by(RecomputeRow.asked_at).limit(1)).first()
+
+    def waiting(self, pipeline: str) -> frozenset[str]:
+        """The pipeline's queries that have an open request."""
+        with self._begin() as session:
+            return frozenset(session.scalars(select(RecomputeRow.query).where(*_open(pipeline)).distinct()))
+
+    def take(self, row: RecomputeRow) -> bool:
+        """Mark the request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
+        return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
+
+    def put_back(self, row: RecomputeRow) -> None:
+        """Undo the attempt counted by `take`, because the driver is stopping cleanly."""
+        self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
+
+    def withdraw(self, request: str) -> bool:
+        """Cancel the request. Returns False if it is too late: once started, only a dry run can be cancelled."""
+        row = self.get(request)
+        before = (ASKED, RUNNING) if row is not None and row.dry_run else (ASKED,)
+        return self._move(request, before, state=WITHDRAWN, finished_at=time.time())
+
+    def slice_done(self, request: str, *, from_ms: int, to_ms: int, batch: int | None, counts: dict[str, int]) -> None:
+        """Record a finished slice; the last one completes the request. A slice that is reported twice counts once."""
+        row = self.get(request)
+        if row is None or row.next_ms != from_ms:
+            return
+        before = row.counts
+        report = {name: before.get(name, 0) + count for name, count in {**counts, "slices": 1}.items()}
+        report["tasks"] = max(before.get("tasks", 0), counts.get("tasks", 0))
+        changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
+        if to_ms >= row.to_ms:
+            changed |= {"state": DONE, "finished_at": time.time()}
+        # A fenced driver may still report a slice that its successor has recorded already.
+        self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
+
+    def unpublished(self) -> list[RecomputeRow]:
+        """Backfills with finished slices that Dagster's partitions do not show yet, oldest first."""
+        published = func.coalesce(RecomputeRow.published_until_ms, RecomputeRow.from_ms)
+        done = case((RecomputeRow.state == DONE, RecomputeRow.to_ms), else_=_DONE_UNTIL)
+        wanted = select(RecomputeRow).where(~RecomputeRow.dry_run, published < done).order_by(RecomputeRow.asked_at)
+        with self._begin() as session:
+            return list(session.scalars(wanted))
+
+    def published(self, request: str, until_ms: int) -> None:
+        """Record that Dagster's partitions are filled up to this time."""
+        self._move(request, (RUNNING, DONE, FAILED), published_until_ms=until_ms)
+
+    def failed(self, request: str, error: str) -> None:
+        """Mark the request as failed. Its finished slices stay committed."""
+        self._move(request, (ASKED, RUNNING), state=FAILED, error=error, finished_at=time.time())
+
+    def _move(self, request: str, before: tuple[str, ...], *conditions: ColumnElement[bool], **changed: Any) -> bool:
+        mine = RecomputeRow.id == request, RecomputeRow.state.in_(before)
+        change = update(RecomputeRow).where(*mine, *conditions).values(changed)
+        with self._begin() as session, session.begin():
+            return bool(session.execute(change).rowcount)  # type: ignore[attr-defined]
+
+    def _begin(self) -> Session:
+        return self._sessions()
+
+
+def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:
+    """The filter for a pipeline's open requests."""
+    return RecomputeRow.pipeline == pipeline, RecomputeRow.state.in_((ASKED, RUNNING))

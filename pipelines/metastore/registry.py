@@ -1,0 +1,427 @@
+"""The registry: deployed pipelines, their desired states, and what their drivers last reported, as database rows.
+
+Definitions and desired states are the metastore's projection, and are only read here. Drivers write their heartbeats,
+batches and recoveries. Correctness depends on none of this: commands, offsets, commit records and ownership are in
+Kafka, so losing the database loses no record.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import (
+    JSON,
+    BigInteger,
+    ColumnElement,
+    Double,
+    Float,
+    Integer,
+    String,
+    Text,
+    delete,
+    false,
+    func,
+    select,
+    update,
+)
+from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
+
+from pipelines.metastore.database import Base, open_database, writing
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, unknown_pipeline
+
+__all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
+FINISHED, DEAD = "finished", "dead"
+# The number of batch rows, and of recovery rows, to keep. The oldest are deleted a thousand at a time.
+ROWS_KEPT = 20_000
+_ROWS_GO = 1_000
+# The factor by which `_begun` compresses a start time that appears to precede the deployment.
+_AHEAD = 10_000
+
+
+@dataclass(frozen=True)
+class PipelineDefinition:
+    """A deployed pipeline. `queries` is a list of {plan, topic ids}; `desired` is running or stopped.
+
+    `origin` is the pipeline that a clone is a copy of. `script` describes a PySpark script, whose `sql` is empty.
+    `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
+    """
+
+    name: str
+    sql: str
+    sources: list[dict[str, Any]]
+    queries: list[dict[str, Any]]
+    deployed_at: float
+    desired: str = STOPPED
+    origin: str = ""
+    script: dict[str, Any] | None = None
+    revision: int = 1
+    owners: tuple[str, ...] = ()
+    start_schedule: dict[str, str] | None = None
+
+
+class DriverRow(Base):
+    """The newest driver of a pipeline.
+
+    `state` is starting, recovering, running, stopping, stopped, finished (a script that has ended), failed or fenced.
+    `agent` is the one that started it, if any. That agent sets the state to dead if the process disappears.
+    """
+
+    __tablename__ = "drivers"
+    pipeline: Mapped[str] = mapped_column(String(100), primary_key=True)
+    pid: Mapped[int] = mapped_column(Integer)
+    process_started: Mapped[float] = mapped_column(Float)
+    host: Mapped[str] = mapped_column(String(255))
+    state: Mapped[str] = mapped_column(String(20))
+    error: Mapped[str] = mapped_column(Text, default="")
+    started_at: Mapped[float] = mapped_column(Float)
+    heartbeat_at: Mapped[float] = mapped_column(Float)
+    servers: Mapped[list[dict[str, Any]]] = mapped_column(JSON, default=list)
+    metrics_port: Mapped[int | None] = mapped_column(Integer, default=None)
+    spark_url: Mapped[str | None] = mapped_column(String(255), default=None)
+    agent: Mapped[str] = mapped_column(String(100), default="", server_default="")
+    # The pipeline's revision that the driver runs; None for a driver of an earlier release.
+    revision: Mapped[int | None] = mapped_column(Integer, default=None)
+
+
+class BatchRow(Base):
+    """The metrics of one finished batch.
+
+    `lag` is in offsets. `state_bytes` and `state_keys` are summed over all tasks.
+    """
+
+    __tablename__ = "batches"
+    id: Mapped[int] = mapped_column(BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True)
+    pipeline: Mapped[str] = mapped_column(String(100), index=True)
+    query: Mapped[str] = mapped_column(String(100))
+    batch: Mapped[int] = mapped_column(BigInteger)
+    records: Mapped[int] = mapped_column(BigInteger)
+    # The column keeps its original name.
+    dead_letters: Mapped[int] = mapped_column("bad_records", BigInteger)
+    late_records: Mapped[int] = mapped_column(BigInteger, default=0)
+    changed_keys: Mapped[int] = mapped_column(BigInteger)
+    seconds: Mapped[float] = mapped_column(Float)
+    commit_seconds: Mapped[float] = mapped_column(Float)
+    lag: Mapped[int] = mapped_column(BigInteger)
+    state_keys: Mapped[int] = mapped_column(BigInteger)
+    state_bytes: Mapped[int] = mapped_column(BigInteger)
+    offsets: Mapped[dict[str, Any]] = mapped_column(JSON)
+    finished_at: Mapped[float] = mapped_column(Float)
+
+
+class TotalsRow(Base):
+    """Running totals of a pipeline's newest deployment, which outlive the pruning of its batch rows.
+
+    Batch rows of this pipeline name with an id below `first_batch_id` belong to a dropped pipeline.
+    """
+
+    __tablename__ = "totals"
+    pipeline: Mapped[str] = mapped_column(String(100), primary_key=True)
+    deployed_at: Mapped[float] = mapped_column(Double)
+    first_batch_id: Mapped[int] = mapped_column(BigInteger)
+    records: Mapped[int] = mapped_column(BigInteger)
+
+
+class RecoveryRow(Base):
+    """One task's recovery. `plan` is the recovery plan, with the time and records that it took."""
+
+    __tablename__ = "recoveries"
+    id: Mapped[int] = mapped_column(Integer, primary_key=True, autoincrement=True)
+    pipeline: Mapped[str] = mapped_column(String(100), index=True)
+    cause: Mapped[str] = mapped_column(Text)
+    plan: Mapped[dict[str, Any]] = mapped_column(JSON)
+    finished_at: Mapped[float] = mapped_column(Float)
+
+
+class Registry:
+    """Reads and updates the registry's tables.
+
+    Each call is one short transaction, so processes may call concurrently.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.engine = open_database(url)
+        self._sessions = sessionmaker(self.engine, expire_on_commit=False)
+
+    @contextmanager
+    def _session(self) -> Iterator[Session]:
+        with self._sessions() as session, session.begin():
+            yield session
+
+    def close(self) -> None:
+        """Release the connections."""
+        self.engine.dispose()
+
+    # Definitions.
+
+    def pipelines(self) -> list[PipelineDefinition]:
+        """All pipelines, sorted by name. Raises if any definition is unreadable."""
+        with self.engine.connect() as connection:
+            snapshot = Snapshot(connection)
+            desired = snapshot.all(DESIRED)
+            return [_definition(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE).items()]
+
+    def pipeline_names(self) -> list[str]:
+        """The names of all pipelines. Works even if a definition is unreadable."""
+        with self.engine.connect() as connection:
+            return Snapshot(connection).names(PIPELINE)
+
+    def pipeline(self, name: str) -> PipelineDefinition:
+        """The pipeline with this name. Raises `InvalidInput`, which lists the deployed ones."""
+        found = self.find(name)
+        if found is None:
+            raise unknown_pipeline(name, self.pipeline_names())
+        return found
+
+    def find(self, name: str) -> PipelineDefinition | None:
+        """The pipeline with this name, or None."""
+        with self.engine.connect() as connection:
+            snapshot = Snapshot(connection)
+            body = snapshot.get(PIPELINE, name)
+            return None if body is None else _definition(name, body, snapshot.get(DESIRED, name))
+
+    def desires(self) -> dict[str, str]:
+        """The desired state of every pipeline, by name."""
+        with self.engine.connect() as connection:
+            snapshot = Snapshot(connection)
+            desired = snapshot.all(DESIRED)
+            return {name: desired.get(name, {}).get("state", STOPPED) for name in snapshot.names(PIPELINE)}
+
+    # Drivers.
+
+    def drivers(self) -> dict[str, DriverRow]:
+        """The newest driver's row of every pipeline that ever had one."""
+        with self._session() as session:
+            return {row.pipeline: row for row in session.scalars(select(DriverRow))}
+
+    def driver(self, pipeline: str) -> DriverRow | None:
+        """The newest driver's row."""
+        with self._session() as session:
+            return session.get(DriverRow, pipeline)
+
+    def driver_started(
+        self,
+        pipeline: str,
+        *,
+        pid: int,
+        process_started: float,
+        host: str,
+        metrics_port: int | None = None,
+        deployed_at: float = 0.0,
+        agent: str = "",
+        revision: int | None = None,
+    ) -> None:
+        """Record a starting driver, replacing the previous driver's row. It serves its metrics on `metrics_port`.
+
+        `deployed_at` is the pipeline's deployment time in Unix seconds. With clock skew, the driver could otherwise
+        appear to start before it, and be mistaken for the driver of an earlier pipeline of the same name.
+        """
+        now = time.time()
+        with writing(self.engine) as connection, Session(connection) as session:
+            session.merge(
+                DriverRow(
+                    pipeline=pipeline,
+                    pid=pid,
+                    process_started=process_started,
+                    revision=revision,
+                    host=host,
+                    state="starting",
+                    error="",
+                    started_at=_begun(now, deployed_at),
+                    heartbeat_at=now,
+                    servers=[],
+                    metrics_port=metrics_port,
+                    spark_url=None,
+                    agent=agent,
+                )
+            )
+            session.flush()
+
+    def driver_seen(
+        self,
+        pipeline: str,
+        *,
+        pid: int,
+        process_started: float,
+        host: str,
+        state: str,
+        error: str = "",
+        servers: Any = None,
+    ) -> bool:
+        """Record a heartbeat. Returns False, and changes nothing, if the row is gone or belongs to another driver."""
+        values = {"state": state, "error": error, "heartbeat_at": time.time()}
+        if servers is not None:
+            values["servers"] = servers
+        return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
+
+    def driver_died(self, seen: DriverRow, cause: str) -> bool:
+        """Record that the driver's process is gone. False, and no effect, if its row has changed since it was `seen`."""
+        values = {"state": DEAD, "error": cause}
+        return self._update_driver(values, pipeline=seen.pipeline, started_at=seen.started_at, state=seen.state)
+
+    def spark_page(self, pipeline: str, *, pid: int, process_started: float, host: str, url: str | None) -> None:
+        """Record the URL of the driver's Spark UI. Does nothing if the row belongs to another driver."""
+        # A pid alone does not identify the process: in containers, every driver may have the same one.
+        self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
+
+    def _update_driver(self, values: dict[str, Any], **where: object) -> bool:
+        """Update the matching row, if any, in one statement. See `writing` for why it is not read first."""
+        with self.engine.begin() as connection:
+            return bool(connection.execute(update(DriverRow).filter_by(**where).values(values)).rowcount)
+
+    # Batches and recoveries.
+
+    def add_batch(self, row: BatchRow, *, deployed_at: float | None = None) -> None:
+        """Record a finished batch of the deployment made at `deployed_at`, by default the current one.
+
+        Rows older than the last `ROWS_KEPT` are deleted, except each query's newest.
+        """
+        with self._session() as session:
+            # The write comes first: SQLite cannot wait for its write lock in a transaction that has read.
+            session.add(row)
+            session.flush()
+            _add_to_totals(session, row, deployed_at)
+            if row.id % _ROWS_GO == 0:
+                newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
+                session.execute(delete(BatchRow).where(BatchRow.id <= row.id - ROWS_KEPT, BatchRow.id.not_in(newest)))
+
+    def batches(self, *, after: int = 0, pipeline: str | None = None, limit: int = 1000) -> list[BatchRow]:
+        """Batches with an id above `after`, oldest first."""
+        wanted = select(BatchRow).where(BatchRow.id > after)
+        if pipeline is not None:
+            wanted = wanted.where(BatchRow.pipeline == pipeline)
+        with self._session() as session:
+            return list(session.scalars(wanted.order_by(BatchRow.id).limit(limit)))
+
+    def batch_before(self, row: BatchRow) -> BatchRow | None:
+        """The same query's previous batch, if its row still exists."""
+        mine = (BatchRow.pipeline == row.pipeline, BatchRow.query == row.query, BatchRow.id < row.id)
+        with self._session() as session:
+            return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id.desc()).limit(1)).first()
+
+    # The methods below ignore the batches of a dropped pipeline that had the same name.
+
+    def records(self, pipeline: str) -> int:
+        """Input records since the pipeline was deployed, summed over its queries."""
+        with self._session() as session:
+            totals = _totals(session, pipeline)
+            return 0 if totals is None else totals.records
+
+    def records_since(self, pipeline: str, query: str, *, since: float) -> int:
+        """Input records of a query's batches that finished at or after `since`."""
+        return self._sum(BatchRow.records, pipeline, query, since)
+
+    def dead_letters(self, pipeline: str, query: str, *, since: float) -> int:
+        """Dead letters of the kept batches of a query that finished at or after `since`."""
+        return self._sum(BatchRow.dead_letters, pipeline, query, since)
+
+    def _sum(self, column: Mapped[int], pipeline: str, query: str, since: float) -> int:
+        with self._session() as session:
+            mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.finished_at >= since)
+            return int(session.scalar(select(func.sum(column)).where(*mine)) or 0)
+
+    def last_batches(self, pipeline: str, query: str, *, limit: int = 200) -> list[BatchRow]:
+        """The newest batches of a query, newest first."""
+        with self._session() as session:
+            mine = select(BatchRow).where(_batches_of(session, pipeline), BatchRow.query == query)
+            return list(session.scalars(mine.order_by(BatchRow.id.desc()).limit(limit)))
+
+    def first_batch(self, pipeline: str, query: str, *, after: int) -> BatchRow | None:
+        """The first of the kept batches of a query whose number is above `after`."""
+        with self._session() as session:
+            mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.batch > after)
+            return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id).limit(1)).first()
+
+    def newest_batches(self, pipeline: str | None = None) -> list[BatchRow]:
+        """The newest batch of each query, of one pipeline or of all.
+
+        For all, no definition is read, so a dropped pipeline counts until the next of its name finishes a batch.
+        """
+        newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
+        with self._session() as session:
+            if pipeline is None:
+                counted = (BatchRow.pipeline == TotalsRow.pipeline) & (BatchRow.id >= TotalsRow.first_batch_id)
+                newest = newest.join_from(BatchRow, TotalsRow, counted)
+            else:
+                newest = newest.where(_batches_of(session, pipeline))
+            return list(session.scalars(select(BatchRow).where(BatchRow.id.in_(newest)).order_by(BatchRow.query)))
+
+    def all_records(self) -> dict[str, int]:
+        """`records` of every pipeline that has finished a batch. Reads no definition, like `newest_batches` for all."""
+        with self._session() as session:
+            return {row.pipeline: row.records for row in session.scalars(select(TotalsRow))}
+
+    def add_recovery(self, pipeline: str, cause: str, plan: dict[str, Any]) -> None:
+        """Record a task's recovery. Rows older than the last `ROWS_KEPT` are deleted."""
+        row = RecoveryRow(pipeline=pipeline, cause=cause, plan=plan, finished_at=time.time())
+        with self._session() as session:
+            session.add(row)
+            session.flush()
+            if row.id % _ROWS_GO == 0:
+                session.execute(delete(RecoveryRow).where(RecoveryRow.id <= row.id - ROWS_KEPT))
+
+    def recoveries(self, pipeline: str, *, since: float = 0.0) -> list[RecoveryRow]:
+        """The recoveries that finished at or after `since` (Unix seconds), oldest first."""
+        wanted = select(RecoveryRow).where(RecoveryRow.pipeline == pipeline, RecoveryRow.finished_at >= since)
+        with self._session() as session:
+            return list(session.scalars(wanted.order_by(RecoveryRow.id)))
+
+
+def _deployed_at(session: Session, pipeline: str) -> float | None:
+    """When the pipeline was deployed; None without a readable definition."""
+    try:
+        return float(Snapshot(session.connection()).get(PIPELINE, pipeline)["deployed_at"])
+    except (KeyError, TypeError, ValueError):
+        return None
+
+
+def _totals(session: Session, pipeline: str) -> TotalsRow | None:
+    """The pipeline's totals, unless they are those of an earlier deployment."""
+    totals = session.get(TotalsRow, pipeline)
+    return totals if totals is not None and _deployed_at(session, pipeline) in (None, totals.deployed_at) else None
+
+
+def _batches_of(session: Session, pipeline: str) -> ColumnElement[bool]:
+    totals = _totals(session, pipeline)
+    return false() if totals is None else (BatchRow.pipeline == pipeline) & (BatchRow.id >= totals.first_batch_id)
+
+
+def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -> None:
+    if deployed_at is None:
+        deployed_at = _deployed_at(session, row.pipeline) or 0.0
+    mine = update(TotalsRow).where(TotalsRow.pipeline == row.pipeline, TotalsRow.deployed_at == deployed_at)
+    if session.connection().execute(mine.values(records=TotalsRow.records + row.records)).rowcount:
+        return
+    # The driver of a dropped pipeline may report its last batch after the name was deployed again.
+    if _deployed_at(session, row.pipeline) in (None, deployed_at):
+        session.merge(
+            TotalsRow(pipeline=row.pipeline, deployed_at=deployed_at, first_batch_id=row.id, records=row.records)
+        )
+
+
+def _begun(now: float, deployed_at: float) -> float:
+    """The start time to record for a driver: `now`, or just before `deployed_at` if that is in the future.
+
+    A clock skew of up to a week shrinks to at most a minute, and the order of start times is preserved.
+    """
+    return max(now, deployed_at - max(0.0, deployed_at - now) / _AHEAD)
+
+
+def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None) -> PipelineDefinition:
+    fields = {field: body[field] for field in ("sql", "sources", "queries", "deployed_at")}
+    state, origin = (desired or {}).get("state", STOPPED), body.get("origin", "")
+    script, revision = body.get("script"), body.get("revision", 1)
+    return PipelineDefinition(
+        name=name,
+        **fields,
+        desired=state,
+        origin=origin,
+        script=script,
+        revision=revision,
+        owners=tuple((desired or {}).get("owners", ())),
+        start_schedule=(desired or {}).get("start_schedule"),
+    )

@@ -1,0 +1,91 @@
+"""Sends one OpenTelemetry trace per batch. Off unless `otlp_endpoint` is set.
+
+    batch              from planning to completion, with the attributes pipeline, query, batch and epoch
+      plan
+      stage            the Spark job; one span per attempt
+      commit           one span per task: the request to its store server
+        apply          the last part of the commit, with the duration that the server reports
+      finish
+
+A background thread exports spans over HTTP. If the collector is unreachable they are dropped, and the stream continues.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from pipelines.config.settings import Settings
+from statestore.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider
+
+Attribute = str | int
+_NAMESPACE = "rollforward"
+# The timeout of one export, including retries. An exiting driver waits for the last export.
+_SEND_S = 5.0
+
+
+class Traces:
+    """The tracer interface, and its no-op implementation, which does not import OpenTelemetry."""
+
+    def span(self, name: str, **attributes: Attribute) -> AbstractContextManager[object]:
+        """A span around the block, nested in this thread's current span. An exception is recorded as its error."""
+        return nullcontext()
+
+    def past(self, name: str, seconds: float, **attributes: Attribute) -> None:
+        """Record a span that has just ended and lasted `seconds`."""
+
+    def close(self) -> None:
+        """Export the remaining spans."""
+
+
+class OtlpTraces(Traces):
+    """Exports spans to an OTLP collector."""
+
+    def __init__(self, provider: TracerProvider) -> None:
+        self._provider = provider
+        self._tracer = provider.get_tracer(_NAMESPACE)
+
+    def span(self, name: str, **attributes: Attribute) -> AbstractContextManager[object]:
+        return self._tracer.start_as_current_span(name, attributes=_named(attributes))
+
+    def past(self, name: str, seconds: float, **attributes: Attribute) -> None:
+        now = time.time_ns()
+        span = self._tracer.start_span(name, attributes=_named(attributes), start_time=now - int(seconds * 1e9))
+        span.end(now)
+
+    def close(self) -> None:
+        self._provider.shutdown()
+
+
+NO_TRACES = Traces()
+
+
+def traces_of(settings: Settings, pipeline: str) -> Traces:
+    """The tracer for these settings. Raises `InvalidConfig` if tracing is on but OpenTelemetry is not installed."""
+    if not settings.otlp_endpoint:
+        return NO_TRACES
+    try:
+        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.trace import TracerProvider
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor
+    except ImportError as error:
+        raise InvalidConfig(
+            "otlp_endpoint is set, but OpenTelemetry is not installed",
+            error=error,
+            hint="pip install 'rollforward[traces]'",
+        ) from error
+    resource = Resource.create({"service.name": f"{_NAMESPACE}-{pipeline}", "service.instance.id": str(os.getpid())})
+    # The driver calls `close` itself, or is killed. An exit hook would export twice or too late.
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(settings.otlp_endpoint, timeout=_SEND_S)))
+    return OtlpTraces(provider)
+
+
+def _named(attributes: dict[str, Attribute]) -> dict[str, Attribute]:
+    return {f"{_NAMESPACE}.{name}": value for name, value in attributes.items()}
