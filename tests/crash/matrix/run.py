@@ -54,7 +54,7 @@ def _one(bench: Bench, name: str, choose: random.Random) -> Outcome:
         bench.start()
         # Whatever starts or recovers is no part of the fault's figures.
         before = bench.mark()
-        bench.await_("every query is at work", lambda: bench.progressed(before))
+        bench.await_("every query is at work", lambda: bench.progressed(before, 1))
         # The moment within a batch is a part of what is tried.
         time.sleep(choose.uniform(1.0, 2.5))
         started = time.monotonic()
