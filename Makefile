@@ -9,15 +9,16 @@ UV := $(VENV)/tools/bin/uv
 READY := $(VENV)/.ready
 CODE := statestore pipelines ops infra client tests docs/examples
 FROM ?= wheel
+CRASH_TESTS := tests/integration/crash tests/release/crash tests/release/matrix tests/release/ops/test_dagster_killed.py
 # Each process takes whole files, in their order, so that files of few and long tests do not come last.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-full test-installed test-upgrade slow crash crash-matrix crash-cluster bench \
-	bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs screenshots lock clean
+.PHONY: help setup demo test test-integration test-release test-full test-installed test-upgrade slow crash \
+	crash-matrix crash-cluster bench bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs screenshots lock clean
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(READY) ## create .venv with the pinned packages
 
@@ -40,29 +41,35 @@ $(READY): requirements.lock pyproject.toml
 demo: setup ## count and join real flights through two kills and a lost disk, and check every result
 	@$(BIN)/rollforward demo $(DEMO)
 
-test: setup ## run the quick tests, with a real broker, Spark, S3, Dagster and a kill
+test: setup ## run the unit and property tests, and one pipeline on a real broker and Spark through a kill
 	@$(PYTEST) $(TESTS)
 
-test-full: setup ## run the quick and the long tests; do this when you change the commit path
-	@$(PYTEST) -m "not slow" --ignore tests/installed $(TESTS)
+test-integration: setup ## run the integration tests, which cover every guarantee of the README
+	@$(PYTEST) tests/integration $(TESTS)
+
+test-release: setup ## run every test, part by part; it takes hours, needs root, and resumes on the same commit
+	@$(BIN)/python -m tests.release $(RELEASE)
+
+test-full: setup ## run the tests of all three folders, except those that take minutes each
+	@$(PYTEST) -m "not slow" tests --ignore tests/integration/installed $(TESTS)
 
 test-installed: setup ## install a wheel into a fresh environment and run the demo without a system Java (FROM=git: a git URL)
-	@$(BIN)/python -m pytest -m "" --capture no tests/installed -k $(FROM) $(TESTS)
+	@$(BIN)/python -m pytest -m "" --capture no tests/integration/installed -k $(FROM) $(TESTS)
 
-test-upgrade: setup ## let the released version write pipelines, and continue them with the working tree
-	@$(BIN)/python -m pytest -m "" tests/upgrade $(TESTS)
+test-upgrade: setup ## let the released commits write pipelines, and continue them with the working tree
+	@$(BIN)/python -m pytest -m "" tests/unit/upgrade tests/integration/upgrade $(TESTS)
 
 slow: setup ## run state machines of 10,000 steps and hundreds of random kills (see also: make crash)
-	@$(BIN)/python -m pytest -m slow --timeout 3600 --ignore tests/crash --ignore tests/ops/test_dagster_killed.py $(TESTS)
+	@$(BIN)/python -m pytest -m slow --timeout 3600 tests $(addprefix --ignore ,$(CRASH_TESTS)) $(TESTS)
 
 crash: setup ## kill the job at every step of the protocol and at random moments
-	@$(BIN)/python -m pytest tests/crash tests/ops/test_dagster_killed.py -m "slow or not slow" $(TESTS)
+	@$(BIN)/python -m pytest -m "" $(CRASH_TESTS) $(TESTS)
 
 crash-matrix: setup ## inject every fault into a running pipeline and compare it with a model (MATRIX="--seed 7 --only kill-driver --minutes 30")
-	@$(BIN)/python -m tests.crash.matrix $(MATRIX)
+	@$(BIN)/python -m tests.release.matrix $(MATRIX)
 
 crash-cluster: setup ## kill servers and workers of a Spark standalone cluster with store servers over TLS
-	@$(BIN)/python -m pytest tests/cluster -m slow $(TESTS)
+	@$(BIN)/python -m pytest tests/release/cluster -m slow $(TESTS)
 
 bench: setup ## measure throughput; the results go to a JSON file
 	@$(BIN)/python -m tests.benchmarks $(BENCH)
@@ -77,7 +84,7 @@ bench-recovery: setup ## measure recovery onto an empty disk (BENCH="--keys 1000
 	@$(BIN)/python -m tests.benchmarks.recovery $(BENCH)
 
 game-day: setup ## half an hour of faults without an operator; GAME_DAY="--minutes 5 --seed 7"
-	@$(BIN)/python -m tests.game_day $(GAME_DAY)
+	@$(BIN)/python -m tests.release.game_day $(GAME_DAY)
 
 monitoring: setup ## fetch Prometheus and Alertmanager for this user, without root
 	@$(BIN)/python -m infra.tools

@@ -32,6 +32,9 @@ hypothesis.settings.load_profile("rollforward")
 # Half of what a start of a driver costs is Spark's, and most tests' batches are small. Those of crashes ask for it.
 os.environ.setdefault("ROLLFORWARD_SPARK_START", "when-needed")
 
+# The product's pytest plugin would collect the SQL cases in there, which `test_cases.py` runs.
+collect_ignore = ["support"]
+
 SHARED_SPARK = "shared by tests"
 _sharing_spark: set[Path] = set()
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import dagster as dg
 
 from ops.machine.environment import settings_now
-from tests.ops.dagster_world import World, report
+from tests.support.ops.dagster_world import World, report
 
 LOAD_S_MAX, TICK_S_MAX = 3.0, 1.0
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from ops.machine.testing import session
 from pipelines.testing.case import OUTPUT, case_folders, read_folder
 from pipelines.testing.run import run_case
+from tests import ROOT
 
-CASES = Path(__file__).parents[1] / "testing" / "cases"
+CASES = ROOT / "tests" / "support" / "testing" / "cases"
 GOAL_S = 1.0
 
 

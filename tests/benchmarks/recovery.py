@@ -39,7 +39,7 @@ from tests.benchmarks import document, report
 from tests.benchmarks.__main__ import DOCS, shared_versions, tell
 from tests.benchmarks.systems import SYSTEMS
 from tests.benchmarks.systems.kafka_streams import HEAP
-from tests.java import programs
+from tests.support.java import programs
 from tests.support.task import TaskWorld, keys_of
 
 TASKS, SERVERS = 4, 2

@@ -41,7 +41,7 @@ on disk and in memory.
 
 To run all of them:
 
-    pytest tests/statestore -m case
+    pytest tests -m case
 
 A test declares its ids with `@pytest.mark.case("KV-01")`. This page is generated from those marks: after adding or
 renaming such a test, run `python -m tests.support.cases`.

@@ -4,7 +4,7 @@
     cutter      cuts the plan into stateless strands and the nodes between them (see `nodes`)
     stages      lays those out as stages; `segments` runs a strand on batch frames
 
-`tests/scripts/test_catalyst.py` holds what we rely on in Catalyst. Run it first with a new version of Spark.
+`tests/integration/pipelines/scripts/test_catalyst.py` holds what we rely on in Catalyst. Run it first with a new version of Spark.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Seven Nexmark queries on Rollforward and on Flink. The generator, our queries and the model are in `tests/nexmark`."""
+"""Seven Nexmark queries on Rollforward and on Flink. The generator, our queries and the model are in `tests/support/nexmark`."""

@@ -12,7 +12,7 @@ import numpy as np
 from tests.benchmarks import topics
 from tests.benchmarks.rounds import Tell
 from tests.benchmarks.topics import PARTITIONS
-from tests.nexmark import events
+from tests.support.nexmark import events
 
 # By topic, as the queries name it: the next offset to read in each partition.
 Offsets = Mapping[str, Sequence[int]]

@@ -12,8 +12,8 @@ from statestore.kafka.librdkafka import Consumer, Event
 from tests.benchmarks.nexmark.backlog import Backlog, Offsets
 from tests.benchmarks.nexmark.queries import Query
 from tests.benchmarks.outputs import WrongResult
-from tests.nexmark import model
-from tests.nexmark.events import FIRST_MS
+from tests.support.nexmark import model
+from tests.support.nexmark.events import FIRST_MS
 from tests.support.transactions import await_ended
 
 _CLOSES_AFTER_MS = 10_000

@@ -20,8 +20,8 @@ from tests.benchmarks.nexmark.measure import Commit, QueryRun
 from tests.benchmarks.nexmark.queries import Query
 from tests.benchmarks.progress import Groups
 from tests.benchmarks.systems.base import Broker
-from tests.java import programs
-from tests.nexmark import events, model
+from tests.support.java import programs
+from tests.support.nexmark import events, model
 
 PROJECT = Path(__file__).parents[1] / "peers" / "flink"
 JVM = ("-Xmx2g", "-XX:+UseParallelGC", "--add-opens=java.base/java.util=ALL-UNNAMED")

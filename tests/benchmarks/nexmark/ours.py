@@ -17,8 +17,8 @@ from tests.benchmarks.nexmark.queries import Query
 from tests.benchmarks.rounds import Figures
 from tests.benchmarks.systems.base import Broker
 from tests.benchmarks.topics import PARTITIONS
-from tests.nexmark import sql
-from tests.nexmark.events import TOPICS
+from tests.support.nexmark import sql
+from tests.support.nexmark.events import TOPICS
 from tests.support.pipeline import PipelineUnderTest, settings_for
 
 

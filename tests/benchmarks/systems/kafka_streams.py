@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.benchmarks.systems.base import System
-from tests.java import programs
+from tests.support.java import programs
 
 HEAP = "2g"
 # The names that the program gives to its groupings of flights.

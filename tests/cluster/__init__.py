@@ -1,1 +1,0 @@
-"""The job on a Spark standalone cluster: see `docs/faults.md`."""

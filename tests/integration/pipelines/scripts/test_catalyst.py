@@ -1,0 +1,221 @@
+"""What the compiler relies on in Catalyst, and the stages that it makes."""
+
+import json
+from dataclasses import replace
+
+import pyarrow as pa
+import pytest
+from pyspark.errors import AnalysisException
+from pyspark.sql import functions as F
+
+from pipelines.delivery.writer import Writer
+from pipelines.engine.program import Routing
+from pipelines.operators.base import BatchTime
+from pipelines.reads.script_store import AggregateReader
+from pipelines.scripts.catalyst import compile_query, jvm, kafka_sources, prepare, segments, wire
+from pipelines.scripts.plain_values import plain
+from pipelines.scripts.query import QueryRequest, RunsOnSpark
+from pipelines.testing.memory import MemoryQuery
+from statestore.errors import InvalidInput
+from tests.support.pyspark_jobs.oracle import JOBS, compiled, kafka_orders, order, shop_batches, started
+
+APPEND, UPDATE = Writer("console"), Writer("console", output_mode="update")
+SOURCE, KEY = Routing.SOURCE, Routing.KEY
+
+
+@pytest.fixture
+def orders(script_spark):
+    return kafka_orders(script_spark)
+
+
+def outcome(frame, writer=APPEND, is_service_kafka=lambda _: True):
+    return compile_query(QueryRequest("p", "q", frame, writer, "code", 2, lambda _: 3, is_service_kafka))
+
+
+def prepared(frame):
+    plan = frame._jdf.queryExecution().analyzed()
+    return prepare.prepared(prepare.query_session(frame.sparkSession, plan), plan)
+
+
+def kinds(plan):
+    return [jvm.kind(plan), *(kind for child in jvm.items(plan.children()) for kind in kinds(child))]
+
+
+def test_catalyst_has_the_nodes_at_which_plans_are_cut(orders):
+    marked = orders.withWatermark("ts", "1 minute")
+    frames = {
+        "Deduplicate": orders.distinct(),
+        "DeduplicateWithinWatermark": marked.dropDuplicatesWithinWatermark(["id"]),
+        "EventTimeWatermark": marked,
+        "Aggregate": orders.groupBy("id").count(),
+        "GlobalLimit": orders.limit(1),
+        "Sort": orders.orderBy("id"),
+    }
+    for kind, frame in frames.items():
+        assert kind in kinds(prepared(frame))
+
+
+def test_a_filter_moves_below_a_watermark_unless_it_reads_the_event_time(orders):
+    frame = orders.withWatermark("ts", "1 minute").where("id > 1 AND minute(ts) > 1")
+    found = kinds(prepared(frame))
+    assert ["Filter", "EventTimeWatermark", "Filter"] == [
+        kind for kind in found if kind in {"Filter", "EventTimeWatermark"}
+    ]
+
+
+@pytest.mark.full
+def test_columns_cross_to_the_wire_and_back_without_a_conversion(script_spark):
+    values = (
+        "timestamp'2026-01-01 10:00:00.000001'",
+        "timestamp_ntz'0001-01-01 00:00:00'",
+        "date'2026-01-01'",
+        "interval '1-2' year to month",
+        "interval '1 02' day to hour",
+        "'a' collate utf8_lcase",
+        "named_struct('a', 1, 'a', array(date'1970-01-02'))",
+        "map(date'1970-01-02', null)",
+        "parse_json('{\"a\": [1]}')",
+    )
+    frame = script_spark.range(1).selectExpr(*values)
+    session = prepare.query_session(script_spark, frame._jdf.queryExecution().analyzed())
+    columns = jvm.items(frame._jdf.queryExecution().analyzed().output())
+    schema = wire.schema_of(columns)
+    sent = segments.physical_segment(session, lambda plan: wire.sent(plan, schema.names), "").function(
+        frame, BatchTime()
+    )
+    crossed = sent.mapInArrow(lambda batches: (rows.cast(schema) for rows in batches), sent.schema)
+    back = segments.physical_segment(session, lambda plan: wire.received(plan, columns), "").function(
+        crossed, BatchTime()
+    )
+    assert frame._jdf.showString(1, 0, False) == back._jdf.showString(1, 0, False)
+    assert pa.int64() == schema.field(0).type
+
+
+def test_a_segment_keeps_the_partitions_of_its_input(script_spark, orders):
+    static = script_spark.range(5).groupBy("id").count()
+    frame = orders.repartition(7).join(static.hint("merge"), "id").coalesce(1).where("false").groupBy("id").count()
+    ((_, program), _) = compiled(frame, UPDATE).stages
+    given = script_spark.range(0, 3, 1, 3).selectExpr("binary('{}') AS c0")
+    assert 3 == program.branches[0].segments[0].function(given, BatchTime())._jdf.rdd().getNumPartitions()
+
+
+@pytest.mark.full
+def test_a_segment_parses_once_and_reads_a_cached_table_from_its_cache(script_spark):
+    def plan_of(frame):
+        segment = compiled(frame, UPDATE).stages[0][1].branches[0].segments[0]
+        given = script_spark.range(1).selectExpr("binary('{}') AS c0")
+        return segment.function(given, BatchTime())._jdf.queryExecution().executedPlan().toString()
+
+    parsed = kafka_orders(script_spark, raw=True).selectExpr("from_json(string(value), 'id long, ts timestamp') AS o")
+    orders = parsed.select("o.*").withWatermark("ts", "1 minute")
+    assert 1 == plan_of(orders.groupBy(F.window("ts", "1 minute"), "id").count()).count("from_json")
+    static = script_spark.range(10).selectExpr("id", "id * 2 AS x", "id * 3 AS y").cache()
+    assert "InMemoryTableScan" in plan_of(orders.join(static, "id").where("x > 2").select("x"))
+    static.unpersist()
+
+
+def test_code_that_may_give_other_rows_in_a_retry_never_precedes_a_shuffle(script_spark, orders):
+    def routings(frame, **fields):
+        return [program.routing for _, program in compiled(frame.groupBy("id").count(), UPDATE, **fields).stages]
+
+    with_udf, with_rand = orders.select(F.udf(abs)("id").alias("id")), orders.where(F.rand() < 0.5)
+    for frame in (
+        with_udf,
+        with_rand,
+        orders.join(script_spark.range(3), "id"),
+        orders.mapInArrow(lambda rows: rows, orders.schema),
+    ):
+        assert [SOURCE, KEY] == routings(frame)
+    assert [KEY] == routings(orders.where(F.col("ts") < F.current_timestamp()))
+    assert [KEY] == routings(with_udf, deterministic=True)
+    assert [SOURCE, KEY] == routings(with_rand, deterministic=True)
+
+
+def test_stages_are_the_same_each_time_and_hold_no_secret(script_spark):
+    def stages(function=F.sum):
+        rows = kafka_orders(script_spark, **{"kafka.ssl.key.password": "hunter2"})
+        key = F.concat(F.col("id").cast("string"), F.lit("hunter2"))
+        return [
+            stage for stage, _ in compiled(rows.distinct().groupBy(key).agg(function(F.length(key))), UPDATE).stages
+        ]
+
+    first = stages()
+    assert first == stages()
+    assert ["q", "q-s2"] == [stage.name for stage in first]
+    assert ["deduplicate-1", "aggregate-2"] == [store.name for stage in first for store in stage.stores]
+    assert not any(text in stage.text for stage in first for text in ("hunter2", "#"))
+    assert [True, False] == [a.state_schema == b.state_schema for a, b in zip(first, stages(F.avg), strict=True)]
+
+
+def test_spark_rejects_what_it_would_reject_itself(orders):
+    with pytest.raises(AnalysisException, match=r"(?i)append"):
+        outcome(orders.groupBy("id").count())
+    for frame, problem in (
+        (orders, "needs a `value` column"),
+        (orders.select(F.col("id").alias("value")), "is bigint"),
+    ):
+        with pytest.raises(AnalysisException, match=problem):
+            outcome(frame, Writer("kafka", {"topic": "out"}))
+
+
+def test_a_query_that_stays_on_spark_says_why(script_spark, orders):
+    rate = script_spark.readStream.format("rate").load()
+    reasons = {
+        "no state": outcome(orders),
+        "other than Kafka": outcome(rate.distinct()),
+        "cluster other than": outcome(orders.distinct(), is_service_kafka=lambda _: False),
+        "no micro-batches": outcome(orders, replace(APPEND, trigger={"continuous": "1 second"})),
+        "no Arrow type": outcome(orders.selectExpr("id", "make_interval(id)").dropDuplicates(["id"])),
+        "collation": outcome(orders.select(F.expr("string(id) collate utf8_lcase")).distinct()),
+    }
+    for part, found in reasons.items():
+        assert isinstance(found, RunsOnSpark)
+        assert part in found.reason
+    assert ["orders"] == [each["subscribe"] for each in kafka_sources(orders.join(rate))]
+
+
+def tidy(values):
+    """The script sorts its collections after the aggregate."""
+    return [sorted(each, key=json.dumps) if isinstance(each, list) else each for each in values]
+
+
+def reader_of(spark, query, memory):
+    stage = memory.stages[-1]
+
+    def entries(task, key=None, lower=None, upper=None):
+        stored = stage.tasks[task].entries
+        keys = list(stored.irange(*(bytes.fromhex(key or bound) for bound in (lower, upper))))
+        yield pa.record_batch([pa.array(keys, pa.binary()), pa.array(map(stored.get, keys), pa.binary())], ["k", "v"])
+
+    return AggregateReader(query.stages[-1][0].definition["aggregate"], len(stage.tasks), entries, lambda: spark)
+
+
+@pytest.mark.parametrize("name", ["count_by_shop", pytest.param("collections", marks=pytest.mark.full)])
+def test_the_state_of_an_aggregate_reads_as_its_results(script_spark, name):
+    query = compiled(*started(JOBS / f"{name}.py"))
+    memory = MemoryQuery(query.stages, lambda: script_spark)
+    output = memory.run([*shop_batches()[0], order(1, 0, shop="no amounts")])
+    tables = [pa.ipc.open_stream(message.value).read_all() for message in output.messages]
+    expected = {row["shop"]: list(plain(row).values())[1:] for table in tables for row in table.to_pylist()}
+    reader = reader_of(script_spark, query, memory)
+    found = {row.key["shop"]: tidy(row.value.values()) for row in reader.scan()}
+    assert {shop: tidy(values) for shop, values in expected.items()} == found
+    for text in ("oslo", '"oslo"', '["oslo"]', '{"shop": "oslo"}'):
+        assert [{"shop": "oslo"}] == [row.key for row in reader.find(text)]
+        if name == "collections":
+            break
+    assert [{"shop": None}] == [row.key for row in reader.find("[null]")]
+    assert [] == list(reader.find("7"))
+
+
+@pytest.mark.full
+def test_a_key_finds_its_open_windows(script_spark, orders):
+    counts = orders.withWatermark("ts", "1 hour").groupBy(F.window("ts", "1 minute"), "id").agg(F.count("*").alias("n"))
+    query = compiled(counts, APPEND)
+    memory = MemoryQuery(query.stages, lambda: script_spark)
+    memory.run([order(1, 0), order(1, 0), order(1, 1), order(2, 0)])
+    reader = reader_of(script_spark, query, memory)
+    found = sorted((row.key["window"]["start"], row.value["n"]) for row in reader.find("1"))
+    assert [("2026-01-01T09:20:00Z", 2), ("2026-01-01T09:21:00Z", 1)] == found
+    with pytest.raises(InvalidInput, match="invalid key"):
+        list(reader.find("one"))

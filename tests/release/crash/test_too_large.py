@@ -1,0 +1,76 @@
+"""A batch that drivers end of is shortened until one can finish it, but never one that a task has committed."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import confluent_kafka as ck
+import pytest
+
+from pipelines.config.settings import Settings
+from statestore.failpoints import arm
+from tests.support.crash.fixtures import DRIVERS, Start
+from tests.support.feed import Feed, create_topic, read_topic
+from tests.support.pipeline import PipelineUnderTest
+from tests.support.present import present
+from tests.support.stores import all_differences
+
+SQL = """
+CREATE STREAM papers (id BIGINT, text VARCHAR) WITH (kafka_topic='{topic}', value_format='json');
+CREATE TABLE seen AS SELECT id, COUNT(*) AS n, LEN(LATEST_BY_OFFSET(text)) AS size FROM papers GROUP BY id EMIT CHANGES;
+"""
+# A quarter of the default, so that a quarter of the state is too much.
+JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MaxDirectMemorySize=256m"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("killed_at", "first_batch"),
+    [
+        # The third driver dies when it has planned an eighth, and the fourth takes an eighth of that.
+        (("driver.job-done", "driver.job-done", "driver.planned"), 200),
+        (("driver.some-committed", "driver.planned"), 12_800),
+    ],
+    ids=["staged", "committed in part"],
+)
+def test_a_batch_that_drivers_end_of_is_shortened_unless_a_task_has_committed_it(
+    deploy: Start, feed: Feed, points: Path, killed_at: tuple[str, ...], first_batch: int
+) -> None:
+    pipeline = deploy(**DRIVERS)
+    feed.send(12_800)
+    for point in killed_at:
+        arm(points, point)
+        assert -signal.SIGKILL == pipeline.run_until_end(), pipeline.tail()
+        pipeline.await_no_orphans()
+    assert 0 == pipeline.run_until_end(), pipeline.tail()
+    assert [] == all_differences(pipeline, feed)
+    assert first_batch == pipeline.registry.batches(pipeline=pipeline.name)[0].records
+
+
+@pytest.fixture
+def papers(settings: Settings, kafka: str, unique: str) -> Iterator[PipelineUnderTest]:
+    create_topic(kafka, unique)
+    changed = {"tasks": 1, "max_bytes_per_batch": 20_000_000, "spark_conf": {"spark.driver.extraJavaOptions": JVM}}
+    pipeline = PipelineUnderTest(settings.model_copy(update=changed), unique, SQL.format(topic=unique))
+    yield pipeline
+    pipeline.close()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("keys", "size"), [(15_000, 10_000), (1_000, 150_000)])
+def test_small_records_whose_states_are_more_than_the_jvm_holds_count_once(
+    papers: PipelineUnderTest, kafka: str, keys: int, size: int
+) -> None:
+    producer = ck.Producer({"bootstrap.servers": kafka, "compression.type": "lz4"})
+    for text in ("x" * size, None):
+        for key in range(keys):
+            producer.produce(papers.name, json.dumps({"id": key, "text": text}))
+        assert 0 == producer.flush(60)
+        assert 0 == papers.run_until_end(), papers.tail()
+    found = {m.key(): json.loads(present(m.value())) for m in read_topic(kafka, f"{papers.name}-seen")}
+    assert [{"N": 2, "SIZE": size}] * keys == list(found.values())

@@ -1,0 +1,214 @@
+"""Real brokers that differ from the local stack's: an old one, one that is set up like a managed service, and three."""
+
+import shutil
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+
+import pytest
+from confluent_kafka.admin import AdminClient
+
+from infra import jars, ports
+from infra.broker import JVM_OPTIONS, Broker
+from infra.java import find_java
+from ops.actions import drift
+from pipelines.metastore.deploy import CHANGELOG_SETTINGS
+from statestore.config import KafkaConfig
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+from statestore.kafka.oauth import with_provider
+from statestore.kafka.producer import TransactionalProducer
+from statestore.layouts.named import store_prefix
+from statestore.layouts.window import pack
+from statestore.log.batch_log import Order
+from tests import ROOT
+from tests.support.brokers import tokens
+from tests.support.feed import SQL, Feed, differences
+from tests.support.pipeline import PipelineUnderTest, settings_for
+from tests.support.task import TaskWorld, commit_rows, state_rows
+from tests.support.waiting import await_
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+IN_2013 = 1_357_000_000_000
+WEEK = str(7 * 86_400_000)
+OAUTH = {
+    "security.protocol": "SASL_PLAINTEXT",
+    "sasl.mechanism": "OAUTHBEARER",
+    "sasl.oauthbearer.config": "3600",
+    "oauth_cb": "tests.support.brokers.tokens:token",
+}
+MANAGED = {
+    "create.topic.policy.class.name": "TopicPolicy",
+    "listener.security.protocol.map": "CLIENTS:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT",
+    "sasl.enabled.mechanisms": "OAUTHBEARER",
+    "sasl.mechanism.inter.broker.protocol": "OAUTHBEARER",
+    "listener.name.clients.oauthbearer.sasl.jaas.config": "org.apache.kafka.common.security.oauthbearer."
+    'OAuthBearerLoginModule required unsecuredLoginStringClaim_sub="broker";',
+}
+
+
+@pytest.fixture(scope="module")
+def java():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1"))
+        yield find_java(jars.default_cache())
+
+
+def served(folder, java, classpath, settings):
+    broker = Broker(folder / "kafka", folder / "kafka.log", folder / "kafka.json", settings)
+    broker.start(java, classpath)
+    yield broker.address
+    broker.stop()
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory, java):
+    """Kafka 3.5 with the default retention, which it checks five times a second from 30 s after its start."""
+    settings = {"log.retention.ms": WEEK, "log.retention.check.interval.ms": "200"}
+    yield from served(tmp_path_factory.mktemp("old"), java, jars.resolve("kafka-3.5", java), settings)
+
+
+@pytest.fixture(scope="module")
+def managed(tmp_path_factory, java):
+    """A broker with a topic-creation policy and OAuth."""
+    folder, classpath = tmp_path_factory.mktemp("managed"), jars.resolve("kafka", java)
+    source = ROOT / "tests" / "support" / "brokers" / "TopicPolicy.java"
+    compiler = [java.home / "bin" / "javac", "-proc:none", "-cp", ":".join(map(str, classpath))]
+    subprocess.run([*compiler, "-d", folder / "classes", source], check=True)
+    yield from served(folder, java, [*classpath, folder / "classes"], MANAGED)
+
+
+def assert_pipeline_works(bootstrap, name, home, client):
+    settings = settings_for(home, bootstrap, kafka=client, tasks=2)
+    Admin(settings.kafka_config()).create(name, partitions=4, settings={"retention.ms": "-1"})
+    theirs = with_provider(client)
+    feed = Feed(bootstrap, name, seed=1, client=theirs)
+    with closing(PipelineUnderTest(settings, name, SQL.format(topic=name))) as pipeline:
+        feed.send(2_000)
+        assert pipeline.run_until_end() == 0, pipeline.tail()
+        assert differences(bootstrap, name, feed, theirs) == []
+        assert [each.text for each in drift.find(settings) if each.what != "job"] == []
+
+
+def test_a_pipeline_runs_on_kafka_3_5(old, unique, tmp_path):
+    assert_pipeline_works(old, unique, tmp_path / "home", {})
+
+
+def test_state_of_2013_is_restored_after_the_retention_check(old, unique, tmp_path):
+    world = TaskWorld(old, unique, tmp_path / "state", None, changelog=CHANGELOG_SETTINGS)
+    world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=3_600_000))
+    control = world.admin.create(f"{unique}-control", partitions=1, settings={}).name
+    state = {pack(prefix + b"k", IN_2013): b"v" for prefix in (b"", store_prefix("left"), store_prefix("right"))}
+    with closing(world), closing(TransactionalProducer(world.kafka, unique, transactions=False)) as producer:
+        world.open()
+        commit_rows(world.running, [state_rows(state, time_ms=IN_2013)], Order(IN_2013))
+        world.close()
+        # The second deletion shows that a whole check has run since the commit.
+        for deleted in (1, 2):
+            producer.produce(control, key=None, value=b"old", timestamp_ms=IN_2013)
+            producer.flush()
+            await_("a retention check", lambda n=deleted: world.admin.begins(control, partitions=1) == {0: n})
+        shutil.rmtree(world.spec.folder)
+        assert world.open().records == len(state)
+        assert world.entries() == state
+
+
+def test_a_pipeline_runs_under_a_topic_policy_with_oauth(managed, unique, tmp_path):
+    assert_pipeline_works(managed, unique, tmp_path / "home", OAUTH)
+    found = Admin(KafkaConfig(managed, OAUTH)).configs(f"{unique}-totals-batches")
+    assert (found["cleanup.policy"], found["segment.bytes"]) == ("compact", "52428800")
+
+
+def test_an_idle_consumer_refreshes_its_token(managed, unique):
+    config = KafkaConfig(managed, OAUTH)
+    Admin(config).create(unique, partitions=1, settings={})
+    with closing(TransactionalProducer(config, unique, transactions=False)) as producer:
+        producer.produce(unique, key=None, value=b"v")
+        producer.flush()
+    reader = BlockReader(KafkaConfig(managed, OAUTH | {"sasl.oauthbearer.config": "5"}))
+    for issued in (2, 0):
+        assert [block.values.to_pylist() for block in reader.read(unique, 0, start=0, end=1)] == [[b"v"]]
+        await_("a new token", lambda n=issued: tokens.ISSUED.count("5") >= n)
+
+
+@dataclass(frozen=True)
+class Node(Broker):
+    """A broker and controller of a cluster. `voters` are the controller ports of nodes 1 to 3."""
+
+    voters: tuple[int, ...] = ()
+
+    def _write_config(self, *, client, controller):
+        super()._write_config(client=client, controller=self.voters[int(self.settings["node.id"]) - 1])
+        voters = ",".join(f"{number}@{ports.HOST}:{port}" for number, port in enumerate(self.voters, 1))
+        with self._config.open("a") as config:
+            config.write(f"controller.quorum.voters={voters}\n")
+
+
+REPLICATED = {
+    **dict.fromkeys(
+        ("default.replication.factor", "offsets.topic.replication.factor", "transaction.state.log.replication.factor"),
+        "3",
+    ),
+    **dict.fromkeys(("min.insync.replicas", "transaction.state.log.min.isr"), "2"),
+    "broker.session.timeout.ms": "15000",
+}
+
+
+def is_in_sync(admin):
+    topics = admin.list_topics(timeout=60).topics.values()
+    return all(len(partition.isrs) == 3 for topic in topics for partition in topic.partitions.values())
+
+
+def test_one_driver_stays_exact_through_a_rolling_restart(java, unique, tmp_path):
+    classpath, voters = jars.resolve("kafka", java), []
+    for _ in range(3):
+        voters.append(ports.free_port(avoid=set(voters)))
+    nodes = [
+        Node(
+            *(tmp_path / f"{n}{end}" for end in ("", ".log", ".json")), REPLICATED | {"node.id": str(n)}, tuple(voters)
+        )
+        for n in (1, 2, 3)
+    ]
+    with ExitStack() as cleanup:
+        pool = cleanup.enter_context(ThreadPoolExecutor(3))
+        cleanup.callback(lambda: list(pool.map(Node.stop, nodes)))
+        list(pool.map(lambda node: node.start(java, classpath), nodes))
+        bootstrap = ",".join(node.address for node in nodes)
+        settings, admin = (
+            settings_for(tmp_path / "home", bootstrap, tasks=2),
+            AdminClient({"bootstrap.servers": bootstrap}),
+        )
+        Admin(settings.kafka_config()).create(unique, partitions=4, settings={})
+        feed, is_over = Feed(bootstrap, unique, seed=1, client={"enable.idempotence": "true"}), threading.Event()
+        pipeline = cleanup.enter_context(closing(PipelineUnderTest(settings, unique, SQL.format(topic=unique))))
+        driver = pipeline.start()
+
+        def load():
+            while not is_over.wait(0.2):
+                feed.send(50)
+
+        def wait_for(what, condition):
+            """Unlike the pipeline's own, it does not restart the driver."""
+            pipeline.await_(what, lambda: driver.poll() is not None or condition())
+            assert driver.poll() is None, pipeline.tail()
+
+        def await_batches():
+            before = pipeline.batches()
+            wait_for("more batches", lambda: pipeline.batches() >= before + 2)
+
+        cleanup.callback(is_over.set)
+        loading = pool.submit(load)
+        await_batches()
+        for node in nodes:
+            node.stop()
+            await_batches()
+            node.start(java, classpath, port=node.port)
+            wait_for("all replicas in sync", lambda: is_in_sync(admin))
+        is_over.set()
+        loading.result()
+        wait_for("the end of the input", pipeline.caught_up(feed.sent))
+        assert pipeline.stop() == 0
+        assert differences(bootstrap, unique, feed) == []

@@ -1,0 +1,50 @@
+"""Queries that all have jobs all the time, on a Spark with one slot: `python -m tests.support.engine.line_child` tells how they fare.
+
+There are so few places in the line that it begins anew all the time.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections import Counter
+
+from pyspark.sql import SparkSession
+
+from pipelines.spark.job_queue import Line
+
+QUERIES = ("balances", "cheap", "hot", "uniq")
+WORK_S = 8.0
+
+
+def main() -> None:
+    """Print how many jobs of two tasks each query has had done, and the most other jobs that ended during one."""
+    builder = SparkSession.builder.master("local[1]").config("spark.scheduler.mode", "FAIR")
+    session = builder.config("spark.ui.enabled", "false").getOrCreate()
+    done = Counter(dict.fromkeys(QUERIES, 0))
+    overtaken: Counter[str] = Counter()
+    line = Line(pools=7)
+    # The first job waits for the workers, which on a busy machine takes longer than all the rest.
+    session.sparkContext.parallelize(range(2), 2).foreach(lambda _: None)
+    ends = time.monotonic() + WORK_S
+
+    def work(query: str) -> None:
+        while time.monotonic() < ends:
+            before = done.total()
+            with line.place(session.sparkContext):
+                session.sparkContext.parallelize(range(2), 2).foreach(lambda _: time.sleep(0.02))
+            overtaken[query] = max(done.total() - before, overtaken[query])
+            done[query] += 1
+
+    threads = [threading.Thread(target=work, args=(query,), daemon=True) for query in QUERIES]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    session.stop()
+    print(json.dumps({"done": {query: done[query] for query in QUERIES}, "overtaken": overtaken}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,134 @@
+"""Writes tests/support/upgrade/golden with the released code: `python -m tests.support.upgrade.make_golden`.
+
+Run it only to add a case, or after changing `scenario.py`. A golden test that fails means that the working tree no
+longer reads what users have stored, and new files would not change that.
+"""
+
+import json
+import shutil
+import sqlite3
+import struct
+import tarfile
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+from ops.environment import with_spark
+from pipelines.settings import Settings
+from tests.support.own_broker import own_broker
+from tests.support.upgrade import scenario
+from tests.support.upgrade.installation import HERE, Installation, Version, crash_library_program
+from tests.support.upgrade.scenario import PIPELINE, topic_of
+from tests.support.upgrade.topics import Topics
+
+GOLDEN = HERE / "golden"
+# A plain and a windowed store, and a batch log that names a poison record.
+STORES = ("totals", "hopping")
+BATCH_LOGS = ("totals", "hopping", "padded")
+# One record for each way in which decoding fails: (source, key, value).
+MALFORMED = [
+    *(("sales", b"k", value) for value in (b"", b"{", b"[1]", b"\xff", b'{"qty":1,"qty":2}', b'{"qty":NaN}')),
+    *(("sales", b"k", b'{"qty":%s}' % qty) for qty in (b'"x"', b"1.5", b"1e30", b"3000000000", b"true", b"[]")),
+    *(("sales", b"k", b'{"weight":%s}' % weight) for weight in (b'"x"', b'"inf"', b'"1_0"', b"1e99999999999999999999")),
+    ("sales", b"k", b'{"item":"\\ud800"}'),
+    ("sales", b"\xff", b"{}"),
+    *(("invoices", b"k", b'{"amount":%s}' % amount) for amount in (b"1e400", b'"twelve"', b"0.001", b"{}")),
+    *(("invoices", b"k", b'{"tags":%s}' % tags) for tags in (b"1", b"1.5", b'"x"')),
+    *(("meters", struct.pack(">q", 1), value) for value in (b"a", b"a,b", b'"a"b,1')),
+    ("meters", b"short", b"a,1"),
+    ("notes", struct.pack(">i", 1), b"\xff"),
+]
+
+
+def write_json(name, content):
+    (GOLDEN / name).write_text(json.dumps(content, indent=1) + "\n")
+
+
+def as_text(message):
+    return {
+        "partition": message.partition(),
+        "offset": message.offset(),
+        "key": message.key().decode(),
+        "value": message.value().decode(),
+    }
+
+
+def write_plans(installation):
+    script, records = installation.folder / "all.sql", installation.folder / "malformed.json"
+    script.write_text(scenario.script(scenario.QUERIES))
+    records.write_text(json.dumps([{"source": s, "key": k.hex(), "value": v.hex()} for s, k, v in MALFORMED]))
+    described = json.loads(installation.release.python(HERE / "in_release" / "describe_plans.py", script, records))
+    write_json("plans.json", described["plans"])
+    write_json("dead_letters.json", described["dead_letters"])
+
+
+def write_topics(installation):
+    topics, names = installation.topics, [query.name for query in installation.queries]
+    logs = {name: topics.read(f"{PIPELINE}-{name}-batches") for name in BATCH_LOGS}
+    write_json("batch_logs.json", {name: [as_text(message) for message in log] for name, log in logs.items()})
+    states = {}
+    for name in names:
+        newest = {m.key(): m for m in topics.read(f"{PIPELINE}-{name}-changelog") if m.partition() == 0}
+        if newest:
+            states[name] = [[key.hex(), m.timestamp()[1], m.value().hex()] for key, m in newest.items() if m.value()]
+    write_json("changelogs.json", states)
+    commands = topics.read(f"_rollforward_{PIPELINE}_commands")
+    (GOLDEN / "commands.jsonl").write_bytes(b"".join(message.value() + b"\n" for message in commands))
+
+
+def write_library_stores(installation):
+    crash_library_program(installation.release, installation.topics, "library", installation.folder)
+    [offset] = installation.topics.committed("library", "library", 1)
+    (GOLDEN / "offset_metadata.json").write_text(offset.metadata + "\n")
+
+
+def write_folders(installation):
+    def without_logs(member):
+        member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+        return None if Path(member.name).name.startswith("LOG") else member
+
+    folder = installation.folder
+    with closing(sqlite3.connect(installation.home / "metastore.db")) as database:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    patterns = ["library/0", "home/metastore.db", f"archive/{topic_of('sales')}/*/0"]
+    for name in STORES:
+        patterns += [f"home/state/{PIPELINE}/{name}/0", f"home/snapshots/{PIPELINE}/{name}/*/0"]
+    with tarfile.open(GOLDEN / "folders.tar.xz", "w:xz") as archive:
+        for path in (path for pattern in patterns for path in folder.glob(pattern)):
+            archive.add(path, path.relative_to(folder), filter=without_logs)
+    shutil.copyfile(installation.backup, GOLDEN / "metastore.backup")
+
+
+def unpack_folders(target):
+    with tarfile.open(GOLDEN / "folders.tar.xz") as archive:
+        archive.extractall(target, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    return target
+
+
+def list_public_names(code, folder, *flags):
+    """What `list_public_names.py` prints for this code. The golden metastore gives Dagster a pipeline to show."""
+    settings = {"home": unpack_folders(folder) / "home", "service": PIPELINE, "archive_url": folder.as_uri()}
+    return Version("names", code, folder, settings).python(HERE / "list_public_names.py", *flags)
+
+
+def main():
+    machine = with_spark(Settings(bootstrap_servers="unused:1"))
+    GOLDEN.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="golden-") as work, own_broker(Path(work, "stack")) as stack:
+        topics = Topics(stack.status().bootstrap_servers)
+        installation = Installation(
+            Path(work), topics, scenario.QUERIES, java_home=machine.java_home, class_archive=machine.class_archive
+        )
+        installation.deploy_with_release()
+        installation.crash_release()
+        write_plans(installation)
+        write_topics(installation)
+        write_library_stores(installation)
+        write_folders(installation)
+        names = list_public_names(installation.release.code, Path(work, "names"), "--own")
+        (GOLDEN / "public_names.txt").write_text(names)
+        assert {installation.release.code} == set().union(*installation.release.origins().values())
+
+
+if __name__ == "__main__":
+    main()

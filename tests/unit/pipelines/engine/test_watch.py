@@ -1,0 +1,88 @@
+"""The watch goes on looking after the others when it has killed one that was silent."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+import time
+from typing import Any
+
+from pipelines.driver.watchdog import Watch
+from tests import ROOT
+from tests.support.waiting import await_
+
+SILENCE_S = 0.4
+
+
+class Servers:
+    """Counts how often they were looked after."""
+
+    def __init__(self) -> None:
+        self.looks = 0
+
+    def end_silent(self) -> None:
+        self.looks += 1
+
+
+class SilentJvm:
+    """A process that answers no question."""
+
+    def __init__(self) -> None:
+        self.proc = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
+        self.never = threading.Event()
+
+    @property
+    def jvm(self) -> Any:
+        self.never.wait()
+
+
+def test_behind_a_silent_jvm_the_servers_are_looked_after() -> None:
+    servers, gateway = Servers(), SilentJvm()
+    watch = Watch(servers, answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
+    try:
+        watch.also_jvm(gateway)
+        watch.start()
+        await_("the end of the jvm", lambda: gateway.proc.poll() is not None, 30)
+        looks = servers.looks
+        await_("more looks", lambda: servers.looks >= looks + 3, 30)
+    finally:
+        watch.close()
+        gateway.never.set()
+        gateway.proc.kill()
+        gateway.proc.wait()
+
+
+SLEEPER = """
+import sys, time
+from tests.unit.pipelines.engine.test_watch import Servers, SilentJvm, Watch
+
+class SlowJvm(SilentJvm):
+    @property
+    def jvm(self):
+        if not self.never.is_set():
+            self.never.set()
+            print("asked", flush=True)
+            sys.stdin.readline()
+            time.sleep(0.1)
+
+servers, gateway = Servers(), SlowJvm()
+watch = Watch(servers, answer_timeout_s=2)
+watch.also_jvm(gateway)
+watch.start()
+while servers.looks < 3:
+    time.sleep(0.05)
+print(gateway.proc.poll())
+gateway.proc.kill()
+"""
+
+
+def test_the_time_in_which_the_driver_is_suspended_is_not_held_against_the_jvm() -> None:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", SLEEPER], cwd=ROOT, **pipes) as driver:
+        assert driver.stdout.readline() == "asked\n"
+        driver.send_signal(signal.SIGSTOP)
+        time.sleep(2.5)
+        driver.send_signal(signal.SIGCONT)
+        assert driver.communicate("\n", timeout=60)[0].splitlines()[-1] == "None"
