@@ -1,6 +1,7 @@
 """One SQL pipeline with every kind of join, sessions, final results and ranking, against the model of `matrix/joins.py`."""
 
 import shutil
+import signal
 import time
 from collections import Counter
 from contextlib import closing
@@ -16,7 +17,7 @@ from statestore.failpoints import arm, is_armed
 from tests.release.matrix import check, joins, script
 from tests.support.pipeline import PipelineUnderTest
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 # Each fires in one query, and finds the others anywhere in their batches.
 POINTS = ("commit.delivered", "commit.committed", "chain.between-stages", "driver.some-committed")
@@ -34,13 +35,17 @@ def deployed(settings, name, points, *, spark=False):
     return closing(PipelineUnderTest(settings.model_copy(update=changed), name, sql, environment))
 
 
-def test_spark_computes_every_stage(settings, unique, points, load):
+def test_joins_on_spark_are_exact_after_a_kill_between_two_stages(settings, unique, points, load):
     with deployed(settings, unique, points, spark=True) as pipeline:
         load.send(30)
+        arm(points, "chain.between-stages", passes=1)
+        assert pipeline.run_until_end(900) == -signal.SIGKILL, pipeline.tail()
+        pipeline.await_no_orphans()
         assert pipeline.run_until_end(900) == 0, pipeline.tail()
     assert joins.differences(load, unique) == []
 
 
+@pytest.mark.full
 def test_kills_a_lost_disk_a_clone_and_a_reset(settings, unique, points, load):
     with deployed(settings, unique, points) as pipeline:
         settings, registry = pipeline.settings, pipeline.registry

@@ -31,8 +31,6 @@ from ops.cli.main import app
 from pipelines.config.settings import Settings
 from tests.support.feed import SQL, Feed, differences
 
-pytestmark = pytest.mark.full
-
 CANARY = "c4n4ry-Zq7-do-not-print"
 ADMIN = {
     "security.protocol": "SASL_PLAINTEXT",

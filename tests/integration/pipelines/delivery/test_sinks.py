@@ -73,7 +73,6 @@ def test_a_file_sink_neither_repeats_a_replay_nor_skips_after_an_earlier_job(ses
     assert list(range(7)) == numbers(session.read.parquet(path))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("kind", ["orc", "json", "csv", "text", "avro", "xml"])
 def test_every_file_format_takes_a_replay_once(session, tmp_path, kind):
     schema, path = StructType([StructField("value", StringType())]), str(tmp_path / "out")
@@ -84,7 +83,6 @@ def test_every_file_format_takes_a_replay_once(session, tmp_path, kind):
     assert ["batch 0", "batch 1"] == sorted(row.value for row in found)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("kind", "as_table"), [("delta", False), ("delta", True), ("parquet", True)])
 def test_delta_and_tables_take_a_replay_once_and_a_new_identity_always(session, tmp_path, unique, kind, as_table):
     writer = Writer(kind, table=unique) if as_table else Writer(kind, {"path": str(tmp_path / "out")})

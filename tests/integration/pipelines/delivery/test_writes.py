@@ -277,7 +277,6 @@ def test_kafka_records_without_keys_or_with_random_ones_are_sent_once(run, kafka
         assert rows_of(0, 1) == sorted(int(record.value) for chunk in chunks for record in chunk)
 
 
-@pytest.mark.full
 def test_delta_appends_once_by_path_and_by_name(run, kill_at, session, tmp_path, unique):
     path = str(tmp_path / "delta")
 

@@ -5,15 +5,12 @@ from pyspark.sql import functions as F
 
 from tests.support.pyspark_jobs.oracle import JOBS, crowded_batches, on_our_engine, on_spark, order, shop_batches
 
-QUICK = {"route_with_headers", "deduplicate_then_window"}
 # A processor is called once per key and batch, so its rows can depend on how a trigger is split.
 UNSPLIT = {"group_state", "processor_rows", "processor_timers"}
 NAMES = sorted(path.stem for path in JOBS.glob("*.py") if path.stem != "shop")
 
 
-@pytest.mark.parametrize(
-    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.full) for name in NAMES]
-)
+@pytest.mark.parametrize("name", NAMES)
 def test_results_agree_with_structured_streaming(script_spark, tmp_path, name):
     script = JOBS / f"{name}.py"
     batches = crowded_batches() if name.startswith(("join_", "sessions_")) else shop_batches()
@@ -35,7 +32,6 @@ sold.join(returned, on, "{}").select("o.id", "r.id").writeStream.foreachBatch(sa
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "condition"), [("full", "o.shop = r.shop"), ("inner", "nullif(o.shop, '') = nullif(r.shop, '')")]
 )
