@@ -9,7 +9,8 @@ from typing import Annotated
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
+from ops.machine.registry import registry_of
 
 
 def register(app: typer.Typer) -> None:

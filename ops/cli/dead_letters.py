@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, counted, note, say, table
 from statestore.errors import InvalidInput
 

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 import typer
 
 from ops.cli import deploy_changes, deploy_script, schedule
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, say, table
 
 

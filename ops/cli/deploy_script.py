@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ops.cli import deploy_changes, schedule
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, say
 
 if TYPE_CHECKING:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, say
 
 

@@ -13,8 +13,9 @@ from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, log_to_stderr, note, progress, say
 
 if TYPE_CHECKING:

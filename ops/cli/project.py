@@ -8,9 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from ops.cli import schedule
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.guard import describe, error_text
 from ops.cli.options import Json
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, note, say, table
 
 FAILED = "failed"

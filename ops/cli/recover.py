@@ -7,9 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import At, require_one, time_ms
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, duration, progress, say, table
 
 

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here, stack_of
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
+from ops.local_stack.start import stack_of
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, progress, say
 
 if TYPE_CHECKING:

@@ -6,8 +6,9 @@ from typing import Annotated
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, progress, say, table, timestamp
 
 group = typer.Typer(no_args_is_help=True, rich_markup_mode="rich", help="List snapshots and delete old ones.")

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json
+from ops.machine.registry import registry_of
 from ops.terminal.output import note, progress
 from pipelines.config.textfiles import decode_text, read_text
 from statestore.errors import text_of

@@ -9,8 +9,9 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ops.cli.context import registry_of, settings_of_here
+from ops.cli.context import settings_of_here
 from ops.cli.options import Json
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, counted, duration, grid, out, say, styled
 
 if TYPE_CHECKING:

@@ -24,13 +24,14 @@ import psutil
 
 from infra.s3 import BUCKET
 from infra.stack import MADE_BY_UP
-from ops.cli.context import registry_of
-from ops.cli.stack import start_stack, stop_everything
 from ops.dagster.reload import reload_definitions
 from ops.demo import compare, flights, job, runs
 from ops.demo.show import Show, Step
 from ops.demo.watch import Memory, MemoryWatch, Watch, wait_for
+from ops.local_stack.start import start_stack
+from ops.local_stack.stop import stop_everything
 from ops.machine.environment import on_local_stack
+from ops.machine.registry import registry_of
 from ops.terminal.output import table
 from pipelines.config.settings import OFF, Settings, load_settings
 from pipelines.metastore.deploy import deployed_chains, deployed_queries

@@ -10,8 +10,8 @@ from typing import Any
 import psutil
 
 from infra.dagster import Dagster
-from ops.cli.context import DAGSTER_MODULE, dagster_yaml, stack_environment
 from ops.drivers import control
+from ops.local_stack.start import DAGSTER_MODULE, dagster_yaml, stack_environment
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import Registry

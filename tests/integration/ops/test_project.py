@@ -90,7 +90,7 @@ def test_a_mistake_names_its_pipeline(tmp_path, entry, told):
 def test_up_starts_the_api_and_down_stops_it(settings):
     from urllib.request import Request, urlopen
 
-    from ops.cli.context import API_COMMAND, stack_environment, stack_of
+    from ops.local_stack.start import API_COMMAND, stack_environment, stack_of
 
     stack = stack_of(settings)
     try:

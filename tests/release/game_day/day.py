@@ -22,8 +22,8 @@ from typing import Any
 
 from infra import tools
 from infra.stack import KAFKA, MONITORING, S3, Stack
-from ops.cli.stack import monitored
 from ops.dagster.incidents import STEADY_S
+from ops.local_stack.start import monitored
 from ops.machine.environment import on_local_stack, with_spark
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import want

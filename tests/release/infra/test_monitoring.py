@@ -15,7 +15,7 @@ from infra.errors import InfraError
 from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored
 from infra.stack import MONITORING, Stack
 from infra.tools import ToolMissing
-from ops.cli.stack import monitored
+from ops.local_stack.start import monitored
 from pipelines.config.settings import Settings
 
 pytestmark = pytest.mark.usefixtures("leftovers")

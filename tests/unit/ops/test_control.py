@@ -27,14 +27,13 @@ from infra.errors import CopiedHome
 from infra.process import ProcessSpec
 from ops.actions.backups import back_up
 from ops.actions.past import require_stopped
-from ops.cli import stack
-from ops.cli.context import registry_of
 from ops.cli.main import app
-from ops.cli.stack import stop_everything, stop_pipelines
 from ops.dagster import findings
 from ops.doctor.examine import examine
 from ops.drivers import control
+from ops.local_stack.stop import stop_everything, stop_pipelines
 from ops.machine.environment import settings_now
+from ops.machine.registry import registry_of
 from pipelines.config.settings import Settings
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.pipeline import PipelineDriver
@@ -349,7 +348,7 @@ def test_a_wipe_tells_of_a_driver_that_cannot_be_ended(world: World, monkeypatch
 
     world.home.mkdir()
     (world.home / "metastore.db").touch()
-    monkeypatch.setattr(stack, "stop_pipelines", refuse)
+    monkeypatch.setattr("ops.local_stack.stop.stop_pipelines", refuse)
     with pytest.raises(psutil.AccessDenied):
         stop_everything(settings_now(), lambda *_: None, wipe=True)
     assert not (world.home / "metastore.db").exists()

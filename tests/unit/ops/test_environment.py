@@ -9,7 +9,7 @@ import pytest
 
 from infra import ports
 from infra.dagster import DAEMON, WEBSERVER, Dagster
-from ops.cli.context import stack_environment
+from ops.local_stack.start import stack_environment
 from ops.machine.environment import on_local_stack
 from pipelines.config.settings import Settings, load_settings
 from statestore.errors import InvalidConfig

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from infra.dagster import Dagster
-from ops.cli.context import DAGSTER_MODULE, dagster_yaml, stack_environment
 from ops.dagster.reload import ask_graphql
+from ops.local_stack.start import DAGSTER_MODULE, dagster_yaml, stack_environment
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.schedules import parse_schedule

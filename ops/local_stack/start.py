@@ -1,0 +1,87 @@
+"""Configures and starts the local stack."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from infra.monitoring import Monitored
+    from infra.stack import Stack, StackStatus
+    from ops.machine.environment import Progress
+    from pipelines.config.settings import Settings
+
+DAGSTER_MODULE = "ops.dagster.definitions"
+API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
+
+
+def stack_of(settings: Settings) -> Stack:
+    """The local stack of these settings."""
+    from infra.stack import Stack
+
+    return Stack(settings.home)
+
+
+def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False) -> StackStatus:
+    """Start the components that are not running. `settings` must not include the stack's own broker as a default."""
+    from infra.stack import MONITORING, SCHEMA_REGISTRY
+    from ops.machine import warm_up
+
+    components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
+    components += ["api"] if api else []
+    stack = stack_of(settings)
+    if stack.monitoring.installed():
+        components.append(MONITORING)
+    if schema_registry or (stack.schema_registry.url and not settings.schema_registry_url):
+        components.append(SCHEMA_REGISTRY)
+    with warm_up.meanwhile(settings) as warming:
+        started = stack.up(
+            components=components,
+            monitored=monitored(settings),
+            api_command=API_COMMAND,
+            dagster_module=DAGSTER_MODULE,
+            dagster_yaml=dagster_yaml(),
+            env=stack_environment(settings),
+            on_progress=tell,
+        )
+        if warming.poll() is None:
+            tell("warm-up", "preparing faster driver starts; this is done once for each installation")
+    return started
+
+
+def monitored(settings: Settings) -> Monitored:
+    """The Prometheus targets, rules and webhook for this home directory."""
+    from infra.monitoring import Monitored
+    from ops import observability
+
+    rules = Path(observability.__file__).with_name("rules.yml")
+    token = settings.home / "api-token"
+    return Monitored(settings.home / "metrics", rules, settings.alert_webhook_url, token)
+
+
+def dagster_yaml() -> Path:
+    """Dagster's configuration. In a checkout it links to the top-level file; a wheel holds a copy."""
+    return Path(__file__).parents[1] / "dagster" / "dagster.yaml"
+
+
+def stack_environment(settings: Settings) -> dict[str, str]:
+    """The settings as environment variables for Dagster's processes, which run in another directory and read no
+    settings file.
+    """
+    from infra.process import MARK
+    from ops.machine.environment import driver_environment
+    from statestore.server.transport import CA
+
+    placeholder = settings.bootstrap_servers or "none:0"
+    environment = driver_environment(settings.model_copy(update={"bootstrap_servers": placeholder}))
+    ours = {name: value for name, value in environment.items() if name.startswith("ROLLFORWARD_") and name != MARK}
+    if not settings.bootstrap_servers:
+        # The stack adds its own broker's address.
+        ours.pop("ROLLFORWARD_BOOTSTRAP_SERVERS")
+    if CA in ours:
+        ours[CA] = str(Path(ours[CA]).expanduser().absolute())
+    # They need no settings file, and would break if a named one were moved.
+    ours["ROLLFORWARD_CONFIG"] = os.devnull
+    return ours

@@ -1,0 +1,120 @@
+"""Stops the pipelines on this machine, and then the local stack."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ops.local_stack.start import stack_of
+from ops.machine.registry import has_registry, registry_of
+
+if TYPE_CHECKING:
+    from ops.machine.environment import Progress
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import Registry
+
+
+def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -> dict[str, Any]:
+    """Stop the pipelines, so that they end between batches, and then the stack.
+
+    A registry error is raised only after everything has stopped, and not at all if the wipe deleted its database.
+    """
+    import psutil
+
+    from ops.machine.environment import on_local_stack
+
+    stack = stack_of(settings)
+    # The registry of a copied home names the original's drivers.
+    stack.require_own()
+    try:
+        pipelines = stop_pipelines(on_local_stack(settings), tell)
+    except Exception as error:
+        # Whatever the error, go on: no other command stops these processes.
+        pipelines = _stop_without_registry(settings, tell, error)
+        if not wipe:
+            raise
+        status = stack.down(wipe=True, on_progress=tell)
+        if isinstance(error, psutil.Error) or not _is_wiped(settings.metastore, settings.home):
+            # A driver could not be stopped, or the faulty database still exists.
+            raise
+    else:
+        status = stack.down(wipe=wipe, on_progress=tell)
+    return {"stopped_pipelines": pipelines, **status.to_json()}
+
+
+def _stop_without_registry(settings: Settings, tell: Progress, error: Exception) -> list[str]:
+    """Stop the drivers found in the process table, then the stack, then any drivers that Dagster started meanwhile."""
+    from ops.drivers import control
+
+    reason = str(error).partition("\n")[0]
+    tell("pipelines", f"the metastore does not answer: {reason}")
+    tell("pipelines", "stopping the detached drivers; stop a `rollforward run` in its own terminal")
+    ended = control.end_drivers_of(settings.home)
+    stack_of(settings).down(on_progress=tell)
+    names = sorted({*ended, *control.end_drivers_of(settings.home)})
+    for name in names:
+        tell(name, "stopped")
+    return names
+
+
+def _is_wiped(metastore: str, home: Path) -> bool:
+    """Whether this URL's database was in the home directory and has been deleted."""
+    database = Path(metastore.removeprefix("sqlite:///").partition("?")[0])
+    return database.is_relative_to(home) and not database.exists()
+
+
+def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
+    """Stop all of this registry's drivers on this machine, including those of dropped pipelines.
+
+    Returns the names of those that ran.
+    """
+    if not has_registry(settings):
+        return []
+    from ops.drivers import control
+
+    stopped = []
+    with registry_of(settings) as registry:
+        deployed = {row.name for row in registry.pipelines()}
+        # A driver that hangs has not seen that its pipeline was dropped.
+        for name in sorted(deployed | set(registry.drivers())):
+            driver = registry.driver(name)
+            if driver is not None and control.is_elsewhere(driver) and control.is_alive(driver):
+                tell(name, f"runs on {driver.host} and is left alone")
+                continue
+            if name in deployed:
+                _want_stopped(settings, registry, name, tell)
+            driver = registry.driver(name)
+            if driver is not None and control.is_alive(driver):
+                tell(name, f"driver {driver.pid} is finishing its batch")
+            if _end(settings, registry, name, tell):
+                stopped.append(name)
+    return stopped
+
+
+def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
+    """Mark the pipeline as stopped. If that fails, only warn, and only if it is running or marked as running."""
+    from ops.drivers import control
+    from pipelines.metastore.embedded import want
+    from pipelines.metastore.registry import STOPPED
+    from statestore.errors import InvalidConfig, Unavailable, Unrecoverable
+
+    try:
+        want(name, STOPPED, settings, registry, quickly=True)
+    except (InvalidConfig, Unavailable, Unrecoverable) as error:
+        if control.is_running(settings, registry, name):
+            tell(name, f"is stopped, but the metastore may still mark it as running: {error.message}")
+        elif registry.pipeline(name).desired != STOPPED:
+            tell(name, f"is not running, but the metastore may still mark it as running: {error.message}")
+
+
+def _end(settings: Settings, registry: Registry, name: str, tell: Progress) -> bool:
+    """Stop the pipeline's driver, including one that is starting. Returns whether there was one."""
+    from ops.drivers import control
+    from statestore.errors import Unavailable
+
+    try:
+        return control.end_running(settings, registry, name, whatever_desired=True, on_progress=tell)
+    except Unavailable as error:
+        # Continue with the other pipelines.
+        tell(name, str(error))
+        return False

@@ -1,0 +1,40 @@
+"""Opens the registry that the settings name. Importing this module loads neither Kafka nor SQLAlchemy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pipelines.config.settings import Settings
+    from pipelines.metastore.registry import Registry
+
+
+@contextmanager
+def registry_of(settings: Settings) -> Iterator[Registry]:
+    """Open the registry, caught up with the command log.
+
+    Creates the home directory even if the database is elsewhere.
+    """
+    from pipelines.config.home import in_home
+    from pipelines.metastore.embedded import refresh
+    from pipelines.metastore.registry import Registry
+
+    in_home(settings.home)
+    refresh(settings)
+    registry = Registry(settings.metastore)
+    try:
+        yield registry
+    finally:
+        registry.close()
+
+
+def has_registry(settings: Settings) -> bool:
+    """Whether a registry may exist, checked without creating its database."""
+    prefix = "sqlite:///"
+    if settings.bootstrap_servers:
+        # The command log in Kafka may hold pipelines deployed from other machines.
+        return True
+    return not settings.metastore.startswith(prefix) or Path(settings.metastore.removeprefix(prefix)).exists()
