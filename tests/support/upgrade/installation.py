@@ -17,18 +17,18 @@ from tests.support.upgrade import scenario
 from tests.support.upgrade.scenario import PIPELINE, topic_of
 from tests.support.waiting import await_
 
-RELEASE = "98e77ce"
+FIRST_RELEASE, SECOND_RELEASE = "98e77ce", "61e590fc"
 HERE = Path(__file__).resolve().parent
 REPOSITORY = ROOT
 TIMEOUT_S = 900
 
 
-def extract_release(folder):
+def extract_release(folder, commit=FIRST_RELEASE, *more_paths):
     """Unpack the released source into a new folder. Needs a clone that has the commit, so not a shallow one."""
     folder.mkdir()
-    command = ["git", "-C", REPOSITORY, "archive", RELEASE, "infra", "ops", "pipelines", "statestore", "dagster.yaml"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    assert 0 == archive.returncode, f"cannot read commit {RELEASE}; fetch the full history: {archive.stderr.decode()}"
+    paths = ["infra", "ops", "pipelines", "statestore", "dagster.yaml", *more_paths]
+    archive = subprocess.run(["git", "-C", REPOSITORY, "archive", commit, *paths], capture_output=True, check=False)
+    assert 0 == archive.returncode, f"cannot read commit {commit}; fetch the full history: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
 

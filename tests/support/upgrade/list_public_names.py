@@ -1,18 +1,23 @@
-"""Prints the names that users' programs may depend on. Runs against the release and against the working tree.
+"""Prints the names that users' programs may depend on. Runs against the releases and against the working tree.
 
 Each line is a name, a tab, and its members: a command's flags, a metric's labels, a function's parameters. A member
 that starts with `!` is one that the caller must give. With --own, Python names that a module only imports are left
-out; that is how the release is recorded, while the working tree may provide a name by re-exporting it.
+out; that is how 98e77ce is recorded, while the working tree may provide a name by re-exporting it. With --documented,
+the Python names are those that the manual of 61e590fc calls public. Modules go by the names that the releases had.
 """
 
 import dataclasses
 import enum
 import importlib
 import inspect
+import re
 import sys
+from importlib.util import find_spec
+from pathlib import Path
 
 import typer
 
+import ops
 from ops.alerts.webhook import alert_routes
 from ops.cli.main import app
 from ops.dagster.definitions import defs
@@ -28,7 +33,16 @@ MODULES = [
     *(f"statestore.query.{name}" for name in ("queries", "request", "result", "stores")),
     *(f"statestore.typed.{name}" for name in ("base", "key_value", "serdes", "session", "versioned", "window")),
 ]
-OWN_ONLY = "--own" in sys.argv
+# Public since 61e590fc.
+LATER_MODULES = [
+    *(f"pipelines.{name}" for name in ("udf", "delivery.once", "testing.records")),
+    *(f"statestore.{name}" for name in ("inputs", "budget", "cache.record_cache")),
+    *(f"statestore.kinds.{name}" for name in ("versioned", "suppression", "buffered")),
+    *("rollforward", "rollforward.client", "rollforward.dagster", "ops.pytest_plugin"),
+]
+OWN_ONLY, DOCUMENTED_ONLY = "--own" in sys.argv, "--documented" in sys.argv
+CODE = Path(ops.__file__).parent.parent
+sys.path.insert(0, str(CODE / "client"))
 
 
 def commands(command, path):
@@ -66,7 +80,9 @@ def dagster_names():
 def routes():
     # The application is never started, so nothing connects.
     settings = Settings(bootstrap_servers="unused:1")
-    api = create_app(settings, "x" * 16, alert_routes(settings)).openapi()
+    later = [name for name in ("table_routes", "query_routes") if find_spec(f"ops.{name}")]
+    routers = [getattr(importlib.import_module(f"ops.{name}"), name)(settings) for name in later]
+    api = create_app(settings, "x" * 16, alert_routes(settings), *routers).openapi()
     for path, methods in api["paths"].items():
         for method, operation in methods.items():
             yield f"route {method.upper()} {path}", [each["name"] for each in operation.get("parameters", [])]
@@ -85,7 +101,7 @@ def parameters(function):
 
 
 def is_ours(thing):
-    return str(getattr(thing, "__module__", "")).startswith(("pipelines", "statestore"))
+    return str(getattr(thing, "__module__", "")).startswith(("pipelines", "statestore", "rollforward"))
 
 
 def class_names(path, kind):
@@ -102,17 +118,37 @@ def class_names(path, kind):
             yield f"python {path}.{name}", parameters(member)
 
 
+def documented():
+    """The table "Public interfaces" of docs/architecture.md, which includes the index of docs/store-api.md."""
+    index = re.findall(r"^\| \[`([\w.]+)`\]\S+ \|(.*)", (CODE / "docs" / "store-api.md").read_text(), re.MULTILINE)
+    names = {module: re.findall(r"`(\w+)`", listed) for module, listed in index}
+    for module in ("pipelines.sql", "pipelines.plan", "pipelines.registry", "rollforward"):
+        names[module] = importlib.import_module(module).__all__
+    names |= {
+        "pipelines.udf": ["sql_function"],
+        "pipelines.delivery.once": ["run_once"],
+        "pipelines.testing.records": ["Record"],
+        "rollforward.client": names["rollforward"],
+        "rollforward.dagster": ["RollforwardIOManager", "RollforwardResource", "table_asset"],
+        "ops.pytest_plugin": ["streaming_script"],
+    }
+    assert set(names) <= {*MODULES, *LATER_MODULES}
+    return {f"{module}.{name}" for module, listed in names.items() for name in listed}
+
+
 def python_names():
-    for module in map(importlib.import_module, MODULES):
+    wanted = documented() if DOCUMENTED_ONLY else None
+    for module_name in MODULES if OWN_ONLY else MODULES + LATER_MODULES:
+        module = importlib.import_module(module_name)
         source = inspect.getsource(module)
         # A name in `__all__` may be imported on first use.
         exported = {name: getattr(module, name) for name in getattr(module, "__all__", ())}
         for name, thing in (vars(module) | exported).items():
             defined = getattr(thing, "__module__", None) == module.__name__ or f"\n{name} = " in source
             own = (defined and name != "log" and len(name) > 1) or name in getattr(module, "__all__", ())
-            if name.startswith("_") or (OWN_ONLY and not own):
+            path = f"{module_name}.{name}"
+            if name.startswith("_") or (OWN_ONLY and not own) or (wanted and path not in wanted):
                 continue
-            path = f"{module.__name__}.{name}"
             if inspect.isclass(thing) and is_ours(thing):
                 yield from class_names(path, thing)
             else:

@@ -1,5 +1,7 @@
 """Writes tests/support/upgrade/golden with the released code: `python -m tests.support.upgrade.make_golden`.
 
+With the argument `names` it writes only the public names of 61e590fc, which needs no broker.
+
 Run it only to add a case, or after changing `scenario.py`. A golden test that fails means that the working tree no
 longer reads what users have stored, and new files would not change that.
 """
@@ -8,6 +10,7 @@ import json
 import shutil
 import sqlite3
 import struct
+import sys
 import tarfile
 import tempfile
 from contextlib import closing
@@ -17,7 +20,14 @@ from ops.environment import with_spark
 from pipelines.settings import Settings
 from tests.support.own_broker import own_broker
 from tests.support.upgrade import scenario
-from tests.support.upgrade.installation import HERE, Installation, Version, crash_library_program
+from tests.support.upgrade.installation import (
+    HERE,
+    SECOND_RELEASE,
+    Installation,
+    Version,
+    crash_library_program,
+    extract_release,
+)
 from tests.support.upgrade.scenario import PIPELINE, topic_of
 from tests.support.upgrade.topics import Topics
 
@@ -111,6 +121,13 @@ def list_public_names(code, folder, *flags):
     return Version("names", code, folder, settings).python(HERE / "list_public_names.py", *flags)
 
 
+def write_names_of_second_release():
+    with tempfile.TemporaryDirectory(prefix="golden-") as work:
+        code = extract_release(Path(work, "release"), SECOND_RELEASE, "client", "docs/store-api.md")
+        names = list_public_names(code, Path(work, "names"), "--documented")
+        (GOLDEN / f"public_names_{SECOND_RELEASE}.txt").write_text(names)
+
+
 def main():
     machine = with_spark(Settings(bootstrap_servers="unused:1"))
     GOLDEN.mkdir(exist_ok=True)
@@ -131,4 +148,6 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    write_names_of_second_release()
+    if sys.argv[1:] != ["names"]:
+        main()

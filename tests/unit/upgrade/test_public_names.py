@@ -1,8 +1,8 @@
-"""Every command, flag, setting, metric, Dagster name, route and public Python name of the release still exists."""
+"""Every command, flag, setting, metric, Dagster name, route and public Python name of both releases still exists."""
 
 import pytest
 
-from tests.support.upgrade.installation import REPOSITORY
+from tests.support.upgrade.installation import FIRST_RELEASE, REPOSITORY, SECOND_RELEASE
 from tests.support.upgrade.make_golden import GOLDEN, list_public_names
 
 
@@ -10,7 +10,10 @@ def parse(text):
     return {name: set(members.split()) for name, _, members in (line.partition("\t") for line in text.splitlines())}
 
 
-RELEASED = parse((GOLDEN / "public_names.txt").read_text())
+RELEASED = {
+    FIRST_RELEASE: parse((GOLDEN / "public_names.txt").read_text()),
+    SECOND_RELEASE: parse((GOLDEN / f"public_names_{SECOND_RELEASE}.txt").read_text()),
+}
 
 
 @pytest.fixture(scope="module")
@@ -19,8 +22,9 @@ def current(tmp_path_factory):
 
 
 @pytest.mark.parametrize("kind", ["command", "setting", "metric", "dagster", "route", "schema", "python"])
-def test_released_names_still_exist_and_need_no_new_argument(current, kind):
-    released = {name: members for name, members in RELEASED.items() if name.startswith(f"{kind} ")}
+@pytest.mark.parametrize("release", RELEASED)
+def test_released_names_still_exist_and_need_no_new_argument(current, release, kind):
+    released = {name: members for name, members in RELEASED[release].items() if name.startswith(f"{kind} ")}
     assert released
     assert [] == [name for name in released if name not in current]
     removed = {name: {m for m in members - current[name] if m[0] != "!"} for name, members in released.items()}
