@@ -1,4 +1,4 @@
-"""Python scalar functions for SQL. A package registers them as entry points; see docs/sql-functions.md."""
+"""Python scalar functions for SQL. A package registers them as entry points; see docs/guides/sql-functions.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generates docs/cli.md from the commands and docs/settings.md from the settings.
+"""Generates docs/reference/cli.md from the commands and docs/reference/settings.md from the settings.
 
 Run `python -m ops.cli.reference` in a checkout after changing either.
 """
@@ -17,7 +17,7 @@ from rich.text import Text
 from ops.cli.main import app
 from pipelines.config import settings_table
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs" / "reference"
 _EXAMPLE = re.compile(r"\[bold\]((?:(?!\[/\]).)*)\[/\]")
 _HEAD = """# Command line
 
@@ -66,7 +66,7 @@ def commands(group: Any = None, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def cli_page() -> str:
-    """The text of docs/cli.md."""
+    """The text of docs/reference/cli.md."""
     found = dict(sorted(commands(), key=lambda named: named[0]))
     index = [
         f"| [`{name}`](#{name.replace(' ', '-')}) | {_prose(_paragraphs(command.help)[0])} |"

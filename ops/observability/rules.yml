@@ -1,4 +1,4 @@
-# Alerts on the drivers' metrics (docs/metrics.md). The setting `alert_routes` decides which of them start a run, and
+# Alerts on the drivers' metrics (docs/reference/metrics.md). The setting `alert_routes` decides which of them start a run, and
 # `rollforward runbook NAME` says what to do. Severity `page` is urgent; `ticket` can wait for working hours.
 # Every aggregation and join keeps the `service` label, so that installations can share Prometheus and Alertmanager.
 groups:

@@ -1,4 +1,4 @@
-"""The settings reference, docs/settings.md. `python -m ops.cli.reference` writes it."""
+"""The settings reference, docs/reference/settings.md. `python -m ops.cli.reference` writes it."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ table as JSON: `ROLLFORWARD_TASKS=8`, `ROLLFORWARD_KAFKA='{"sasl.password": "…
 
 
 def document() -> str:
-    """docs/settings.md, without its final newline."""
+    """docs/reference/settings.md, without its final newline."""
     titles = {first: title for title, first in PARTS.items()}
     lines = [_HEAD.rstrip()]
     for name, field in Settings.model_fields.items():

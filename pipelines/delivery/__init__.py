@@ -1,1 +1,1 @@
-"""Delivery of committed batches to sinks other than the service's Kafka. docs/sinks.md states the guarantees."""
+"""Delivery of committed batches to sinks other than the service's Kafka. docs/reference/sinks.md states the guarantees."""

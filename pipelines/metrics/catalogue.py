@@ -1,6 +1,6 @@
 """The name, labels and description of every Prometheus metric that a driver exports.
 
-`docs/metrics.md` is generated from this: `python -m pipelines.metrics.catalogue > docs/metrics.md`.
+`docs/reference/metrics.md` is generated from this: `python -m pipelines.metrics.catalogue > docs/reference/metrics.md`.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ stop removes the file. A crash leaves it, so the target shows `up == 0`.
 
 Every metric has the label `pipeline`. The file adds the target label `service`, which tells installations apart in a
 shared Prometheus; if you scrape a fixed port instead, set that label in your scrape configuration.
-[Alerts](alerts.md) describes the setup, the rules and the dashboards.
+[Alerts](../guides/alerts.md) describes the setup, the rules and the dashboards.
 
 Batch and recovery counters are updated as events happen. A background thread collects the other metrics every ten
 seconds, so a scrape never waits for a store server or Kafka.
@@ -152,7 +152,7 @@ seconds, so a scrape never waits for a store server or Kafka.
 
 
 def document() -> str:
-    """The text of `docs/metrics.md`."""
+    """The text of `docs/reference/metrics.md`."""
     lines = [_HEAD]
     for title, metrics in PARTS.items():
         lines += [f"## {title}", "", "| Name | Type | Labels | Description |", "|---|---|---|---|"]

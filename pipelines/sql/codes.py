@@ -1,7 +1,7 @@
 """The catalogue of SQL error codes.
 
 A code names a kind of mistake and never changes, so scripts and tests may depend on it. Messages may be reworded.
-`docs/sql-errors.md` is generated from this file by `python -m pipelines.sql.codes_page`.
+`docs/reference/sql-errors.md` is generated from this file by `python -m pipelines.sql.codes_page`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Generates the error reference: `python -m pipelines.sql.codes_page > docs/sql-errors.md`."""
+"""Generates the error reference: `python -m pipelines.sql.codes_page > docs/reference/sql-errors.md`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pipelines.sql.codes import Code
 _INTRODUCTION = """\
 # SQL errors
 
-<!-- Generated from pipelines/sql/codes.py by `python -m pipelines.sql.codes_page > docs/sql-errors.md`. -->
+<!-- Generated from pipelines/sql/codes.py by `python -m pipelines.sql.codes_page > docs/reference/sql-errors.md`. -->
 
 Every SQL error has a code. Codes are stable, so match on them in scripts and tests. Messages and hints may change.
 
@@ -23,7 +23,7 @@ line 1, column 38: [UNKNOWN_COLUMN] ORDERS has no column AMMOUNT
 | Terminal | In square brackets before the message |
 | `--json` and the HTTP API | `error.code` |
 | Python | `SqlError.code`, a member of `pipelines.sql.Code` that is equal to its name as a string |
-| [Test cases](testing.md) | `error.txt` may contain the code alone |
+| [Test cases](../guides/testing.md) | `error.txt` may contain the code alone |
 
 A few errors concern a whole statement, such as dropping a stream that a query reads. They have no position and are
 raised as `InvalidInput`, with the same `code` attribute. The [SQL reference](sql.md) describes the language and its limits.

@@ -6,7 +6,7 @@
     make bench BENCH='--workload soak --minutes 30'
     make bench BENCH='--tables'                                   tables and plots again from the figures that are there
 
-Figures go to docs/benchmarks.json, and from it tables and plots to docs/benchmarks.md and docs/images.
+Figures go to docs/reference/benchmarks.json, and from it tables and plots to docs/reference/benchmarks.md and its images.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.benchmarks.systems import SYSTEMS, Broker
 from tests.benchmarks.throughput import UNITS, run_workload
 from tests.benchmarks.workloads import DEFAULT, WORKLOADS
 
-DOCS = Path("docs")
+DOCS = Path("docs/reference")
 
 
 def parser() -> argparse.ArgumentParser:

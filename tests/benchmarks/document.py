@@ -1,4 +1,4 @@
-"""Tables and plots of `docs/benchmarks.md`, made from `docs/benchmarks.json` between two markers; the prose is by hand."""
+"""Tables and plots of `docs/reference/benchmarks.md`, made from `docs/reference/benchmarks.json` between two markers; the prose is by hand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The goals, each a bound on one figure of `docs/benchmarks.json`."""
+"""The goals, each a bound on one figure of `docs/reference/benchmarks.json`."""
 
 from __future__ import annotations
 

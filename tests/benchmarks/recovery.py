@@ -8,7 +8,7 @@ One query with four tasks in two store servers, keys of 16 bytes and states of 1
 local stack of its own. Each round recovers the same stores on an empty disk from snapshots in a folder, from snapshots
 in S3, and from the whole changelog; Kafka Streams restores the same changelog, with two threads. Times are from the
 first task that begins to the last that ends, so that no process's start counts. Then one key in a hundred changes and a
-second snapshot is taken, and a task commits beside a snapshot and without one. Figures go to docs/benchmarks.json.
+second snapshot is taken, and a task commits beside a snapshot and without one. Figures go to docs/reference/benchmarks.json.
 """
 
 from __future__ import annotations

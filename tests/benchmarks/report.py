@@ -1,4 +1,4 @@
-"""Rows of `docs/benchmarks.json`: a list of {workload, system, metric, value, unit, ratio_ours_to_this, command, versions}.
+"""Rows of `docs/reference/benchmarks.json`: a list of {workload, system, metric, value, unit, ratio_ours_to_this, command, versions}.
 
 A value is the median of the rounds, which stand beside it. A system that cannot run a workload has one row with the
 value null and the reason. A new run replaces the rows of the workloads and systems that it has measured and leaves the

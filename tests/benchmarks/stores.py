@@ -2,7 +2,7 @@
 
 Systems take turns; of each system's rounds the one with the least CPU counts, and every ratio is of CPU times of one run
 of this program. With `--large` all of it is done once more with so many keys, each system in one round and in a process
-of its own, which is killed at its end: its store is then opened. The tables go to `docs/stores.md`, between their marks.
+of its own, which is killed at its end: its store is then opened. The tables go to `docs/reference/stores.md`, between their marks.
 `--small-commits` measures only the cost of a commit of one key, which takes about a minute.
 """
 
@@ -159,7 +159,7 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--large", type=int, default=0, help="do all of it with so many keys, too, in one round")
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--docs", type=Path, default=Path("docs"))
+    parser.add_argument("--docs", type=Path, default=Path("docs/reference"))
     parser.add_argument("--small-commits", action="store_true", help="measure only the cost of a commit of one key")
     arguments = parser.parse_args()
     small = small_commits(arguments.rounds)

@@ -1,4 +1,4 @@
-"""The table of docs/store-cases.md, made from the marks of the tests: `python -m tests.support.cases` writes it."""
+"""The table of docs/reference/store-cases.md, made from the marks of the tests: `python -m tests.support.cases` writes it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TABLE = ROOT / "docs" / "store-cases.md"
+TABLE = ROOT / "docs" / "reference" / "store-cases.md"
 # Prefix, how many, what they are about.
 SECTIONS = (
     ("KV", 66, "Key-value stores and LRU maps"),

@@ -1,4 +1,4 @@
-"""Generates docs/store-api.md from the signatures and docstrings of the store library: `python -m tests.support.store_api`."""
+"""Generates docs/reference/store-api.md from the signatures and docstrings of the store library: `python -m tests.support.store_api`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "store-api.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "store-api.md"
 EVERY = "*"
 # The public names by module. `Class:a,b` shows only these members.
 PUBLIC = {

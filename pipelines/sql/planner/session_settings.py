@@ -27,7 +27,7 @@ _TUNING = {
     r"|max\.task\.idle\.ms|max\.poll\.(?:records|interval\.ms)|(?:poll|linger|session\.timeout|request\.timeout)\.ms"
     r"|(?:max\.partition\.fetch|fetch\.(?:min|max))\.bytes|batch\.size|max\.request\.size|compression\.type|acks"
     r"|buffered\.records\.per\.partition|topology\.optimization|ksql\.suppress\.enabled": (
-        "Rollforward has its own settings for this; see docs/settings.md"
+        "Rollforward has its own settings for this; see docs/reference/settings.md"
     ),
 }
 

@@ -5,7 +5,7 @@
     make bench-nexmark BENCH='--query q20 --system rollforward --events 1000000 --docs /tmp/trial'
     make bench-nexmark BENCH='--tables'                           the tables again from the saved results
 
-Results go to docs/benchmarks-nexmark.json after every run, and from there to docs/benchmarks.md.
+Results go to docs/reference/benchmarks-nexmark.json after every run, and from there to docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations

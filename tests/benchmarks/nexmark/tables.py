@@ -1,4 +1,4 @@
-"""The Nexmark tables of `docs/benchmarks.md`, made from the saved results."""
+"""The Nexmark tables of `docs/reference/benchmarks.md`, made from the saved results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures in docs/sinks.md: `python -m tests.support.delivery.measure`. Rounds alternate, and medians are printed."""
+"""The figures in docs/reference/sinks.md: `python -m tests.support.delivery.measure`. Rounds alternate, and medians are printed."""
 
 import tempfile
 import threading

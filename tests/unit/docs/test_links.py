@@ -80,5 +80,5 @@ def test_every_runbook_that_a_page_names_exists():
 
 def test_the_readme_lists_every_page():
     table = (ROOT / "README.md").read_text().split("\n## Documentation\n")[1]
-    pages = {str(page.relative_to(ROOT)) for page in (*DOCS.glob("*.md"), *DOCS.glob("*/README.md"))}
+    pages = {str(page.relative_to(ROOT)) for page in DOCS.rglob("*.md") if page.parent.name != "runbooks"}
     assert set() == pages - set(PAGE_REFERENCE.findall(table))

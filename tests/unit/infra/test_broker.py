@@ -67,7 +67,7 @@ def test_broker_starts_and_stops_in_seconds_and_keeps_what_is_committed_when_it_
     address = broker.address
     create_topic(broker, "kept")
     commit(broker, "kept", [b"a", b"b", b"c"])
-    # The broker has answered the commit, and writes the transaction's end after that: see docs/faults.md.
+    # The broker has answered the commit, and writes the transaction's end after that: see docs/reference/faults.md.
     assert [b"a", b"b", b"c"] == read(broker, "kept", 3)
     os.kill(record.pid, signal.SIGKILL)
     psutil.wait_procs([psutil.Process(record.pid)], timeout=60)

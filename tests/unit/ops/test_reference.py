@@ -1,4 +1,4 @@
-"""docs/cli.md and docs/settings.md are generated from the code, and everything in them is described."""
+"""docs/reference/cli.md and docs/reference/settings.md are generated from the code, and everything in them is described."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/store-api.md is current, and lists what the example imports."""
+"""docs/reference/store-api.md is current, and lists what the example imports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def test_the_page_is_current() -> None:
 
 
 def test_the_example_imports_only_public_names() -> None:
-    tree = ast.parse((PAGE.parent / "examples" / "clicks.py").read_text())
+    tree = ast.parse((PAGE.parents[1] / "examples" / "clicks.py").read_text())
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and "statestore." in node.module]
     assert imports
     for node in imports:

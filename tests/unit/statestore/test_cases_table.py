@@ -1,4 +1,4 @@
-"""docs/store-cases.md says of every case which tests show it, or why it does not apply."""
+"""docs/reference/store-cases.md says of every case which tests show it, or why it does not apply."""
 
 from __future__ import annotations
 

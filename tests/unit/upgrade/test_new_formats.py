@@ -1,6 +1,6 @@
 """The formats that are newer than release 0.1.0 keep their bytes (see `new_formats.py`).
 
-A failure means that deployed pipelines would not continue. docs/formats.md says how to change a format.
+A failure means that deployed pipelines would not continue. docs/reference/formats.md says how to change a format.
 """
 
 import base64

@@ -220,7 +220,7 @@ def server(alone: Settings, tmp_path: Path) -> Iterator[Server]:
 
 
 def await_settled(metastore: Metastore) -> None:
-    """The broker has written the end of every transaction: see docs/faults.md for one that is killed before."""
+    """The broker has written the end of every transaction: see docs/reference/faults.md for one that is killed before."""
     await_("settled", lambda: metastore.log.stable_end() == metastore.log.bounds()[1])
 
 

@@ -1,7 +1,7 @@
 """Every deliberate difference from Kafka Streams that the seeded input meets, as a change of its results.
 
 Each function takes the records and, for each, the results that it caused, and gives ours in the same form.
-docs/sql-joins.md has the reasons.
+docs/reference/sql-joins.md has the reasons.
 """
 
 from itertools import accumulate

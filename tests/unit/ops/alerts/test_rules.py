@@ -151,7 +151,7 @@ def test_rules_and_dashboards_name_only_figures_that_exist() -> None:
 
 
 def test_the_document_of_the_figures_is_made_from_the_code() -> None:
-    assert document() == (ROOT / "docs" / "metrics.md").read_text()
+    assert document() == (ROOT / "docs" / "reference" / "metrics.md").read_text()
 
 
 def test_every_error_class_alert_and_check_has_its_page() -> None:

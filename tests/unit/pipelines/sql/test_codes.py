@@ -31,8 +31,8 @@ def execute(text):
 
 
 def test_the_reference_page_is_current():
-    written = (ROOT / "docs" / "sql-errors.md").read_text()
-    assert page() == written, "run: python -m pipelines.sql.codes_page > docs/sql-errors.md"
+    written = (ROOT / "docs" / "reference" / "sql-errors.md").read_text()
+    assert page() == written, "run: python -m pipelines.sql.codes_page > docs/reference/sql-errors.md"
 
 
 def test_the_example_on_the_page_is_what_a_user_sees():

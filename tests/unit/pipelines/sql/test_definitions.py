@@ -20,7 +20,7 @@ def test_insert_into_keeps_its_error_policy():
 
 
 def test_the_examples_in_the_reference_are_accepted():
-    page = (ROOT / "docs" / "sql.md").read_text()
+    page = (ROOT / "docs" / "reference" / "sql.md").read_text()
     script = "".join(re.findall(r"```sql\n(.*?)```", page, re.DOTALL))
     definitions = execute(re.sub(r"(?m)^SELECT .*", "", script))
     queries = {query.name.upper(): query for query in definitions.queries()}

@@ -147,7 +147,7 @@ def test_the_plugin_collects_folders_and_shows_the_difference(tmp_path: Path, ca
 
 
 def test_the_examples_of_the_manual_pass_and_fail_as_shown(tmp_path):
-    page = (ROOT / "docs" / "testing.md").read_text("utf-8")
+    page = (ROOT / "docs" / "guides" / "testing.md").read_text("utf-8")
     for name, text in re.findall(r"^`(cases/\S+)`:\n\n```\w+\n(.*?)```", page, re.MULTILINE | re.DOTALL):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
