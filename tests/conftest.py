@@ -1,4 +1,4 @@
-"""Fixtures of every suite: one broker a session, started by our own local stack from the same jars as everybody's."""
+"""Fixtures shared by all suites. Each session has one broker, started by the project's local stack."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.support.s3 import MinistackServer, S3ProxyServer
 from tests.support.script_session import start_script_session
 from tests.support.small_disk import FileSizeLimit, SmallDisk
 
-# How long one example takes says nothing on a machine that does other work as well. Every run tries the same examples.
+# No deadline, because timing means nothing on a busy machine. Every run tries the same examples.
 hypothesis.settings.register_profile("rollforward", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("rollforward")
 
-# Half of what a start of a driver costs is Spark's, and most tests' batches are small. Those of crashes ask for it.
+# Spark is half of a driver's startup cost, and most tests' batches are too small to need it. Crash tests opt in.
 os.environ.setdefault("ROLLFORWARD_SPARK_START", "when-needed")
 
 # The product's pytest plugin would collect the SQL cases in there, which `test_cases.py` runs.
@@ -49,10 +49,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_configure() -> None:
-    """The same whether the suite runs in a shell's background or not.
+    """Restore signal handling, so that the suite also works as a shell's background job.
 
-    `&` has SIGINT ignored, Dagster gives SIGTERM the disposition of SIGINT (`setup_interrupt_handlers`), and what is
-    ignored stays so in every child: none of theirs could be ended.
+    With `&` SIGINT is ignored. Dagster gives SIGTERM the disposition of SIGINT (`setup_interrupt_handlers`), and
+    children inherit ignored signals, so none of Dagster's processes could be terminated.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -81,7 +81,7 @@ def machine() -> Settings:
 
 @pytest.fixture(scope="module")
 def spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
-    """A session of the module's own on Spark as a driver starts it. Consecutive modules share the context."""
+    """A Spark session per module, configured as a driver's. Consecutive modules share the context."""
     return start_session(machine, SHARED_SPARK, tmp_path_factory.mktemp("spark")).newSession()
 
 
@@ -101,7 +101,7 @@ def no_foreign_spark(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture
 def settings(tmp_path: Path, kafka: str, machine: Settings) -> Settings:
-    """Settings of a pipeline of its own on the session's broker."""
+    """Settings for an isolated pipeline on the session's broker."""
     return settings_for(
         tmp_path / "home",
         kafka,
@@ -139,7 +139,7 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 @pytest.fixture(params=["file size limit", pytest.param("tmpfs", marks=pytest.mark.full)])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> SmallDisk | FileSizeLimit:
-    """A directory in which writes can be made to fail: in a way that any user may, and by really filling it."""
+    """A directory where writes can be made to fail: by a file size limit (any user), or by filling a tmpfs."""
     # Logs go to memory then, and not to pytest's capture file, which the limit would stop too.
     request.getfixturevalue("capsys")
     return request.getfixturevalue("small_disk") if request.param == "tmpfs" else FileSizeLimit(tmp_path)
@@ -153,7 +153,7 @@ def unique() -> str:
 
 @pytest.fixture
 def points(tmp_path: Path) -> Path:
-    """Where failpoints are armed."""
+    """The directory in which failpoints are armed."""
     folder = tmp_path / "points"
     folder.mkdir()
     return folder

@@ -1,4 +1,4 @@
-"""What a driver reports of a batch."""
+"""Builds the rows in which a driver reports its batches."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pipelines.metastore.registry import BatchRow
 
 
 def batch_row(pipeline: str, query: str, batch: int, **figures: Any) -> BatchRow:
-    """The row of a finished batch; what is not given is 0, and without offsets."""
+    """The row of a finished batch. Omitted fields are 0, and it has no offsets by default."""
     nothing = (
         "records",
         "dead_letters",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "docs" / "reference" / "store-cases.md"
-# Prefix, how many, what they are about.
+# Id prefix, number of cases, and subject.
 SECTIONS = (
     ("KV", 66, "Key-value stores and LRU maps"),
     ("TS", 17, "Timestamped key-value stores"),

@@ -1,4 +1,4 @@
-"""A certificate for 127.0.0.1 that signs itself, and the environment of store servers that use it."""
+"""A self-signed certificate for 127.0.0.1, and the environment of store servers that use it."""
 
 from __future__ import annotations
 

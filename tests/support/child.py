@@ -1,4 +1,4 @@
-"""A program over an `Input` as a process of its own, which may be killed at a failpoint."""
+"""Runs a store library program over an `Input` in a child process, which may be killed at a failpoint."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.counting import Input
 
 
 def run_program(module: str, given: Input, folder: Path, points: Path) -> tuple[int, dict[str, Any]]:
-    """Run the module until its input ends or it is killed; gives exit status and what its stores hold at the end."""
+    """Run the module until its input ends or it is killed. Returns the exit status and the final store contents."""
     done = subprocess.run(
         [sys.executable, "-m", module, given.bootstrap, given.application, str(folder)],
         env={**os.environ, "ROLLFORWARD_FAILPOINTS": str(points), "PYTHONPATH": os.pathsep.join(sys.path)},

@@ -1,6 +1,6 @@
-"""A program with its own Kafka loop: counts records per key in one store of every mechanism.
+"""A program with its own Kafka loop. It counts records per key in one store per transaction mechanism.
 
-As a module it is the child process of the crash test: it processes what the input holds, prints its stores and ends.
+Run as a module, it is the crash test's child process: it processes the input, prints its stores and exits.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ def config_for(bootstrap: str, application: str, folder: Path, **changed: Any) -
 
 @dataclass
 class Counting:
-    """The program. `of` names its key-value stores; the windowed and the cached one are always there.
+    """The program. `of` names its key-value stores; the windowed and the cached store are always present.
 
-    `options` are StreamTask's. After an `Unavailable` it goes on where the task says.
+    `options` are passed to StreamTask. After `Unavailable` it resumes from the task's offset.
     """
 
     config: StreamConfig
@@ -80,7 +80,7 @@ class Counting:
         return self.config.inputs[0]
 
     def step(self, record: Record) -> None:
-        """One record: every store counts, the first one's count goes out."""
+        """Count one record in every store, and send the first store's count."""
         self.task.take(RecordContext(self.input, 0, record.offset, record.timestamp_ms))
         assert record.key is not None
         key, start = record.key.decode(), record.timestamp_ms - record.timestamp_ms % WINDOW_MS
@@ -104,7 +104,7 @@ class Counting:
                 self.unavailable += 1
 
     def process(self) -> None:
-        """`run` without going on after errors."""
+        """Like `run`, but errors are raised instead of recovered from."""
         taken = 0
         for chunk in self.reader.read(self.input, 0, start=self.task.next_offset(self.input)):
             for record in chunk:
@@ -140,10 +140,10 @@ class Input:
         self._producer = ck.Producer({"bootstrap.servers": self.bootstrap, "linger.ms": 5, "acks": "all"})
 
     def send(self, count: int, *, keys: int = 7) -> None:
-        """So many records more, over `keys` keys in turn, half a second of event time apart.
+        """Send `count` more records, cycling through `keys` keys, half a second of event time apart.
 
-        The first is of now: a windowed changelog is Kafka Streams', from which the broker deletes what is past retention
-        by its own clock.
+        Timestamps start at the current time, because the broker deletes from a windowed changelog by its own clock, as
+        it does for Kafka Streams.
         """
         for _ in range(count):
             number = self.sent.total()

@@ -1,6 +1,6 @@
-"""A program's own stores beside a Kafka loop: they count records per key, each keeping its counts in a way of its own.
+"""Custom stores in a Kafka loop. All count records per key, and each persists its counts differently.
 
-As a module it is the child process of the crash test: it processes what the input holds, prints its stores and ends.
+Run as a module, it is the crash test's child process: it processes the input, prints its stores and exits.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.counting import config_for
 
 
 class Counts(StateStore):
-    """A dictionary. Its name is the way it is kept; with a changelog unless the task has none for it."""
+    """An in-memory dictionary, named after how it is persisted. It logs changes if the task gives it a changelog."""
 
     keeps = "memory"
 
@@ -71,7 +71,7 @@ class Counts(StateStore):
 
 
 class Appended(Counts):
-    """Every put is a line of a file at once, committed or not: what the wipe is for."""
+    """Appends each put to a file at once, committed or not. Such a store must be wiped after a crash."""
 
     keeps = "appended"
     file: TextIO | None = None
@@ -141,7 +141,7 @@ class CustomProgram:
         self.stores: list[Counts] = [self.task.store(name) for name in KINDS]
 
     def process(self, *, commit: bool = True) -> None:
-        """What the input holds; the task is open."""
+        """Process the input. The task must be open."""
         source = self.config.inputs[0]
         for chunk in Reader(self.config.kafka).read(source, 0, start=self.task.next_offset(source)):
             for number, record in enumerate(chunk, 1):
@@ -163,7 +163,7 @@ class CustomProgram:
         return {store.name: dict(store.counts) for store in self.stores}
 
     def restored(self) -> dict[str, int]:
-        """How many records each store has taken from its changelog since it was opened."""
+        """The number of records that each store has restored from its changelog since it was opened."""
         return {store.name: store.restored for store in self.stores}
 
 

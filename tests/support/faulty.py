@@ -1,15 +1,15 @@
-"""An object store that fails as real ones do, wrapped around a real one, with a clock of its own.
+"""Wraps a real object store with fault injection and a fake clock.
 
     before      the request never arrives
-    after       it takes effect and its answer is lost
-    late        it is lost now and takes effect when `land` is called: what a paused or dead writer had sent
-    truncated   a body comes back short
-    stale       a listing is the one of a moment ago
-    delayed     the request or its answer takes up to `DELAY_MAX_S`, and `meanwhile` somebody else does something
-    throttled   this request and the next few are refused, whosever they are
+    after       it takes effect, but the response is lost
+    late        it fails now and takes effect at `land`, like a request of a paused or dead writer
+    truncated   the response body is cut short
+    stale       a listing is slightly out of date
+    delayed     the request or response takes up to `DELAY_MAX_S`, during which `meanwhile` runs
+    throttled   this request and the next few are rejected, whoever sends them
 
-Which call fails is drawn from a seed, so that a run can be repeated. With `parallel` above 1 transfers run at once, as
-they do for real: the draws are the same then, and the threads decide whose they are.
+A seed decides which calls fail, so a run can be repeated. With `parallel` above 1, transfers run concurrently. The
+random draws are then the same, but thread scheduling decides which call gets which.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class FaultyObjects(ObjectStore):
         return self.inner.url
 
     def advance(self, seconds: float) -> None:
-        """Time passes. What was sent before is there or lost by now: connections do not live that long."""
+        """Advance the clock. Late requests land first, because no connection lives that long."""
         self.land()
         self.now_s += seconds
 
@@ -67,13 +67,13 @@ class FaultyObjects(ObjectStore):
         return SimpleNamespace(age_s=lambda: self.now_s - began_s)
 
     def land(self) -> None:
-        """Let what was late take effect."""
+        """Apply the writes that were held back as late."""
         late, self._late = self._late, []
         for write in late:
             write()
 
     def begin(self, faults: Iterable[str], seed: int) -> None:
-        """From now on these happen; none for an empty set."""
+        """Enable these faults from now on. An empty set disables all."""
         self.faults, self._random = frozenset(faults), random.Random(seed)
         self._refusals = 0
 
@@ -85,7 +85,7 @@ class FaultyObjects(ObjectStore):
             return True
 
     def _arrive(self, call: str, key: str) -> None:
-        """What may happen to a request on its way."""
+        """Inject the faults that can hit a request before it arrives."""
         self._pass_time(call)
         with self._lock:
             if self._refusals == 0 and self._draw("throttled", call):
@@ -105,7 +105,7 @@ class FaultyObjects(ObjectStore):
         if meanwhile is not None:
             self._undisturbed(meanwhile)
         elif self.parallel > 1:
-            # Lets the others overtake.
+            # Let concurrent requests overtake this one.
             time.sleep(0.003)
 
     def _undisturbed(self, work: Callable[[], None]) -> None:
@@ -118,9 +118,9 @@ class FaultyObjects(ObjectStore):
     def _write(
         self, call: str, key: str, write: Callable[[], bool], *, later: Callable[[], bool] | None = None
     ) -> bool:
-        """A write with its faults. The time of an object is that of the write which took effect.
+        """Perform a write with faults. An object's timestamp is that of the write that took effect.
 
-        `later` writes when the request is late, if that has to be done in another way.
+        `later` replaces `write` for a late request, if that needs a different call.
         """
 
         def effect(write: Callable[[], bool]) -> bool:
@@ -188,7 +188,7 @@ class FaultyObjects(ObjectStore):
 
     def unfinished(self, prefix: str) -> Iterator[UnfinishedUpload]:
         self._arrive("unfinished", prefix)
-        # One is as old as it is known here.
+        # An upload's age counts from when it was first listed here.
         found = list(self.inner.unfinished(prefix))
         return iter([replace(u, begun_at_s=self._times.setdefault(u.id, self.now_s)) for u in found])
 

@@ -13,7 +13,7 @@ from statestore.kafka.producer import TransactionalProducer
 
 @dataclass(frozen=True)
 class Fault:
-    """One failing commit. `committed`: Kafka has committed all the same, only the answer is an error."""
+    """One failing commit. With `committed`, Kafka did commit and only the response is an error."""
 
     code: int
     retriable: bool = False
@@ -30,7 +30,7 @@ FATAL = Fault(ck.KafkaError.UNKNOWN_PRODUCER_ID, fatal=True)
 
 
 class _Client:
-    """The client with commits that fail; everything else is its own."""
+    """Wraps a Kafka producer so that its commits fail. All other calls are delegated."""
 
     def __init__(self, client: ck.Producer, faults: Iterator[Fault | None]) -> None:
         self._client = client

@@ -31,7 +31,7 @@ def create_topic(bootstrap: str, topic: str, partitions: int = 4) -> None:
 
 @dataclass
 class Feed:
-    """Produces records and keeps the model: per auction the count, sum and maximum of price; bad records apart."""
+    """Produces records and keeps the model: count, sum and maximum price per auction, and a list of bad records."""
 
     bootstrap: str
     topic: str
@@ -87,9 +87,9 @@ class Feed:
 def read_topic(
     bootstrap: str, topic: str, isolation: str = "read_committed", client: Mapping[str, str] | None = None
 ) -> list[ck.Message]:
-    """Every record of a topic up to its end, partition by partition, in offset order within one.
+    """All records of a topic, by partition and then by offset.
 
-    What was committed before the call is among them, but for what lies behind a transaction that stays open.
+    Includes everything committed before the call, except records that follow a transaction that stays open.
     """
     consumer = ck.Consumer(
         {
@@ -99,7 +99,7 @@ def read_topic(
             "enable.partition.eof": True,
             "isolation.level": isolation,
             "auto.offset.reset": "earliest",
-            # The broker tells a partition's end when it answers, and it waits so long for more.
+            # The end of a partition is only reported with a fetch response, which the broker delays this long.
             "fetch.wait.max.ms": 2,
             **(client or {}),
         }
@@ -115,10 +115,10 @@ def read_topic(
 
 
 def to_the_ends(consumer: ck.Consumer, partitions: int) -> Iterator[ck.Message]:
-    """Messages and errors until each of so many partitions, which are assigned, has told its end."""
+    """Yield messages and errors until all `partitions` assigned partitions have reached their end."""
     ended: set[int] = set()
     while len(ended) < partitions:
-        # It waits for all that it is asked for: for the first, and then for none.
+        # `consume` blocks until it has the full count, so wait for one message and then take the rest without waiting.
         found = consumer.consume(1, timeout=1.0)
         for message in found + (consumer.consume(9_999, timeout=0.001) if found else []):
             error = message.error()
@@ -139,7 +139,8 @@ def differences(bootstrap: str, pipeline: str, feed: Feed, client: Mapping[str, 
     """What is wrong with the outputs of the pipeline of `SQL`; empty if they equal the model exactly."""
     problems: list[str] = []
     table: dict[int, dict[str, int]] = {}
-    # The count of a key grows with every result: a doubled or lost batch shows in it, a repeated result by itself.
+    # A key's count must rise with every result, which exposes repeated results. Lost or doubled batches show in the
+    # final count.
     for message in read_topic(bootstrap, f"{pipeline}-totals", client=client):
         key = int.from_bytes(present(message.key()), "big", signed=True)
         value = json.loads(present(message.value()))

@@ -1,4 +1,4 @@
-"""A reader of a store whose entries are given: no server, no folder, no Kafka."""
+"""A store reader over given entries, which needs no server, directory or Kafka."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from statestore.store import Isolation
 
 
 class GivenReader(StoreReader):
-    """Reads these entries, states by key, as those of every task. `asked` is what was read, bounds in hexadecimal."""
+    """Serves `entries` (state by key) for every task. `asked` records each read's bounds, in hexadecimal."""
 
     def __init__(self, query: Query, entries: Mapping[bytes, bytes]) -> None:
         super().__init__(DeployedQuery("p", query, "", ""), Settings(home=Path("unused")), None)

@@ -1,4 +1,4 @@
-"""Imported by a store server: somebody has every task that is opened, and does not let go, like a commit without brokers."""
+"""Imported by a store server to keep every opened task locked, as a commit does while the brokers are down."""
 
 from __future__ import annotations
 

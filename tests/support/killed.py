@@ -18,7 +18,7 @@ from tests.support.task_child import do
 
 
 def prepare(world: TaskWorld, steps: list[dict[str, Any]]) -> None:
-    """Do the steps in this process, of which nobody is to be killed, and let go of the task."""
+    """Run the steps in this process, with no failpoint, and release the task."""
     for step in steps:
         do(world, step)
     world.close()
@@ -27,7 +27,7 @@ def prepare(world: TaskWorld, steps: list[dict[str, Any]]) -> None:
 def run_child(
     world: TaskWorld, steps: list[dict[str, Any]], points: Path, *, kill_at: str = "", passes: int = 0
 ) -> tuple[list[Any], bool]:
-    """Do the steps in another process; gives what it answered and whether it was killed at the point."""
+    """Run the steps in a child process. Returns its replies and whether it was killed at the failpoint."""
     points.mkdir(exist_ok=True)
     if kill_at:
         arm(points, kill_at, passes=passes)

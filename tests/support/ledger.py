@@ -1,4 +1,4 @@
-"""What a log of CREATE and DROP must look like, against what the clients were told, and that projections equal it."""
+"""Checks a command log of CREATE and DROP statements against the clients' responses and against the database."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from pipelines.metastore.service import Metastore
 
 @dataclass(frozen=True)
 class Told:
-    """A client's last word on a statement: `sequence` is None where it was refused."""
+    """The final response that a client got for a statement. `sequence` is None if it was rejected."""
 
     key: str
     sequence: int | None
 
 
 def create(name: str, topic: str, column: str = "a") -> str:
-    """A stream over a topic that is there."""
+    """A CREATE STREAM statement over an existing topic."""
     return f"CREATE STREAM {name} (k STRING KEY, {column} INT) WITH (kafka_topic='{topic}', value_format='json');"
 
 
 def drawn(choose: random.Random, topic: str) -> str:
-    """A statement that may be refused: one of few names is created or dropped."""
+    """A random CREATE or DROP of one of a few names, so it may be rejected."""
     name = f"s{choose.randrange(3)}"
     return choose.choice([create(name, topic), f"DROP STREAM {name};"])
 
 
 def commands(metastore: Metastore) -> list[Command]:
-    """All of the log."""
+    """All commands in the log."""
     return [decode(record.value) for record in metastore.log.read(*metastore.log.bounds())]
 
 
 def differences(found: list[Command], told: Iterable[Told]) -> list[str]:
-    """What is wrong: a statement twice, a wrong answer, a CREATE of what is there or a DROP of what is not."""
+    """Problems found: duplicate statements, wrong responses, a CREATE of an existing name or a DROP of a missing one."""
     at = {command.key: command.sequence for command in found}
     problems = [] if len(at) == len(found) else ["a key is in the log twice"]
     problems += [f"sequences {[c.sequence for c in found]}"] * ([c.sequence for c in found] != list(range(len(found))))
@@ -55,7 +55,7 @@ def differences(found: list[Command], told: Iterable[Told]) -> list[str]:
 
 
 def equals_a_replay(settings: Settings, folder: Path) -> bool:
-    """Whether a server's database shows what an empty one shows that is made from the log."""
+    """Whether a server's database equals an empty database rebuilt from the log."""
     folder.mkdir()
     shown = Metastore(settings)
     replayed = Metastore(settings.model_copy(update={"metastore_url": f"sqlite:///{folder / 'replayed.db'}"}))

@@ -1,4 +1,4 @@
-"""A task with a store of every kind that is loaded from files, and neighbours that are not; as a module, its child.
+"""A task with one store of each type that can be bulk-loaded from files, plus stores that cannot.
 
 `python -m tests.support.loading <bootstrap> <application> <folder> <mechanism>` opens the task and closes it.
 """
@@ -30,7 +30,7 @@ from statestore.streamtask import StreamTask
 from statestore.windows import Windowed
 
 RECORDS = 2_000
-# So many are loaded already, and are read in blocks of so many.
+# The record count from which a restore bulk-loads, and the block size for reading.
 MANY, BLOCK = 1_000, 100
 STEP_MS = 50
 # Many segments expire on the way, and some records come too late.
@@ -43,7 +43,7 @@ State = dict[str, list[tuple[Any, bytes]]]
 
 
 def config_for(bootstrap: str, application: str, folder: Path) -> StreamConfig:
-    """Positions are in the changelogs, so that a restored one can be compared."""
+    """Commit records go to the changelogs, so that the versions of restored stores can be compared."""
     return StreamConfig(
         application,
         KafkaConfig(bootstrap),
@@ -65,7 +65,7 @@ class Loading:
         self.task = StreamTask(config, list(self.stores.values()))
 
     def write(self, count: int) -> None:
-        """So many records more, and a commit."""
+        """Write `count` more records and commit."""
         first = self.task.next_offset(self.config.inputs[0])
         for number in range(first, first + count):
             self._record(number)
@@ -97,7 +97,7 @@ class Loading:
         return {name: list(_entries(store)) for name, store in self.stores.items()}
 
     def versions(self) -> dict[str, tuple[object, ...]]:
-        """What each store that is loaded stands at."""
+        """The committed version of each bulk-loaded store."""
         return {name: _comparable(self.stores[name].committed_version) for name in LOADED}
 
 

@@ -1,7 +1,7 @@
-"""Kafka's logs of one task in memory, with what tests of recovery need of Kafka's rules: markers, aborts, compaction.
+"""An in-memory model of one task's Kafka logs for recovery tests, with transaction markers, aborts and compaction.
 
-A transaction takes one more offset of each partition that it wrote to, its marker. Compaction takes away records that
-a newer one of their key follows, and then deletions that are older than `retention_s`; offsets stay.
+A transaction's marker takes one offset in each partition that it wrote to. Compaction removes records that have a newer
+record of the same key, and then tombstones older than `retention_s`. Offsets do not change.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Where = tuple[str, int]
 
 
 class MemoryLogs:
-    """Stands in for `Reader` and `Admin`. `topics` are names with topic ids; `clock` gives the seconds of the epoch."""
+    """A fake `Reader` and `Admin`. `topics` maps names to topic ids; `clock` returns Unix time in seconds."""
 
     def __init__(self, topics: Mapping[str, str], clock: Callable[[], float], *, retention_s: float) -> None:
         self._clock = clock
@@ -41,19 +41,19 @@ class MemoryLogs:
                 self._ends[where] += 1
 
     def end(self, topic: str, partition: int) -> int:
-        """The offset after the last."""
+        """The log end offset."""
         return self._ends[topic, partition]
 
     def lose(self, topic: str, partition: int, *, end: int) -> None:
-        """All from this offset on: what no broker's disk had."""
+        """Drop all records from this offset on, as if no broker had flushed them."""
         for log in (self._committed[topic, partition], self._aborted[topic, partition]):
             log[:] = [record for record in log if record.offset < end]
         self._ends[topic, partition] = min(end, self._ends[topic, partition])
 
     def compact(self, topic: str, partition: int, dice: random.Random) -> None:
-        """Take away some of what compaction may; aborted records go first.
+        """Remove some of the records that compaction may remove, aborted ones first.
 
-        A deletion outlives every older record of its key: Kafka's cleaner works its way from the oldest segment on.
+        A tombstone outlives all older records of its key, because Kafka's cleaner starts at the oldest segment.
         """
         log = self._committed[topic, partition]
         newest = {record.key: record.offset for record in log}
@@ -68,7 +68,7 @@ class MemoryLogs:
         log[:] = kept
         self._aborted[topic, partition].clear()
 
-    # As a reader.
+    # The `Reader` interface.
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
         """Compaction never moves a log's beginning."""
@@ -101,12 +101,12 @@ class MemoryLogs:
             for partition in partitions
         }
 
-    # As an admin.
+    # The `Admin` interface.
 
     def describe(self, names: Iterable[str]) -> dict[str, Topic]:
         """All topics have two partitions."""
         return {name: Topic(name, self._ids[name], 2) for name in names if name in self._ids}
 
     def configs(self, _topic: str) -> dict[str, str]:
-        """What recovery asks for."""
+        """The topic settings that recovery checks."""
         return {"cleanup.policy": "compact", "delete.retention.ms": str(int(self.retention_s * 1000))}

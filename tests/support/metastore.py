@@ -24,30 +24,30 @@ def command(head: Head, *changes: Change, key: str = "", kind: str = "deploy", s
 
 
 class LocalLog:
-    """A log in memory in front of a database's projection."""
+    """An in-memory command log that feeds a database projection."""
 
     def __init__(self, engine: Engine, service: str = "default") -> None:
         self.projection = Projection(engine, service)
 
     def change(self, *changes: Change) -> None:
-        """One command with these changes, applied."""
+        """Apply one command with these changes."""
         position = self.projection.position()
         record = Record(None, command(position.head, *changes), position.next_offset, 0)
         fault = self.projection.apply([record], topic_id="in memory", start=0, end=position.next_offset + 1)
         assert fault is None
 
     def define(self, name: str, *, sql: str = "", sources: Any = (), queries: Any = (), desired: str = STOPPED) -> None:
-        """What a deploy leaves."""
+        """Store the definitions that a deploy would."""
         body = {"sql": sql, "sources": list(sources), "queries": list(queries), "deployed_at": 1_700_000_000.0}
         self.change(put(PIPELINE, name, body), put(DESIRED, name, {"state": desired}))
 
     def desire(self, name: str, state: str) -> None:
-        """What a start or stop leaves."""
+        """Store the desired state, as a start or stop would."""
         self.change(put(DESIRED, name, {"state": state}))
 
 
 def spoil(engine: Engine, name: str, queries: str) -> None:
-    """Overwrite a pipeline's queries in the database with other text, as nothing of ours does."""
+    """Corrupt a pipeline's queries in the database by overwriting them with arbitrary text."""
     body = '{"sql": "", "sources": [], "deployed_at": 0, "queries": ' + queries + "}"
     with engine.begin() as connection:
         change = text("UPDATE definitions SET body = :body WHERE kind = 'pipeline' AND name = :name")

@@ -1,10 +1,10 @@
-"""A writer of the metastore as a process of its own, for tests that kill it.
+"""A metastore writer in its own process, for tests that kill it.
 
     once KIND PIPELINE KEY       run one statement, print its outcome or its error as a line of JSON
     loop SEED NAME FILE COUNT    run COUNT statements that the seed draws, one after another
 
-The loop appends `sent KEY` before and what became of it after each statement, synced, and goes on after the last line:
-a statement without an answer is sent again with its key.
+The loop appends `sent KEY` to FILE before each statement and the outcome after it, with fsync. A restarted loop
+continues after the last line, and resends an unanswered statement with the same key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ AGGREGATES = ("COUNT(*)", "SUM(price)")
 
 
 def statement(kind: str, pipeline: str, *, aggregate: str = "COUNT(*)") -> Statement:
-    """A statement of a kind; scripts read the topic of the environment."""
+    """A statement of the given kind. Scripts read the topic that the environment names."""
     if kind == DEPLOY:
         return deploy_script(SQL.format(topic=os.environ["TEST_TOPIC"], aggregate=aggregate), pipeline)
     if kind == DROP:
@@ -45,14 +45,14 @@ def statement(kind: str, pipeline: str, *, aggregate: str = "COUNT(*)") -> State
 
 
 def drawn(seed: int, name: str, number: int, prefix: str) -> Statement:
-    """The writer's statement of this number."""
+    """The writer's seeded statement with this number."""
     choose = random.Random(f"{seed} {name} {number}")
     kind = choose.choice(["deploy", "deploy", "deploy", "start", "stop", "stop", "drop", "drop"])
     return statement(kind, f"{prefix}_{choose.randrange(3)}", aggregate=choose.choice(AGGREGATES))
 
 
 def loop(opened: Metastore, seed: int, name: str, file: Path, count: int) -> None:
-    """Statement after statement."""
+    """Run the statements in order, recording each in the file."""
     lines = file.read_text().splitlines() if file.exists() else []
     sent = [line.split()[1] for line in lines if line.startswith("sent ")]
     answered = len(lines) - len(sent)
@@ -69,14 +69,13 @@ def loop(opened: Metastore, seed: int, name: str, file: Path, count: int) -> Non
 
 
 def tell(out: object, line: str) -> None:
-    """A line that is on disk when this returns."""
+    """Append a line and sync it to disk."""
     out.write(line + "\n")  # type: ignore[attr-defined]
     out.flush()  # type: ignore[attr-defined]
     os.fsync(out.fileno())  # type: ignore[attr-defined]
 
 
 def main() -> None:
-    """See above."""
     mode, *words = sys.argv[1:]
     with metastore(load_settings()) as opened:
         if mode == "loop":

@@ -1,11 +1,10 @@
-"""A network between Kafka's clients and the broker that can be cut: a proxy in a process of its own.
+"""A TCP proxy between Kafka clients and the broker, in its own process, for simulating network failures.
 
-    python -m tests.support.network LISTEN TARGET     forwards every connection on loopback, from port to port, until
-                                                      whoever started it ends, even if it is stopped then
+    python -m tests.support.network LISTEN TARGET
 
-The broker listens for it on a second port and advertises the proxy's, so that a client that was given the proxy's address
-never finds another. Killed, its connections end and new ones are refused, as behind a switch that is off.
-Stopped, it swallows what is sent and delivers it, late, when it goes on.
+It forwards loopback connections from one port to the other, and dies with its parent even while it is stopped. The
+broker has a second listener that advertises the proxy's port, so a client that bootstraps from the proxy never bypasses
+it. Killing the proxy closes connections and refuses new ones. Stopping it holds traffic back until it resumes.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _PR_SET_PDEATHSIG = 1
 
 @dataclass(frozen=True)
 class ProxiedBroker(Broker):
-    """A broker that is also to be reached through a proxy: on port `proxied`, which it calls `proxy`."""
+    """A broker with a second listener on port `proxied`, which it advertises as port `proxy`."""
 
     proxied: int = 0
     proxy: int = 0
@@ -46,7 +45,7 @@ class ProxiedBroker(Broker):
             ("listener.security.protocol.map", "PROXIED:PLAINTEXT"),
         ):
             text = text.replace(f"\n{setting}=", f"\n{setting}={more},")
-        # It ends transactions that have expired as soon as they have, and not up to ten seconds later.
+        # Abort expired transactions promptly. By default the broker takes up to ten seconds.
         text += "transaction.abort.timed.out.transaction.cleanup.interval.ms=1000\n"
         write_atomic(self._config, text)
 
@@ -71,7 +70,7 @@ class Network:
 
     @contextmanager
     def cut(self) -> Iterator[None]:
-        """Every connection ends, and none comes about within."""
+        """Close all connections and refuse new ones for the duration of the block."""
         self.close()
         try:
             yield
@@ -80,7 +79,7 @@ class Network:
 
     @contextmanager
     def silent(self) -> Iterator[None]:
-        """Connections stay, and nothing comes through them within; what was sent arrives afterwards."""
+        """Keep connections open but hold back all traffic until the block ends."""
         self._process.send_signal(signal.SIGSTOP)
         try:
             yield
@@ -108,7 +107,7 @@ async def _serve(listen: int, target: int) -> None:
         try:
             broker_reader, broker_writer = await asyncio.open_connection(ports.HOST, target)
         except ConnectionError:
-            # The broker is down: so is what the client has opened.
+            # The broker is down, so close the client's connection too.
             writer.close()
             return
         await asyncio.gather(_forward(reader, broker_writer), _forward(broker_reader, writer))
@@ -119,7 +118,7 @@ async def _serve(listen: int, target: int) -> None:
 
 
 def _end_with_parent() -> None:
-    """Linux kills this process when the one that started it ends; one that is stopped would not notice by itself."""
+    """Have Linux kill this process when its parent exits. A stopped process could not notice that itself."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 

@@ -1,4 +1,4 @@
-"""A broker of a test's own, which may lose something."""
+"""A private broker for tests that make it lose data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _up(stack: Stack) -> None:
 
 @contextmanager
 def own_broker(home: Path) -> Iterator[Stack]:
-    """A local stack with a broker, gone behind it."""
+    """A local stack with a broker, wiped on exit."""
     stack = Stack(home)
     _up(stack)
     yield stack
@@ -37,7 +37,7 @@ def kill(stack: Stack) -> None:
 
 
 def lose_end(stack: Stack, segment: Path, size: int) -> None:
-    """Cut a log to this size in bytes: what a killed broker had not yet brought to its disk. It runs again then."""
+    """Kill the broker, truncate a segment to `size` bytes as if the rest had not been flushed, and restart it."""
     kill(stack)
     os.truncate(segment, size)
     _up(stack)

@@ -1,4 +1,4 @@
-"""A deployed pipeline with its driver as a process of its own, for tests that kill it."""
+"""A deployed pipeline whose driver runs in its own process, for tests that kill it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.waiting import TooLate, await_
 
 
 class PipelineUnderTest:
-    """Deploys `sql` on construction; None stands for a script that is deployed already. `environment` is added to that of its drivers."""
+    """Deploys `sql` on construction, or with None uses a deployed script. Its drivers also get `environment`."""
 
     def __init__(
         self, settings: Settings, name: str, sql: str | None, environment: dict[str, str] | None = None
@@ -61,7 +61,7 @@ class PipelineUnderTest:
         return self.process
 
     def run_until_end(self, timeout_s: float = 300) -> int:
-        """Run a driver over what is present; gives its exit code."""
+        """Run a driver to the end of the current input. Returns its exit code."""
         return self.start(until_end=True).wait(timeout_s)
 
     def await_(self, what: str, condition: Callable[[], bool], timeout_s: float = 240) -> None:
@@ -77,7 +77,7 @@ class PipelineUnderTest:
             time.sleep(0.05)
 
     def await_running(self) -> None:
-        """Wait until the driver of now is running."""
+        """Wait until the current driver is running."""
         self.await_("driver running", lambda: self._row_state() == "running")
 
     def _row_state(self) -> str:
@@ -99,30 +99,30 @@ class PipelineUnderTest:
         return condition
 
     def server_pids(self) -> list[int]:
-        """Process ids of the store servers of the driver of now."""
+        """The pids of the current driver's store servers."""
         row = self.registry.driver(self.name)
         return [] if row is None else [server["pid"] for server in row.servers]
 
     def jvms(self) -> list[psutil.Process]:
-        """The JVM of the driver of now, if it has one."""
+        """The current driver's JVM, if it has one."""
         assert self.process is not None
         return [child for child in psutil.Process(self.process.pid).children() if child.name() == "java"]
 
     def kill_driver(self) -> None:
-        """SIGKILL, and wait until nothing of it is left."""
+        """SIGKILL the driver and wait until all its processes are gone."""
         assert self.process is not None
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
         self.await_no_orphans()
 
     def await_no_orphans(self, timeout_s: float = 60) -> None:
-        """Every process below the driver must end with it."""
+        """Wait until all of the driver's descendants have exited."""
         assert self.process is not None
         session = self.process.pid
         await_("the end of all children", lambda: not members(session), timeout_s, tail=self.tail)
 
     def stop(self, timeout_s: float = 60) -> int:
-        """SIGTERM; gives the exit code."""
+        """SIGTERM the driver. Returns its exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         code = self.process.wait(timeout_s)
@@ -130,7 +130,7 @@ class PipelineUnderTest:
         return code
 
     def close(self) -> None:
-        """End whatever runs."""
+        """Stop all processes that are still running."""
         if self.process is not None and self.process.poll() is None:
             self.kill_driver()
         self.registry.close()
@@ -141,7 +141,7 @@ class PipelineUnderTest:
 
 
 def members(session: int) -> list[str]:
-    """The living processes of a session, which a driver leads."""
+    """The live processes in a driver's session."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -153,7 +153,7 @@ def members(session: int) -> list[str]:
 
 
 def settings_for(home: Path, bootstrap: str, **overrides: object) -> Settings:
-    """Settings of a test with its own home."""
+    """Settings for a test with its own data directory."""
     home.mkdir(parents=True, exist_ok=True)
     # One broker serves many tests, and a service has one command log.
     overrides.setdefault("service", f"t{uuid.uuid4().hex}")

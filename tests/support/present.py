@@ -1,4 +1,4 @@
-"""What a type lets be None and a test knows to be there."""
+"""Narrows optional values that a test knows are set."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ T = TypeVar("T")
 
 
 def present(found: T | None) -> T:
-    """What was found. Fails the test where that is nothing."""
+    """Return the value, or fail the test if it is None."""
     assert found is not None
     return found

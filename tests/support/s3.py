@@ -1,6 +1,6 @@
-"""Real S3 servers for tests: S3Proxy as the local stack starts it, and ministack, which is another implementation.
+"""Real S3 servers for tests: S3Proxy as the local stack starts it, and ministack as a second implementation.
 
-And what stands between a client and them: `SlowDowns` answers in the server's place that there are too many requests.
+`SlowDowns` simulates throttling between a client and a server.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ class RunningServer(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start; returns when it answers."""
+        """Start the server and wait until it responds."""
 
     def under(self, prefix: str, **changed: object) -> ObjectsConfig:
-        """The configuration of a store of its own in this server's bucket."""
+        """The configuration of an isolated object store in this server's bucket."""
         return replace(self.config, url=f"s3://{BUCKET}/{prefix}", **changed)  # type: ignore[arg-type]
 
 
 class S3ProxyServer(RunningServer):
-    """S3Proxy in a folder. It checks signatures, so a wrong secret is refused.
+    """S3Proxy on a directory. It checks signatures, so it rejects a wrong secret.
 
-    Objects are files of their keys' names below `bucket_folder`, and an object's time is its file's.
+    Each object is a file under `bucket_folder`, named by its key. Its timestamp is the file's mtime.
     """
 
     def __init__(self, home: Path) -> None:
@@ -80,12 +80,12 @@ class S3ProxyServer(RunningServer):
         os.waitpid(record.pid, 0)
 
     def stop(self) -> None:
-        """End in order."""
+        """Shut down gracefully."""
         self._server.stop()
 
 
 class MinistackServer(RunningServer):
-    """ministack, persistent. It takes any secret."""
+    """A ministack server with persistence. It accepts any secret."""
 
     def __init__(self, home: Path) -> None:
         self._home = home
@@ -156,7 +156,7 @@ class MinistackServer(RunningServer):
         self._process.wait()
 
     def stop(self) -> None:
-        """End."""
+        """Stop the server."""
         if self._process is not None and self._process.poll() is None:
             self.kill()
 
@@ -178,10 +178,10 @@ class Body:
 
 
 class SlowDowns:
-    """503 SlowDown to what a store's client sends, as a bucket under load answers; the client itself is the real one.
+    """Makes a store's real client receive 503 SlowDown, as from an overloaded bucket.
 
-    for_s: to every request until so long after the first. chance: to any request, drawn from the seed.
-    `refused` counts by operation.
+    `for_s` throttles all requests for that long after the first. `chance` is the seeded probability of throttling any
+    request. `refused` counts the throttled requests by operation.
     """
 
     def __init__(self, store: S3Objects, *, for_s: float = 0.0, chance: float = 0.0, seed: int = 0) -> None:

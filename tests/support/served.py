@@ -1,4 +1,4 @@
-"""`rollforward serve` as people run it: a process that answers over HTTP."""
+"""Runs `rollforward serve` as a process and talks to it over HTTP."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ANSWER_S = 180
 
 
 class Server:
-    """One server; `start` it, kill it, `start` it again. Its database and its other settings stay the same."""
+    """A server that can be killed and started again with the same database and settings."""
 
     def __init__(self, settings: Settings, folder: Path, **environment: str) -> None:
         self.settings = settings
@@ -38,7 +38,7 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        """Start the process; it answers when this returns."""
+        """Start the process and wait until it responds."""
         command = [sys.executable, "-m", "ops.cli.main", "serve", "--port", "0"]
         with self._log.open("a") as log:
             self.process = subprocess.Popen(
@@ -59,18 +59,18 @@ class Server:
         return self.http.post(self.url + "/statements", json=body, headers=headers, timeout=ANSWER_S)
 
     def sending(self, statement: str, pipeline: str = "", key: str = "") -> Future[requests.Response]:
-        """`post` in a thread: the answer, or that the server has died."""
+        """Run `post` in a thread. The future holds the response, or the error if the server died."""
         return self._threads.submit(self.post, statement, pipeline, key)
 
     def await_ready(self) -> None:
         await_("ready", lambda: self.get("/ready").status_code == 200)
 
     def await_error(self, *texts: str) -> None:
-        """It is not ready and says one of these."""
+        """Wait until the server is not ready and its error contains one of `texts`."""
         await_(f"error {texts}", lambda: any(text in (self._unready()["error"] or "") for text in texts))
 
     def await_degraded(self, reason: str) -> str:
-        """It is not ready for this reason; gives the way out that it names."""
+        """Wait until the server is degraded for this reason. Returns its hint."""
         await_(f"degraded {reason}", lambda: (self._unready()["degraded"] or {}).get("reason") == reason)
         return str(self._unready()["degraded"]["hint"])
 
@@ -88,7 +88,7 @@ class Server:
         self.process.communicate()
 
     def again(self) -> None:
-        """Start it anew behind its end, and wait until it is ready."""
+        """Wait for the process to exit, restart it, and wait until it is ready."""
         self.process.wait(ANSWER_S)
         self.process.communicate()
         self.start()
@@ -96,7 +96,7 @@ class Server:
 
     def close(self) -> None:
         if self.process.returncode is None:
-            # A stopped process dies of this as well.
+            # SIGKILL also ends a stopped process.
             self.kill()
         self._threads.shutdown()
         self.http.close()

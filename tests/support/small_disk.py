@@ -13,7 +13,7 @@ _CHUNK = 65_536
 
 
 class SmallDisk:
-    """The disk at `path`, of `size` as mount takes it; `close` unmounts it, and what is on it is gone."""
+    """A tmpfs at `path`, with `size` in mount's syntax. `close` unmounts it and discards its contents."""
 
     error = "No space left"
 
@@ -22,14 +22,14 @@ class SmallDisk:
 
     @classmethod
     def mounted(cls, path: Path, size: str) -> SmallDisk:
-        """A new one."""
+        """Mount a new disk."""
         path.mkdir(parents=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(path)], check=True)
         return cls(path)
 
     @contextmanager
     def full(self) -> Iterator[Callable[[], None]]:
-        """No byte is free. Gives what makes it so again when something was deleted meanwhile."""
+        """Fill the disk completely. Yields a function that fills it again after something was deleted."""
         ballast = self.path / "ballast"
 
         def fill() -> None:
@@ -48,7 +48,7 @@ class SmallDisk:
             ballast.unlink()
 
     def close(self) -> None:
-        """Unmount it, whoever still has files open."""
+        """Unmount the disk, even if files are still open."""
         subprocess.run(["umount", "-l", str(self.path)], check=True)
 
 

@@ -1,4 +1,4 @@
-"""Stores against the model."""
+"""Compares stores with the model."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def store_differences(pipeline: PipelineUnderTest, feed: Feed) -> list[str]:
 
 
 def digest_differences(pipeline: PipelineUnderTest) -> list[str]:
-    """Local stores that are not what was committed with their batch, or of which nobody knows it."""
+    """Local stores whose checksum differs from the one committed with their batch, or is unknown."""
     return differences_from("digest", pipeline.registry.pipeline(pipeline.name), pipeline.settings)
 
 
 def differences_from(against: Against, row: PipelineDefinition, settings: Settings) -> list[str]:
-    """Local stores that are not what they are compared with, or that could not be compared with it."""
+    """Local stores that differ from the given reference, or could not be compared with it."""
     found = verify_all(row, settings, lambda _task, _detail: None, percent=100, against=against)
     return [f"store differs from its {against}: {one}" for one in found if one.differs or one.against != against]
 

@@ -1,4 +1,4 @@
-"""One task against the real broker, without Spark: owned, written, snapshotted, killed, recovered."""
+"""One task against the real broker, without Spark, for tests of commits, snapshots and recovery."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ Changes = Mapping[bytes, bytes | None]
 
 
 def config_of(folder: Path, **changed: object) -> SnapshotConfig:
-    """Snapshots in a folder, taken only when asked for and collected at once."""
+    """Snapshots in a directory, taken only on request and garbage-collected at once."""
     base = SnapshotConfig(
         ObjectsConfig(folder.absolute().as_uri()),
         interval_s=0,
@@ -75,7 +75,7 @@ def config_of(folder: Path, **changed: object) -> SnapshotConfig:
 
 
 class TaskWorld:
-    """Topics of one task, and whoever owns it. `objects` stands in for the configured object store."""
+    """One task's topics and its current owner. `objects` replaces the configured object store."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class TaskWorld:
     def _topic(self, name: str, partitions: int, settings: Mapping[str, str]) -> Topic:
         return self.admin.create(name, partitions=partitions, settings=settings)
 
-    # Owning.
+    # Ownership.
 
     def start_driver(self) -> int:
         """Become the newest driver; gives the epoch."""
@@ -134,7 +134,7 @@ class TaskWorld:
         return offsets[0]
 
     def open(self) -> Opened:
-        """A new driver's server owns the task; gives how its recovery went."""
+        """Open the task under a new driver epoch. Returns the outcome of its recovery."""
         self.close()
         self.task = Task(
             self.spec,
@@ -168,7 +168,7 @@ class TaskWorld:
         return batch
 
     def commit_elsewhere(self, changes: Changes, *, epoch: int = 0) -> int:
-        """Commit the next batch in Kafka alone, as an owner whose disk is gone did. None deletes a key."""
+        """Commit the next batch to Kafka only, like an owner whose disk was then lost. None deletes a key."""
         self.close()
         producer = TransactionalProducer(self.kafka, self.spec.transactional_id)
         producer.init()
@@ -199,7 +199,7 @@ class TaskWorld:
         return batch
 
     def finish(self, batch: int, ends: Mapping[str, int] | None = None) -> None:
-        """Say that a batch is planned and done, as the driver does."""
+        """Record a batch as planned and done, as the driver does."""
         producer = TransactionalProducer(self.kafka, f"{self.spec.pipeline}-q-driver")
         producer.init()
         producer.begin()
@@ -213,10 +213,10 @@ class TaskWorld:
         """Any topic that exists is good enough as the source."""
         return tuple(Range(self.spec.output_topic, "id", int(p), end, end) for p, end in ends.items())
 
-    # The past.
+    # Point-in-time reads and rewinds.
 
     def rewrite(self, batch: int, folder: Path) -> Rewritten:
-        """Make the version at `batch` the committed one."""
+        """Rewind the store to its version at `batch`."""
         self.close()
         rewrite = Rewrite(
             self.kafka, f"{self.spec.pipeline}-q-driver", [self.spec], plan=PLAN, snapshots=self.snapshots
@@ -237,12 +237,12 @@ class TaskWorld:
             shutil.rmtree(folder)
 
     def look_back(self, *, batch: int | None = None, at_ms: int | None = None, any_timeline: bool = False) -> Cut:
-        """What is known of a batch or a time."""
+        """Look up the point in the task's history for a batch or a time."""
         about = (self.reader, self.admin, self.snapshots)
         return look_back([self.spec], *about, batch=batch, at_ms=at_ms, any_timeline=any_timeline)
 
     def past(self, folder: Path, *, batch: int | None = None, at_ms: int | None = None) -> dict[bytes, bytes]:
-        """What could be read of the store at a batch or a time, built in `folder`, without times."""
+        """The store's entries as of a batch or a time, without timestamps. The store is rebuilt in `folder`."""
         cut = self.look_back(batch=batch, at_ms=at_ms)
         try:
             _, database = cut.tasks[0].build(cut.batch, folder, self.rocks, pin_life_s=600)
@@ -259,20 +259,20 @@ class TaskWorld:
     # Snapshots.
 
     def snapshot(self) -> dict[str, object]:
-        """Take one now."""
+        """Take a snapshot now."""
         assert self.snapshotter is not None
         return self.snapshotter.take(self.running)
 
     @property
     def repository(self) -> Repository:
-        """The task's snapshots, whoever owns it."""
+        """The task's snapshot repository, independent of the current owner."""
         assert self.snapshots is not None
         return self.snapshots.repository(self.spec, self.batches.topic_id)
 
-    # Looking.
+    # Inspection.
 
     def entries(self) -> dict[bytes, bytes]:
-        """What can be read of the store, without times."""
+        """The store's committed entries, without timestamps."""
         return dict(self._plain(self.running.entries(None, None, Isolation.READ_COMMITTED)))
 
     @staticmethod
@@ -280,7 +280,7 @@ class TaskWorld:
         return ((key, value[8:]) for key, value in entries)
 
     def restored(self, batch: int, folder: Path) -> dict[bytes, bytes]:
-        """What the snapshot of a batch holds, restored for real."""
+        """Restore a batch's snapshot into `folder` and return its entries."""
         manifest = self.repository.read(batch)
         restore_snapshot(self.repository, manifest, folder, pin_life_s=3600)
         database = TaskDatabase(folder, ["s"], self.rocks)

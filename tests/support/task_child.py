@@ -1,7 +1,7 @@
-"""A process that owns a task and does as it is told, so that a test can kill it at any step.
+"""A process that owns a task and follows commands, so that a test can kill it at any step.
 
-The first line of its input is a world, every other one a step: `{"do": "commit", "changes": {"key": "value"}}`. Each
-step that is done is answered with a line of JSON.
+The first input line describes a `TaskWorld`. Each further line is a step, such as `{"do": "commit", "changes": {"key":
+"value"}}`. It replies to each completed step with a line of JSON.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def main() -> None:
 
 
 def do(world: TaskWorld, step: dict[str, Any]) -> Any:
-    """One step; gives its answer."""
+    """Run one step and return its reply."""
     match step["do"]:
         case "open":
             return world.open().to_json()

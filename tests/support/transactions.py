@@ -1,4 +1,4 @@
-"""Transactions as readers of what is committed see them."""
+"""Waits for transactions to become visible to `read_committed` consumers."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from tests.support.waiting import TooLate, await_
 
-# An open one whose producer hangs or is dead stays until its time-out, and readers do not wait for it.
+# A transaction of a hung or dead producer stays open until its timeout, so it is not waited for.
 _WAIT_S = 3.0
 
 
 def await_ended(bootstrap: str, topic: str, *, partitions: int, client: Mapping[str, str] | None = None) -> None:
     """Wait until transactions that were committed before the call can be read.
 
-    The broker answers a commit when it has decided it, and ends the transaction in each partition a moment later: on a
-    busy machine, who reads at once up to the end of what is stable misses it.
+    The broker acknowledges a commit before it writes the markers to the partitions. On a busy machine, a consumer that
+    at once reads up to the last stable offset would miss the transaction.
     """
     admin = Admin(KafkaConfig(bootstrap, client=dict(client or {})))
     ends = admin.ends(topic, partitions=partitions)

@@ -1,4 +1,4 @@
-"""Waiting for what must happen, with a time limit that tells a slow machine from a wrong result."""
+"""Waits for conditions, with a timeout error that distinguishes a slow machine from a wrong result."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ EVERY_S = 0.05
 
 
 def end_beside(work: Callable[[], object], again: Callable[[], object], timeout_s: float = 60) -> bool:
-    """Whether `work` ends in that time, and then `again`, which another thread does over and over meanwhile."""
+    """Run `work` while another thread calls `again` in a loop. Returns whether both threads finished in time."""
     over = threading.Event()
 
     def repeat() -> None:
@@ -40,7 +40,7 @@ def await_(
     tail: Callable[[], str] = str,
     every_s: float = EVERY_S,
 ) -> Answer:
-    """The first true answer of `found`. Raises `TooLate` with `tail`, such as the end of a log, behind `timeout_s`."""
+    """Poll `found` for a truthy value. After `timeout_s`, raises `TooLate` with `tail()`, such as the end of a log."""
     deadline = time.monotonic() + timeout_s
     while not (answer := found()):
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""A pipeline that a real Dagster looks after, and what a person can see and click of it."""
+"""A pipeline supervised by a real Dagster, with access to what its UI shows and does."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REPOSITORIES = "{ repositoriesOrError { ... on RepositoryConnection { nodes { na
 
 
 class Watched:
-    """A Dagster over one service, and the pipeline that it looks after."""
+    """A Dagster instance for one service, and the pipeline that it supervises."""
 
     def __init__(self, settings: Settings, feed: Feed) -> None:
         self.settings, self.feed, self.name = settings, feed, feed.topic
@@ -47,7 +47,7 @@ class Watched:
             return json.load(response)["data"]
 
     def click(self, job: str, op: str) -> None:
-        """What the launchpad's button does."""
+        """Launch a job, as the Launchpad's button does."""
         [repository] = self.ask(REPOSITORIES)["repositoriesOrError"]["nodes"]
         config = {"ops": {op: {"config": {"pipeline": self.name}}}}
         where = {"location": repository["location"]["name"], "repository": repository["name"]}

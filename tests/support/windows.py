@@ -1,4 +1,4 @@
-"""Input with times that jump back, the three tables over it, and the model of each: for tests that kill."""
+"""Out-of-order input, three tables over it and a model of each, for crash tests of windows."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ Cell = tuple[str, int | None]
 
 @dataclass
 class TableModel:
-    """One table: what each record does to it, one at a time. A task's stream time is its own."""
+    """A record-at-a-time model of one table. Each task has its own stream time."""
 
     deployed: DeployedQuery
     cells: dict[Cell, tuple[int, int]] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class TableModel:
             self.results[cell].append(None)
 
     def stored(self) -> dict[Cell, tuple[int, int]]:
-        """What the store can be asked for: windows that are not out of retention."""
+        """The expected store contents: the windows that are within retention."""
         window = self.deployed.query.window
         if window is None:
             return self.cells
@@ -95,20 +95,20 @@ def _starts(window: Window | None, time_ms: int) -> Iterator[int]:
 
 
 class WindowFeed:
-    """Seeded records of one partition, or of two in the order of their times: the same however they are cut into batches."""
+    """Seeded records whose results do not depend on batch boundaries: one partition, or two in time order."""
 
     def __init__(self, bootstrap: str, pipeline: PipelineUnderTest, *, seed: int) -> None:
         self.bootstrap, self.pipeline = bootstrap, pipeline
         self.models = {d.query.name: TableModel(d) for d in deployed_queries(pipeline.registry.pipeline(pipeline.name))}
         self.sent = 0
-        # After going back results come a second time: the newest of each is what counts then.
+        # After a rewind results are written again, and only the newest of each is compared.
         self.again = False
-        # Times of today: behind a commit marker, records of long ago would be a segment of their own and be compacted.
+        # Use current timestamps. After a commit marker, old ones would get their own segment and be compacted.
         self._random, self._now = random.Random(seed), int(time.time()) // 60 * 60_000
         self._producer = ck.Producer({"bootstrap.servers": bootstrap, "linger.ms": 5, "acks": "all"})
 
     def send(self, count: int) -> None:
-        """Produce so many records more. Time goes on by half a second a record, and some records are late."""
+        """Produce `count` more records, on average half a second apart. Some are late."""
         for _ in range(count):
             self._now += self._random.randrange(1_000)
             time_ms = self._now - self._random.choice([0, 0, 0, 2_000, 9_000, 30_000])
@@ -120,10 +120,11 @@ class WindowFeed:
         assert self._producer.flush(60) == 0
 
     def send_uneven(self, count: int) -> None:
-        """Produce a backlog, once and first: most of it steadily to partition 0, the newest part mostly to partition 1.
+        """Produce a skewed backlog: most records go to partition 0, the newest mostly to partition 1. Call it first,
+        and once.
 
-        No time jumps back, so in the order of one batch none is late. (Where some do, a task, which sees its own records only,
-        may take one of them before or behind another partition's, by where batches end.)
+        Times never decrease, so no record would be late in a single batch. With out-of-order times the results would
+        depend on batch boundaries, because each task merges only its own records from the partitions.
         """
         for number in range(count):
             self._now += self._random.randrange(1_000)
@@ -140,10 +141,10 @@ class WindowFeed:
         newest = self.pipeline.registry.newest_batches(self.pipeline.name)
         return len(newest) == 3 and all(sum(end for _, end in row.offsets.values()) == self.sent for row in newest)
 
-    # Looking.
+    # Inspection.
 
     def differences(self, queries: tuple[str, ...] = QUERIES) -> list[str]:
-        """What results, stores and figures have that the models have not, or the other way round."""
+        """Differences of results, stores and metrics from the models."""
         return [problem for name in queries for problem in self._differences(name)]
 
     def _differences(self, name: str) -> list[str]:
@@ -163,7 +164,7 @@ class WindowFeed:
         return problems
 
     def unlike_stores(self, name: str) -> list[str]:
-        """What a store and its count of late records have that the model has not, or the other way round."""
+        """Differences of one store and its late-record count from the model."""
         model, problems = self.models[name], []
         if (stored := self._stored(model)) != model.stored():
             problems.append(f"{name}: store {stored} instead of {model.stored()}")

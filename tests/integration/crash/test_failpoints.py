@@ -1,7 +1,7 @@
-"""SIGKILL at every step of the protocol: outputs, stores and dead letters equal the model each time.
+"""SIGKILL at every step of the commit protocol. Outputs, stores and dead letters must equal the model each time.
 
-Server points are met by one driver that replaces its servers; driver points each end a driver, and the test starts
-the next one. The input is seeded; the model is a dict. The canaries show that a broken protocol would be noticed.
+One driver survives all server failpoints by replacing its servers. Each driver failpoint kills the driver, and the test
+starts the next. The input is seeded and the model is a dict. The canaries show that a broken protocol would be noticed.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from tests.support.feed import Feed, differences
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.stores import all_differences, store_differences
 
-# What is met by the servers that take a killed one's place, one after the other. A point of recovery needs something to
-# replay: a batch that was committed and not applied.
+# Failpoints that the replacements of a killed server reach, in order. Those in recovery need something to replay: a
+# batch that was committed but not applied.
 _BEHIND = {
     "stage.closed": tuple(point for point in SERVER_POINTS if point.startswith("own.")),
     "commit.committed": tuple(point for point in SERVER_POINTS if point.startswith("recover.")),
@@ -39,22 +39,22 @@ def started(deploy: Start, feed: Feed, **options: object) -> PipelineUnderTest:
 
 
 def fire(pipeline: PipelineUnderTest, feed: Feed, points: Path, *fired: str) -> None:
-    """Send input until each point has killed a process and the input has been processed all the same."""
+    """Send input until each failpoint has killed a process and all input has still been processed."""
     for point in fired:
         arm(points, point)
-    # It is met when a whole batch waits behind the one under way.
+    # `driver.ahead` is only reached when a full batch is waiting after the current one.
     feed.send(400 if "driver.ahead" in fired else 150)
     if "driver.owned" in fired:
-        # Only a driver that starts meets it.
+        # Only a starting driver reaches this failpoint.
         pipeline.kill_driver()
         pipeline.start()
     pipeline.await_(f"{fired} fire", lambda: not any(is_armed(points, point) for point in fired))
-    # A batch whose driver died behind "done" is never reported, so there has to be another one.
+    # A batch is never reported if its driver died right after "done", so send input for another.
     feed.send(50)
     pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
 
 
-# Of each kind, where Spark's batch differs from one that the driver computes itself.
+# One failpoint from each group in which a Spark batch differs from one computed in the driver.
 SPARKS_OWN = (("stage.in-stream",), ("commit.in-produce",), ("apply.before-write",), WORKER_POINTS)
 
 
@@ -77,7 +77,7 @@ def test_killed_server_or_worker_at_every_step_changes_nothing(
         fire(pipeline, feed, points, *killed)
         assert store_differences(pipeline, feed) == [], killed
     assert all_differences(pipeline, feed) == []
-    # A batch of bad records alone whose tasks have committed changes nothing when it runs again, and that is no error.
+    # Rerunning a committed batch of only bad records changes nothing, which must not count as an error.
     driver, feed.bad_every = pipeline.process, 1
     fire(pipeline, feed, points, "commit.committed")
     assert pipeline.process is driver, pipeline.tail()
@@ -87,13 +87,13 @@ def test_killed_server_or_worker_at_every_step_changes_nothing(
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_killed_in_the_driver_s_part_of_a_batch_changes_nothing(deploy: Start, feed: Feed, points: Path) -> None:
+def test_a_kill_while_the_driver_computes_a_batch_changes_nothing(deploy: Start, feed: Feed, points: Path) -> None:
     feed.bad_every = 10**9
     pipeline = started(deploy, feed, small_batch_records=1_000)
-    # Where it computes a batch itself a worker's points are its own.
+    # A driver that computes a batch itself reaches the worker failpoints.
     for point in (*WORKER_POINTS, "driver.job-done"):
         if point == "driver.job-done":
-            # The driver behind the last of these kills has Spark from its start.
+            # The driver that replaces the last killed one starts Spark at once.
             pipeline.settings = pipeline.settings.model_copy(update={"spark_start": "at-once"})
         fire(pipeline, feed, points, point)
         assert store_differences(pipeline, feed) == [], point
@@ -102,7 +102,7 @@ def test_killed_in_the_driver_s_part_of_a_batch_changes_nothing(deploy: Start, f
         fire(pipeline, feed, points, "commit.begun")
         return '"event": "staging"' in pipeline.log.read_text()
 
-    # Once that is warm.
+    # Spark only takes over failed batches once it is warm.
     pipeline.await_("what has failed is tried by spark", failed_is_tried_by_spark)
     # Bad records too.
     feed.bad_every = 50
@@ -111,26 +111,26 @@ def test_killed_in_the_driver_s_part_of_a_batch_changes_nothing(deploy: Start, f
     assert all_differences(pipeline, feed) == []
     told = pipeline.log.read_text()
     assert "staged without spark" in told
-    # The JVM was launched, workers were started and the job was tried before any of them was needed.
+    # The warm-up of the JVM, the workers and the job succeeded.
     assert "warm-up step failed; it will run again when needed" not in told
 
 
 def batches_of(pipeline: PipelineUnderTest, event: str) -> list[int]:
-    """The batches of which the log tells that, in its order."""
+    """The batch numbers of this event in the driver's log, in order."""
     told = [json.loads(line) for line in pipeline.log.read_text().splitlines() if line.startswith("{")]
     return [entry["batch"] for entry in told if entry.get("event") == event]
 
 
 @pytest.mark.full
-def test_a_small_batch_that_has_ended_two_drivers_is_left_to_spark(deploy: Start, feed: Feed, points: Path) -> None:
+def test_a_small_batch_that_crashed_two_drivers_runs_in_spark(deploy: Start, feed: Feed, points: Path) -> None:
     pipeline = started(deploy, feed, small_batch_records=1_000)
-    # Behind a backlog Spark begins batches ahead as soon as it is up, which may be before all of that is processed.
+    # With a backlog, Spark prefetches batches as soon as it is up, so it may already have staged some.
     before = batches_of(pipeline, "staging")
     (point,) = SMALL_POINTS
     arm(points, point)
     feed.send(40)
     pipeline.await_(f"{point} fires", lambda: not is_armed(points, point))
-    # The driver that takes up the batch meets it again.
+    # The driver that resumes the batch is killed at the same failpoint.
     arm(points, point)
     pipeline.await_(f"{point} fires again", lambda: not is_armed(points, point))
     pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
@@ -139,7 +139,7 @@ def test_a_small_batch_that_has_ended_two_drivers_is_left_to_spark(deploy: Start
     assert all_differences(pipeline, feed) == []
 
 
-# The short form takes those with the hardest outcomes, and batches without Spark, of which each point would cost a start.
+# The short run covers the hardest failpoints, without Spark, which would have to start again for each.
 SHORT = ("driver.owned", "driver.planned", "driver.some-committed", "driver.before-done-commit")
 
 
@@ -166,7 +166,7 @@ def test_killed_driver_at_a_step_changes_nothing(
 )
 def test_a_broken_commit_is_noticed(deploy: Start, feed: Feed, points: Path, canary: str, point: str) -> None:
     pipeline = started(deploy, feed, canary=canary, **DRIVERS)
-    # Not their digests: positions written by the broken commit have none.
+    # Stores are not verified, because the broken commit writes no checksums.
     assert differences(feed.bootstrap, pipeline.name, feed) == []
     fire(pipeline, feed, points, point)
     feed.send(400)

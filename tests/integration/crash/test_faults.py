@@ -1,4 +1,6 @@
-"""Faults that need a look of their own: a rival, a failing row, a hanging batch, wrong input. The rest: the matrix."""
+"""Faults that need their own assertions: a second driver, a failing row, a hung batch, bad input. The matrix has the
+rest.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,7 @@ def test_a_row_that_fails_commits_nothing_of_its_batch(deploy: Start, feed: Feed
     assert row is not None and row.state == "failed"
     committed = [len(read_topic(feed.bootstrap, f"{feed.topic}-{name}")) for name in ("totals", "totals-changelog")]
     if canary:
-        # A worker took the failure upstream for the end of its input; the bug committed what it had until then.
+        # With the bug, a worker mistakes the upstream failure for the end of its input and commits what it has.
         assert committed != [0, 0]
     else:
         assert "poison" in row.error
@@ -82,7 +84,7 @@ def test_a_row_that_fails_commits_nothing_of_its_batch(deploy: Start, feed: Feed
 @pytest.mark.full
 @pytest.mark.timeout(600)
 def test_records_that_fail_become_dead_letters(deploy: Start, feed: Feed, points: Path) -> None:
-    # Undecodable ones beside those that an expression refuses.
+    # Mix undecodable records with records that fail in an expression.
     feed.bad_every = 20
     feed.send(60)
     single = [key for key, (n, _, _) in feed.totals.items() if n == 1][:3]
@@ -90,7 +92,7 @@ def test_records_that_fail_become_dead_letters(deploy: Start, feed: Feed, points
     with_poison(pipeline, *single)
     for key in single:
         feed.bad.append(json.dumps({"auction": key, "price": feed.totals.pop(key)[1]}).encode())
-    # What is refused must be in the log before anything of the batch counts.
+    # Poison records must be in the batch log before any task commits.
     (point,) = REFUSE_POINTS
     arm(points, point)
     assert pipeline.run_until_end(300) == -signal.SIGKILL, pipeline.tail()
@@ -99,13 +101,13 @@ def test_records_that_fail_become_dead_letters(deploy: Start, feed: Feed, points
     assert all_differences(pipeline, feed) == []
     reasons = [headers_of(m)["reason"].decode() for m in read_topic(feed.bootstrap, f"{feed.topic}-dead-letters")]
     assert sum("expression failed" in reason and "poison" in reason for reason in reasons) == 3
-    # The first batch ended behind the second of them.
+    # The first batch was cut after the second poison record.
     assert pipeline.batches() == 2
 
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_a_stop_gives_a_hanging_batch_up_and_leaves_nothing_to_recover(deploy: Start, feed: Feed) -> None:
+def test_a_stop_aborts_a_hung_batch_and_leaves_nothing_to_recover(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(answer_timeout_s=300)
     pipeline.start()
     pipeline.await_running()
@@ -119,7 +121,7 @@ def test_a_stop_gives_a_hanging_batch_up_and_leaves_nothing_to_recover(deploy: S
     started = time.monotonic()
     with ThreadPoolExecutor(1) as pool:
         stopped = pool.submit(control.stop, pipeline.settings, pipeline.registry, pipeline.name, timeout_s=16)
-        # So that nobody who starts it now takes this one for the driver.
+        # Otherwise a concurrent start would mistake this driver for a running one.
         pipeline.await_(
             "the driver says that it is stopping",
             lambda: control.status(pipeline.registry, pipeline.name).state == control.STOPPING,
@@ -127,10 +129,10 @@ def test_a_stop_gives_a_hanging_batch_up_and_leaves_nothing_to_recover(deploy: S
         assert stopped.result()
     require_within(16, started)
     pipeline.await_no_orphans()
-    # A driver that had to be killed would not have said so.
+    # A driver that had to be killed would not have recorded "stopped".
     assert control.status(pipeline.registry, pipeline.name).state == "stopped"
     since = time.time()
-    # Whoever runs next needs no Spark for what was left.
+    # The next driver can finish the batch without Spark.
     pipeline.settings = pipeline.settings.model_copy(update=DRIVERS)
     assert pipeline.run_until_end() == 0
     assert {row.plan["way"] for row in pipeline.registry.recoveries(pipeline.name, since=since)} == {"nothing"}
@@ -153,7 +155,7 @@ def test_a_stop_does_not_wait_for_a_store_that_is_being_recovered(deploy: Start,
 
 
 @pytest.mark.full
-def test_what_the_last_batch_of_a_stop_fails_of_is_told(deploy: Start, feed: Feed) -> None:
+def test_a_batch_that_fails_during_a_stop_is_reported(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(on_error="stop")
     with_poison(pipeline, 13)
     pipeline.start()
@@ -197,7 +199,7 @@ def test_a_short_stop_does_not_wait_for_a_server_that_hangs(
     started = time.monotonic()
     assert control.stop(pipeline.settings, pipeline.registry, pipeline.name, timeout_s=8)
     require_within(8, started)
-    # A driver that had to be killed would not have said so.
+    # A driver that had to be killed would not have recorded "stopped".
     assert control.status(pipeline.registry, pipeline.name).state == "stopped"
     pipeline.await_no_orphans()
     assert pipeline.run_until_end() == 0, pipeline.tail()
@@ -206,7 +208,7 @@ def test_a_short_stop_does_not_wait_for_a_server_that_hangs(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_long_stop_waits_for_a_batch_that_takes_longer_than_others(deploy: Start, feed: Feed) -> None:
+def test_a_stop_with_a_long_timeout_waits_for_a_slow_batch(deploy: Start, feed: Feed) -> None:
     pipeline = deploy(answer_timeout_s=300)
     pipeline.start()
     pipeline.await_running()
@@ -230,7 +232,7 @@ def test_a_long_stop_waits_for_a_batch_that_takes_longer_than_others(deploy: Sta
 
 
 def two_queries(feed: Feed, other: Feed) -> str:
-    """The feed's query and one like it, `others`, over a topic that is made for the other feed."""
+    """SQL for the feed's query and a similar one, `others`. Creates the other feed's topic."""
     create_topic(other.bootstrap, other.topic)
     return SQL.format(topic=feed.topic) + SQL.format(topic=other.topic).replace("bids", "asks").replace(
         "totals", "others"
@@ -238,7 +240,7 @@ def two_queries(feed: Feed, other: Feed) -> str:
 
 
 @pytest.mark.full
-def test_where_one_query_replaces_a_server_the_tasks_of_an_idle_one_are_opened_as_well(
+def test_replacing_a_server_for_one_query_also_reopens_the_tasks_of_an_idle_query(
     settings: Settings, kafka: str, feed: Feed
 ) -> None:
     idle = Feed(kafka, f"{feed.topic}-idle", seed=8)
@@ -263,11 +265,11 @@ def test_where_one_query_replaces_a_server_the_tasks_of_an_idle_one_are_opened_a
         killed: set[int] = set()
         for pid in pipeline.server_pids():
             killed.add(pid)
-            # The busy one's next commit meets it before the driver looks.
+            # The busy query's next commit finds the dead server before the driver's health check does.
             psutil.Process(pid).kill()
             feed.send(200)
             pipeline.await_("the busy one goes on", busy_is_right)
-            # Until then the store of a task that is nowhere is read from the disk.
+            # Until then, a task without a server would be read from disk.
             pipeline.await_("readers know the new server", lambda: set(pipeline.server_pids()).isdisjoint(killed))
             await_("all tasks of the idle one are open", idle_is_right, 10, tail=pipeline.tail)
     finally:
@@ -275,7 +277,7 @@ def test_where_one_query_replaces_a_server_the_tasks_of_an_idle_one_are_opened_a
 
 
 def elsewhere(settings: Settings, folder: Path) -> Settings:
-    """Those of another machine: it has the same definitions and none of this one's folders."""
+    """Settings for another machine, with the same definitions but its own directories."""
     home = folder / "rival"
     home.mkdir()
     return settings.model_copy(update={"home": home, "metastore_url": settings.metastore})
@@ -305,7 +307,7 @@ def test_the_older_of_two_drivers_is_fenced(deploy: Start, feed: Feed, settings:
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_a_fenced_drivers_servers_give_no_view_of_a_newer_batch(deploy: Start, feed: Feed, tmp_path: Path) -> None:
+def test_a_fenced_drivers_servers_refuse_reads_after_a_newer_batch(deploy: Start, feed: Feed, tmp_path: Path) -> None:
     older = deploy(**DRIVERS)
     asleep = older.start()
     feed.send(1_000)
@@ -327,7 +329,7 @@ def test_a_fenced_drivers_servers_give_no_view_of_a_newer_batch(deploy: Start, f
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_a_driver_that_slept_between_two_queries_fences_nobody(
+def test_a_driver_paused_between_owning_two_queries_does_not_fence_its_successor(
     settings: Settings, kafka: str, feed: Feed, points: Path, tmp_path: Path
 ) -> None:
     other = Feed(kafka, f"{feed.topic}-other", seed=8)
@@ -376,7 +378,7 @@ def test_a_missing_source_topic_is_named(settings: Settings, unique: str) -> Non
 
 
 @pytest.mark.full
-def test_another_definition_under_a_name_in_use_is_refused(settings: Settings, feed: Feed) -> None:
+def test_a_different_definition_under_an_existing_name_is_rejected(settings: Settings, feed: Feed) -> None:
     registry = Registry(settings.metastore)
     sql = SQL.format(topic=feed.topic)
     assert deploy_sql(sql, feed.topic, settings, registry)[1] is True
@@ -402,7 +404,7 @@ def test_deleted_source_records_stop_the_pipeline_until_their_loss_is_accepted(d
     assert all(begins[partition] < end for partition, end in ends.items())
     for partition, end in ends.items():
         assert f"partition {partition} from {begins[partition]} to {end - 1}" in row.error
-    # The way that the error names.
+    # Follow the hint in the error.
     command = [sys.executable, "-m", "ops.cli.main", "run", pipeline.name, "--until-end", "--accept-loss"]
     ran = subprocess.run(
         command, env=driver_environment(pipeline.settings), capture_output=True, text=True, timeout=300
@@ -418,7 +420,7 @@ def test_deleted_source_records_stop_the_pipeline_until_their_loss_is_accepted(d
 
 
 @pytest.mark.full
-def test_a_committed_batch_needs_its_input_no_more(deploy: Start, feed: Feed, points: Path) -> None:
+def test_a_committed_batch_finishes_even_if_its_input_was_deleted(deploy: Start, feed: Feed, points: Path) -> None:
     pipeline = deploy(**DRIVERS)
     feed.send(500)
     arm(points, "driver.all-committed")
@@ -426,7 +428,7 @@ def test_a_committed_batch_needs_its_input_no_more(deploy: Start, feed: Feed, po
     pipeline.await_no_orphans()
     feed.delete_all()
     feed.send(300)
-    # Nobody has to accept a loss: there is none.
+    # Nothing was lost, so --accept-loss is not needed.
     assert pipeline.run_until_end() == 0, pipeline.tail()
     assert all_differences(pipeline, feed) == []
 

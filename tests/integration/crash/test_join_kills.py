@@ -19,7 +19,7 @@ from tests.support.pipeline import PipelineUnderTest
 
 pytestmark = pytest.mark.timeout(1200)
 
-# Each fires in one query, and finds the others anywhere in their batches.
+# Each failpoint fires in one query, while the others are at arbitrary points of their batches.
 POINTS = ("commit.delivered", "commit.committed", "chain.between-stages", "driver.some-committed")
 
 
@@ -67,7 +67,7 @@ def test_kills_a_lost_disk_a_clone_and_a_reset(settings, unique, points, load):
         assert pipeline.stop() == 0
         assert joins.differences(load, unique) == []
 
-        # The clone has the state of now, and from here on writes what the original writes.
+        # The clone starts with the current state, and then writes the same results as the original.
         name, before = f"{unique}_copy", joins.results(load, unique)
         clone(registry.pipeline(unique), name, settings, registry, batch=None, at_ms=None)
         shutil.rmtree(settings.states)

@@ -55,7 +55,7 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
     world, name = make_world(), feed.topic
 
     def killed_at(points, work):
-        """One request, under which the agent dies at each point in turn."""
+        """Make one request, and kill the agent at each failpoint in turn while it handles it."""
         arm(world.points, points[0])
         with ThreadPoolExecutor() as threads:
             asked = threads.submit(work, world.settings, world.registry, name)
@@ -63,7 +63,7 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
                 assert -signal.SIGKILL == world.process.wait(240)
                 seen.update(world.drivers())
                 if following == "agent.performed" and work is control.start:
-                    # The next agent is to find the driver before it has a row.
+                    # The next agent must find the driver before the driver has written its row.
                     os.kill(*seen, signal.SIGSTOP)
                 if following:
                     arm(world.points, following)

@@ -1,4 +1,4 @@
-"""A record with which an expression fails: each query says for itself what becomes of it, and small batches do the same."""
+"""Each query's `on_error` decides what happens to a record that fails in an expression, also in small batches."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def with_poison(pipeline: PipelineUnderTest, **auctions: int) -> None:
 
 
 class Bids:
-    """A topic of bids, and what a pipeline has made of them."""
+    """A topic of bids, and the pipeline's results for it."""
 
     def __init__(self, bootstrap: str, topic: str) -> None:
         self._bootstrap, self._topic = bootstrap, topic
@@ -59,7 +59,7 @@ class Bids:
         self._producer = ck.Producer({"bootstrap.servers": bootstrap})
 
     def send(self, *auctions: int, **more: str) -> None:
-        """A record for each auction, and in each of them what is given beside."""
+        """Send one record per auction, with `more` as extra fields."""
         for auction in auctions:
             value = json.dumps({"auction": auction, "price": 1, **more})
             self._producer.produce(self._topic, value, partition=auction % 4)
@@ -78,7 +78,7 @@ class Bids:
         )
 
     def letters(self) -> list[tuple[int, bool]]:
-        """Auctions among the dead letters, and whether each says what failed."""
+        """The auctions in the dead letters, each with whether its reason names the failure."""
         found = read_topic(self._bootstrap, f"{self._topic}-dead-letters")
         says = re.compile(rb"poison|cannot compute the filter")
         return [(json.loads(present(m.value()))["auction"], bool(says.search(headers_of(m)["reason"]))) for m in found]
@@ -107,15 +107,15 @@ def deploy_bids(settings: Settings, bids: Bids, unique: str) -> Iterator[Deploy]
 
 
 @pytest.mark.timeout(600)
-def test_each_query_says_what_becomes_of_a_poisoned_record(bids: Bids, deploy_bids: Deploy) -> None:
+def test_a_querys_on_error_overrides_the_setting(bids: Bids, deploy_bids: Deploy) -> None:
     own = ("WITH (on_error='dead-letter')", "WITH (on_error='stop')")
     pipeline = deploy_bids(*own, {}, batch_attempts=2, on_error="stop")
     with_poison(pipeline, passing=13, totals=14)
     bids.send(1, 2, 3, 13)
-    # The setting says stop, and the query that fails says otherwise.
+    # The setting is `stop`, and the failing query overrides it.
     assert pipeline.run_until_end() == 0, pipeline.tail()
     assert ([1, 2, 3], [1, 2, 3, 13], [(13, True)]) == (bids.passed(), bids.counted(), bids.letters())
-    # The setting says dead letters, and the query that fails says otherwise.
+    # The setting is `dead-letter`, and the failing query overrides it.
     pipeline.settings = pipeline.settings.model_copy(update={"on_error": "dead-letter"})
     bids.send(14, 15)
     assert pipeline.run_until_end() == 4, pipeline.tail()
@@ -125,7 +125,7 @@ def test_each_query_says_what_becomes_of_a_poisoned_record(bids: Bids, deploy_bi
 
 
 @pytest.mark.timeout(600)
-def test_small_batches_and_every_record_give_a_poisoned_record_to_the_dead_letters(
+def test_poison_records_are_dead_letters_in_small_batches_and_with_every_record_emission(
     bids: Bids, deploy_bids: Deploy
 ) -> None:
     pipeline = deploy_bids("", "", CANARY)
@@ -133,21 +133,21 @@ def test_small_batches_and_every_record_give_a_poisoned_record_to_the_dead_lette
     bids.send(13, about="poison")
     assert pipeline.run_until_end() == 0, pipeline.tail()
     assert ([1, 2, 3], [1, 2, 3]) == (bids.passed(), bids.counted())
-    # One of each query.
+    # One dead letter per query.
     assert [(13, True)] * 2 == bids.letters()
     # The driver had tried the table's batch itself.
     assert "computing the batch in the driver failed" in pipeline.log.read_text()
 
 
 @pytest.mark.timeout(600)
-def test_a_record_that_makes_a_sum_too_large_goes_to_the_dead_letters_and_the_sum_stays(
+def test_a_record_that_overflows_a_sum_is_a_dead_letter_and_the_sum_is_unchanged(
     settings: Settings, kafka: str, unique: str
 ) -> None:
     create_topic(kafka, unique, partitions=1)
     pipeline = PipelineUnderTest(settings, unique, SUMS.format(topic=unique), {})
     much = "6" * 36
     try:
-        # Each time what comes is one batch: the third amount is too much for the sum of the first two.
+        # Each list is one batch. The third amount overflows the sum of the first two.
         for amounts in (["7", much], [much, "1"], [f"-{much}"]):
             send_amounts(kafka, unique, amounts)
             assert pipeline.run_until_end() == 0, pipeline.tail()
@@ -172,9 +172,7 @@ def send_amounts(kafka: str, topic: str, amounts: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_batch_that_stops_of_a_record_stays_whole_however_many_drivers_meet_it(
-    bids: Bids, deploy_bids: Deploy
-) -> None:
+def test_a_batch_that_stops_on_a_poison_record_is_not_shrunk_by_restarts(bids: Bids, deploy_bids: Deploy) -> None:
     pipeline = deploy_bids("", "", {}, batch_attempts=1, on_error="stop")
     with_poison(pipeline, passing=-1, totals=199)
     bids.send(*range(200))

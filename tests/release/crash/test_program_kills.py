@@ -1,6 +1,7 @@
-"""SIGKILL at every step of a program's own loop: outputs and stores equal the model each time.
+"""SIGKILL at every step of a store library program. Outputs and stores must equal the model each time.
 
-The program is a process of its own, with a store of every mechanism; the next one finds what the killed one left.
+The program runs in its own process, with one store per transaction mechanism. The next process recovers from what the
+killed one left.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from tests.support.counting import Input
 
 run = partial(run_program, "tests.support.counting")
 _EVERY = ("direct", "indexed", "secondary", "auto", "memory", "windows", "cached")
-# How often a point is passed before it kills: more than one commit, and the second half of a step that is passed often.
+# How often a failpoint is passed before it kills: after more than one commit, or halfway through a repeated step.
 _PASSES = {"program.taken": 30, "program.in-send": 100, "program.in-apply": 10}
 
 
@@ -27,7 +28,7 @@ def counted(kafka: str, unique: str) -> Input:
     return Input(kafka, unique)
 
 
-# Every point costs two processes: the short form takes those with the hardest outcomes.
+# Each failpoint costs two processes, so the short run covers only the hardest.
 SHORT = ("program.in-restore", "program.begun", "program.offsets-sent", "program.committed", "program.in-apply")
 
 

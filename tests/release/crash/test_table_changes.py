@@ -1,4 +1,4 @@
-"""An aggregation of a table across SIGKILL: groups hold what the rows of now count for, in the topic and in the store."""
+"""An aggregation of a table under SIGKILL: the result topic and the store must match the table's current rows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ POINTS = ("stage.closed", "commit.position-sent", "apply.before-write", "chain.b
 
 
 class People:
-    """Sends changes of people and remembers how they stand."""
+    """Sends changes to a table of people and tracks its current rows."""
 
     def __init__(self, kafka: str, pipeline: PipelineUnderTest, seed: int) -> None:
         self.kafka, self.pipeline = kafka, pipeline
@@ -90,14 +90,14 @@ def pipeline(settings: Settings, kafka: str, unique: str, points: Path) -> Itera
 
 
 def again(pipeline: PipelineUnderTest, reset_at: int) -> bool:
-    """Whether all input is processed after the reset: what was counted before it has counted every record, too."""
+    """Whether the input was processed again after the reset. Batches from before it also reached the end."""
     newest = pipeline.registry.newest_batches(pipeline.name)[0]
     return newest.batch > reset_at and newest.lag == 0
 
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_killed_at_a_step_groups_hold_what_the_rows_of_now_count_for(
+def test_groups_match_the_current_rows_after_a_kill_at_each_step(
     pipeline: PipelineUnderTest, kafka: str, points: Path
 ) -> None:
     people = People(kafka, pipeline, seed=7)
@@ -108,12 +108,12 @@ def test_killed_at_a_step_groups_hold_what_the_rows_of_now_count_for(
         arm(points, point)
         people.send(60)
         pipeline.await_(f"{point} fires", lambda point=point: not is_armed(points, point))  # type: ignore[misc]
-        # A batch whose driver died behind "done" is never reported, so there has to be another one.
+        # A batch is never reported if its driver died right after "done", so send input for another.
         people.send(20)
         pipeline.await_("input is processed", people.caught_up)
     assert people.expected() == people.in_store()
 
-    # What rows count for comes back from Kafka with the groups.
+    # The rows' contributions are restored from Kafka along with the groups.
     assert 0 == pipeline.stop()
     shutil.rmtree(pipeline.settings.states)
     shutil.rmtree(pipeline.settings.home / "snapshots", ignore_errors=True)
@@ -124,7 +124,7 @@ def test_killed_at_a_step_groups_hold_what_the_rows_of_now_count_for(
     assert 0 == pipeline.stop()
     assert people.expected() == people.in_topic()
 
-    # A reset deletes what rows count for as well, without a word of it in the results, and all is counted anew.
+    # A reset also deletes the rows' contributions, without emitting results for them, and everything is counted again.
     _, deployed = deployed_queries(pipeline.registry.pipeline(pipeline.name))
     told = reset(deployed, pipeline.settings, pipeline.registry, Target(edge=EARLIEST), dry_run=False)
     shown = read_topic(kafka, deployed.query.output_topic)

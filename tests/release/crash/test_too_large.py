@@ -1,4 +1,4 @@
-"""A batch that drivers end of is shortened until one can finish it, but never one that a task has committed."""
+"""A batch that crashes drivers is shrunk until one can finish it, unless a task has committed it."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MaxDirectMemorySize=256m"
 @pytest.mark.parametrize(
     ("killed_at", "first_batch"),
     [
-        # The third driver dies when it has planned an eighth, and the fourth takes an eighth of that.
+        # The third driver dies after shrinking the batch to an eighth, and the fourth shrinks it to an eighth again.
         (("driver.job-done", "driver.job-done", "driver.planned"), 200),
         (("driver.some-committed", "driver.planned"), 12_800),
     ],
     ids=["staged", "committed in part"],
 )
-def test_a_batch_that_drivers_end_of_is_shortened_unless_a_task_has_committed_it(
+def test_a_batch_that_crashes_drivers_is_shrunk_unless_a_task_has_committed_it(
     deploy: Start, feed: Feed, points: Path, killed_at: tuple[str, ...], first_batch: int
 ) -> None:
     pipeline = deploy(**DRIVERS)
@@ -63,7 +63,7 @@ def papers(settings: Settings, kafka: str, unique: str) -> Iterator[PipelineUnde
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("keys", "size"), [(15_000, 10_000), (1_000, 150_000)])
-def test_small_records_whose_states_are_more_than_the_jvm_holds_count_once(
+def test_small_records_whose_state_exceeds_the_jvms_memory_are_counted_once(
     papers: PipelineUnderTest, kafka: str, keys: int, size: int
 ) -> None:
     producer = ck.Producer({"bootstrap.servers": kafka, "compression.type": "lz4"})

@@ -1,4 +1,4 @@
-"""Windows and results of every record across SIGKILL: results, stores, stream time and late records equal the model."""
+"""Windows and per-record results under SIGKILL: results, stores, stream time and late counts must equal the model."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def pipeline(
     deployed.close()
 
 
-# The third is met between the write that applies a batch and the deletion of what has expired.
+# The third failpoint is between applying a batch and deleting expired windows.
 SHORT = ("commit.position-sent", "apply.before-write", "indexed.dropped", "driver.some-committed")
 _PARTS = ("stage", "commit", "indexed", "apply", "drop", "driver")
 _LONG = tuple(p for p in (*SERVER_POINTS, *STORE_POINTS, *DRIVER_POINTS) if p.partition(".")[0] in _PARTS)
@@ -39,7 +39,7 @@ _LONG = tuple(p for p in (*SERVER_POINTS, *STORE_POINTS, *DRIVER_POINTS) if p.pa
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("killed_at", [SHORT, pytest.param(_LONG, marks=pytest.mark.slow)])
-def test_killed_at_a_step_windows_and_running_results_stay_what_they_are(
+def test_windows_and_per_record_results_are_exact_after_a_kill_at_each_step(
     pipeline: PipelineUnderTest, kafka: str, points: Path, killed_at: tuple[str, ...]
 ) -> None:
     if "driver.ahead" in killed_at:
@@ -56,12 +56,12 @@ def test_killed_at_a_step_windows_and_running_results_stay_what_they_are(
             pipeline.kill_driver()
             pipeline.start()
         pipeline.await_(f"{point} fires", lambda point=point: not is_armed(points, point))  # type: ignore[misc]
-        # A batch whose driver died behind "done" is never reported, so there has to be another one.
+        # A batch is never reported if its driver died right after "done", so send input for another.
         feed.send(30)
         pipeline.await_("input is processed", feed.caught_up)
     assert [] == feed.differences()
 
-    # Without the local folder everything comes back from Kafka, the stream time too: what was late is late again.
+    # Without local state everything is restored from Kafka, including stream time, so the same records are late.
     assert 0 == pipeline.stop()
     before = {name: feed.orders(name) for name in feed.models}
     shutil.rmtree(pipeline.settings.states)
@@ -76,7 +76,7 @@ def test_killed_at_a_step_windows_and_running_results_stay_what_they_are(
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("pipeline", [2], indirect=True, ids=["two-partitions"])
-def test_a_backlog_in_small_batches_with_a_kill_between_them_is_what_one_batch_makes_of_it(
+def test_a_backlog_in_small_batches_with_a_kill_gives_the_results_of_a_single_batch(
     pipeline: PipelineUnderTest, kafka: str, points: Path
 ) -> None:
     feed = WindowFeed(kafka, pipeline, seed=3)
@@ -85,6 +85,6 @@ def test_a_backlog_in_small_batches_with_a_kill_between_them_is_what_one_batch_m
     pipeline.start()
     pipeline.await_("a server dies", lambda: not is_armed(points, "commit.position-sent"))
     pipeline.await_("input is processed", feed.caught_up)
-    # Windows are what the order counts for: `running` takes its part of each partition.
+    # Only windowed queries cut batches by time. `running` takes a share of each partition.
     assert [] == feed.differences(("hops", "tumbles"))
     assert all(feed.models[name].dropped == 0 for name in ("hops", "tumbles"))

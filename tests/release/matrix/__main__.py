@@ -38,7 +38,7 @@ def main() -> int:
     choose = random.Random(arguments.seed)
     if not arguments.only:
         choose.shuffle(chosen)
-    # Whoever ends it shall find nothing of it.
+    # Clean up all processes when the run is terminated.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     logs = arguments.report.with_suffix(".logs")
     home = Path(tempfile.mkdtemp(prefix="crash-matrix-"))

@@ -1,7 +1,7 @@
-"""Attempts of the batch under way that are not Spark's: each says another result for a key, and none may ever count.
+"""Stages stray attempts of the current batch. Each has a wrong result for one key, and none may ever be committed.
 
-Such a one is left by a Spark task that was given up and goes on, on a machine that was cut off. It takes the place of
-the true attempt on the server, so the true one's commit has to be refused, and its batch staged again.
+They simulate a Spark task that was abandoned but keeps running on a partitioned machine. A stray attempt replaces the
+real one on the server, so the real attempt's commit must be rejected and the batch staged again.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from statestore.store import Isolation
 from tests.release.matrix.bench import NAME, Bench
 from tests.support.present import present
 
-# The count that they say; no key had less before.
+# A count lower than any key has had, so that committing it would be detected.
 _WRONG = json.dumps({"N": 0}).encode()
 _ATTEMPT = 1 << 40
 
 
 class Duplicates:
-    """Stages one such attempt a call, on a task of any query that has a store."""
+    """Stages stray attempts on the tasks of stateful queries."""
 
     def __init__(self, bench: Bench, choose: random.Random) -> None:
         self._bench, self._choose = bench, choose
@@ -36,10 +36,12 @@ class Duplicates:
         self._with_store = {query.name for query in queries if not query.stateless}
 
     def stage(self) -> int:
-        """Try once; gives how many have been staged so far. A server may be away, or the task may go on meanwhile."""
+        """Try one random task, and return the total staged so far. The server may be down, or the task may have moved
+        on.
+        """
         servers = present(self._bench.registry.driver(NAME)).servers
         if not servers:
-            # A driver that starts again has none yet.
+            # A restarting driver has no servers yet.
             return self._staged
         server = self._choose.choice(servers)
         self._try(server, self._choose.choice(self._tasks(server)))
@@ -59,11 +61,11 @@ class Duplicates:
             print(f"    duplicate: {str(error)[:120]}", flush=True)
 
     def _tasks(self, server: dict[str, Any]) -> list[str]:
-        """Those with a store."""
+        """The server's tasks that have a store."""
         return sorted(name for name in server["tasks"] if name.rpartition("-")[0] in self._with_store)
 
     def _stage(self, client: StoreClient, task: str) -> int:
-        """How many attempts were staged: one, or none where the task has nothing yet or has gone on."""
+        """Returns 1 if an attempt was staged, or 0 if the store is empty or the task has moved on."""
         figures = next(one for one in client.act("figures")["tasks"] if one["task"] == task)
         epoch, batch = figures["epoch"], figures["batch"] + 1
         entries = client.entries(task, isolation=Isolation.READ_COMMITTED.value)

@@ -1,16 +1,15 @@
-"""The auditor of the bank: reads the store of balances all the time, at any moment, and no money may be missing.
+"""Reads the bank's store of balances continuously during faults, and checks that no money is missing.
 
-    between    all tasks at once, between two batches (`pipelines.reads.consistent`): the total is that of the model there
-    moment     one task after the other, whatever they are doing: each is the model at a position that it has committed
+    between    all tasks at once, between two batches (`pipelines.reads.consistent`): must equal the model there
+    moment     one task at a time, at any moment: each must equal the model at one of its commit records
 
-The second kind of view is also had in the middle of a batch's commits, when one task is behind it and another before it. A
-task's position says where the input stood, so the model knows what its accounts have there, leg for leg: money under
-way from one task to another is known to be, and a batch that is cut between the legs of a transfer is no finding.
+A `moment` view can fall in the middle of a batch's commits, when only some tasks have committed. Each commit record
+holds the task's source offsets, so the model knows exactly which legs its accounts have seen. Money in transit between
+tasks, or a batch that ends between the legs of a transfer, is therefore not an error.
 
-What a view shows is committed, and all but the newest commit of a task can be seen in its log. So a view that fits no position
-is a finding when a newer one than those that were there when it had been read has come. One that shows fewer legs than
-another that was complete before it began is a finding at once. A view that the auditor cannot have, since a server is away,
-is no finding; any other error is.
+A view shows committed state, and all but a task's newest commit are visible in its log. So a view that matches no
+commit record is an error only once a further record has appeared since it was read. A view with fewer legs than one
+that completed before it began is an error at once. An unavailable server is not an error; any other exception is.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ Ends = Mapping[int, int]
 
 
 def balances(rows: tuple[Row, ...]) -> Balances:
-    """What a view shows."""
+    """The balances in a view."""
     return {row.key["ACCOUNT"]: (row.value["N"], row.value["BALANCE"]) for row in rows}
 
 
@@ -49,7 +48,7 @@ def total(accounts: Balances) -> int:
 
 
 def legs_of(accounts: Balances) -> int:
-    """How many legs have been counted; they only get more."""
+    """The number of legs counted, which never decreases."""
     return sum(count for count, _ in accounts.values())
 
 
@@ -66,7 +65,7 @@ def finding(view: View, book: Book) -> str | None:
 
 @dataclass
 class TaskView:
-    """What one task showed at some moment. `known` is how many positions of it were in the log at some time after that."""
+    """One task's balances at some moment. `known` is the number of its commit records in the log at a later time."""
 
     task: int
     found: Balances
@@ -75,7 +74,7 @@ class TaskView:
 
 @dataclass
 class Positions:
-    """Where one task has stood, oldest first; read on from where the last reading ended."""
+    """The source offsets of one task's commit records, oldest first, read incrementally."""
 
     log: BatchesLog
     task: int
@@ -83,7 +82,7 @@ class Positions:
     _next: int = 0
 
     def read_on(self) -> int:
-        """How many there are now, with the one before all input."""
+        """Read new commit records. Returns the total, including the initial position before any input."""
         for one in self.log.positions(self.task, start=self._next):
             self._next = one.offset + 1
             self.ends.append({int(partition): end for partition, end in one.position.ends.items()})
@@ -91,13 +90,13 @@ class Positions:
 
 
 def fits(view: TaskView, ends: Sequence[Ends], book: Book, tasks: int) -> bool:
-    """Whether the view is the model at one of these positions, for the accounts that are the task's."""
+    """Whether the view equals the model at one of these offsets, for the task's own accounts."""
 
     def own(found: Balances) -> Balances:
         return {a: b for a, b in found.items() if task_of(a.to_bytes(8, "big"), tasks) == view.task}
 
     legs = legs_of(view.found)
-    # From the newest on, since it is nearly always the newest or the one before, and legs only get more.
+    # Search from the newest: it is nearly always one of the last two, and leg counts never decrease.
     for end in reversed(ends):
         wanted = own(book.balances(end))
         if wanted == view.found:
@@ -108,7 +107,7 @@ def fits(view: TaskView, ends: Sequence[Ends], book: Book, tasks: int) -> bool:
 
 
 class Auditor:
-    """Two threads that audit until `close`. `views` and `moments` count the views of either kind that were judged."""
+    """Two threads that audit until `close`. `views` and `moments` count the checked views of each kind."""
 
     def __init__(self, pipeline: str, settings: Settings, registry: Registry, load: Workload) -> None:
         (deployed,) = [q for q in deployed_queries(registry.pipeline(pipeline)) if q.query.name == "balances"]
@@ -132,7 +131,7 @@ class Auditor:
 
     def _run(self, look: Callable[[], None]) -> None:
         while not self._ended.wait(0.25):
-            # While a fault lasts there may be nobody to ask, no moment between two batches, or no store to open.
+            # During a fault there may be no server, no gap between batches, or no store to open.
             try:
                 with suppress(Unavailable):
                     look()
@@ -188,9 +187,9 @@ class Auditor:
                 self._tell(f"task {view.task} at no position of it: its accounts add up to {total(view.found)}")
 
     def settle(self, timeout_s: float = 60) -> None:
-        """Return when one more view of each kind has been judged, and all that were had before. Nothing may be under way.
+        """Wait until all pending views and one new view of each kind are checked. The pipeline must be idle.
 
-        The audit itself must not have died.
+        Fails if an audit thread has died.
         """
         before, deadline = (self.views, self.moments), time.monotonic() + timeout_s
         waiting = set(map(id, self._open))
@@ -201,7 +200,7 @@ class Auditor:
             time.sleep(0.05)
 
     def _places(self) -> str:
-        """Where in the code the threads are."""
+        """The threads' stack traces."""
         frames = sys._current_frames()
         found = [frames[thread.ident] for thread in self._threads if thread.ident in frames]
         return "; ".join(" < ".join(f"{f.name}:{f.lineno}" for f in reversed(extract_stack(frame))) for frame in found)

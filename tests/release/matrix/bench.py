@@ -1,7 +1,8 @@
-"""The test bench of the matrix: a broker of its own, the pipeline, its supervisor, its input and its auditor.
+"""The matrix's test bench: a private broker, the pipeline, its supervisor, its input and its auditor.
 
-The pipeline reaches its broker through a proxy, which may be cut; the input does not. The supervisor is the production
-one: the same two functions that Dagster's sensor and recovery run call, `status` and `launch` of `ops.drivers.control`. Transactions time out after `TRANSACTION_S`, a silent process after `ANSWER_S`.
+The pipeline reaches the broker through a proxy that can be cut; the input connects directly. The supervisor calls
+`status` and `launch` of `ops.drivers.control`, as Dagster's sensor and recovery run do. Transactions time out after
+`TRANSACTION_S`, and an unresponsive process after `ANSWER_S`.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ START_S = 240.0
 
 
 class Bench:
-    """Everything that runs; `close` ends it.
+    """Starts all parts of the bench; `close` stops them.
 
-    small: the driver computes small batches itself, as by default. Otherwise Spark computes them all.
-    spark_start: at once, so that there is a JVM to kill, unless no fault is to meet one.
+    With `small`, the driver computes small batches itself, as by default; otherwise Spark computes all of them.
+    `spark_start` is at-once so that there is a JVM to kill, unless no fault needs one.
     """
 
     queries: tuple[str, ...] = ("hot", "uniq", "cheap", "balances")
@@ -59,12 +60,12 @@ class Bench:
         self.home = home
         with ExitStack() as ends:
             self._start(ends, seed, small=small, spark_start=spark_start)
-            # Whatever of it has been started is ended, last first, if the rest does not come up.
+            # If startup fails, the parts already started are stopped in reverse order.
             self._ends = ends.pop_all()
 
     def _start(self, ends: ExitStack, seed: int, *, small: bool, spark_start: str) -> None:
         home = self.home
-        # Whatever makes temporary files makes them here, where nobody else's are. Short, for paths of sockets.
+        # A private TMPDIR, so that leftovers can be detected. Its path is short because sockets are created in it.
         self.temporary = Path(tempfile.mkdtemp(prefix="m-"))
         ends.callback(shutil.rmtree, self.temporary)
         ends.enter_context(patch.dict(os.environ, TMPDIR=str(self.temporary)))
@@ -100,7 +101,7 @@ class Bench:
         self.points = home / "points"
         self.points.mkdir()
         ends.enter_context(patch.dict(os.environ, ROLLFORWARD_FAILPOINTS=str(self.points)))
-        # The input comes from elsewhere, and the auditor is nobody's neighbour.
+        # The input and the auditor bypass the proxy.
         direct = self.stack.status().bootstrap_servers or ""
         self._beside = self.settings.model_copy(update={"bootstrap_servers": direct})
         self.load = self._workload(direct, seed)
@@ -139,7 +140,7 @@ class Bench:
         return any(stage.state_schema and stage.name == task.rpartition("-")[0] for stage in stages)
 
     def close(self) -> None:
-        """End everything, and leave nothing."""
+        """Stop all processes and remove temporary files."""
         self._ends.close()
 
     def _end_supervisor(self) -> None:
@@ -156,14 +157,14 @@ class Bench:
     # The supervisor.
 
     def launch(self, **changed: object) -> int:
-        """Start a driver with settings changed from now on; gives its pid."""
+        """Start a driver and return its pid. The changed settings also apply to later drivers."""
         self.settings = self.settings.model_copy(update=changed)
         pid = control.launch(self.settings, self.registry, NAME, timeout_s=START_S)
         self.drivers.add(pid)
         return pid
 
     def start(self) -> None:
-        """Make sure that a driver runs, and is to run."""
+        """Mark the pipeline as running and make sure that it has a driver."""
         want(NAME, RUNNING, self.settings, self.registry)
         self.launch()
 
@@ -183,7 +184,7 @@ class Bench:
 
     @contextmanager
     def unsupervised(self) -> Iterator[None]:
-        """Nobody starts a driver within."""
+        """Pause the supervisor for the duration of the block."""
         outermost = self._watching.is_set()
         self._watching.clear()
         with self._turn:
@@ -194,17 +195,17 @@ class Bench:
             if outermost:
                 self._watching.set()
 
-    # Who runs.
+    # Processes.
 
     @property
     def driver(self) -> psutil.Process:
-        """The driver of now."""
+        """The current driver."""
         row = self.registry.driver(NAME)
         assert row is not None
         return psutil.Process(row.pid)
 
     def servers(self) -> list[psutil.Process]:
-        """The store servers of now, as the driver has told them last, that are still there."""
+        """The store servers that the driver last reported and that still exist."""
         row = self.registry.driver(NAME)
         assert row is not None
         found: list[psutil.Process] = []
@@ -227,10 +228,10 @@ class Bench:
         """The broker's process."""
         return psutil.Process(self.stack.status().component("kafka").pid)
 
-    # What happened.
+    # Observations.
 
     def open_transactions(self) -> set[tuple[str, int, int]]:
-        """Where transactions of the pipeline are under way: topic, partition, offset of the first one's first record."""
+        """The pipeline's open transactions, as topic, partition and last stable offset."""
         admin, found = Admin(self._beside.kafka_config()), set()
         for topic, partitions in admin.topics().items():
             if topic.startswith(f"{NAME}-"):
@@ -268,7 +269,7 @@ class Bench:
         return done and control.status(self.registry, NAME).state == "running"
 
     def problems(self) -> list[str]:
-        """Everything that is wrong now. The input must have been processed."""
+        """All problems found. The input must have been processed."""
         self.auditor.settle()
         found = check.differences(NAME, self.settings, self.registry, self.load)
         found += check.stores(NAME, self.settings, self.registry)
@@ -279,13 +280,13 @@ class Bench:
         return found + check.temporary(self.temporary, self.settings.home / "spark")
 
     def failures(self) -> list[str]:
-        """Ends of drivers since the last call that no fault accounts for: of data, of settings, of the program itself."""
+        """Driver failures since the last call that no fault explains: data errors, configuration errors and bugs."""
         found = check.failures(control.driver_log(self.settings, NAME))
         new, self._failures = found[self._failures :], len(found)
         return new
 
     def told(self, text: str) -> int:
-        """How often the drivers' log says that."""
+        """How often the text occurs in the driver log."""
         return control.driver_log(self.settings, NAME).read_text(errors="replace").count(text)
 
     def tail(self, lines: int = 30) -> str:
@@ -295,7 +296,7 @@ class Bench:
 
 
 class ScriptBench(Bench):
-    """The same with `job.py` in the place of the SQL. Its stores are not read by key, so it has no auditor."""
+    """The bench with `job.py` instead of SQL. Its stores cannot be read by key, so it has no auditor."""
 
     queries = script.QUERIES
 

@@ -1,4 +1,4 @@
-"""After a fault: outputs, dead letters and stores against the model, and nothing left over."""
+"""Checks after a fault: outputs, dead letters and stores equal the model, and nothing has leaked."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from tests.support.present import present
 from tests.support.stores import differences_from
 
 Table = dict[int, dict[str, int]]
-# What Spark makes in its folder for temporary files, once.
+# Directories that each JVM creates once in Spark's temporary directory.
 _OF_ONE_JVM = ("artifacts-", "blockmgr-")
-# Errors that say: stop, somebody has to look. And those of a program that is wrong.
+# Errors that need an operator, and errors that indicate a bug.
 _NEVER = {
     *("DataCorrupted", "Unrecoverable", "InvariantBroken", "FormatUnsupported", "InvalidInput", "InvalidConfig"),
     *("InvalidStateStore", "AssertionError", "AttributeError", "IndexError", "KeyError", "TypeError", "ValueError"),
@@ -37,7 +37,7 @@ _NEVER = {
 
 
 def caught_up(pipeline: str, settings: Settings, registry: Registry) -> bool:
-    """Whether every query has finished a batch that ends where its source ends; not, where Kafka does not answer."""
+    """Whether every query has finished a batch at the end of its source. False if Kafka is unavailable."""
     kafka = settings.kafka_config()
     try:
         for deployed in deployed_queries(registry.pipeline(pipeline)):
@@ -89,7 +89,7 @@ def differences(pipeline: str, settings: Settings, registry: Registry, load: Wor
 
 
 def _output(bootstrap: str, topic: str, table: Table) -> list[str]:
-    """The count of a key grows with every result: one that is doubled or lost shows in it, not only in the last."""
+    """Compare a result topic with the table. Each key's count must also rise with every result, to catch duplicates."""
     problems: list[str] = []
     found: Table = {}
     for message in read_topic(bootstrap, topic):
@@ -106,13 +106,13 @@ def _once(found: list, wanted: list, where: str) -> list[str]:
 
 
 def stores(pipeline: str, settings: Settings, registry: Registry) -> list[str]:
-    """Stores that are not what was committed with their batch, or whose changelog does not lead to them."""
+    """Stores that differ from their committed checksum or from a replay of their changelog."""
     row = registry.pipeline(pipeline)
     return differences_from("digest", row, settings) + differences_from("changelog", row, settings)
 
 
 def failures(log: Path) -> list[str]:
-    """The ends in a log of drivers that have to stop a pipeline or that are bugs, whatever has been killed or cut off."""
+    """Logged driver failures that no kill or network fault may cause: fatal errors and bugs."""
     found = []
     for line in log.read_text(errors="replace").splitlines():
         if line.startswith("{") and '"driver failed"' in line:
@@ -125,7 +125,7 @@ def failures(log: Path) -> list[str]:
 
 
 def processes(bootstrap: str) -> list[psutil.Process]:
-    """All drivers that work with this Kafka, and whatever they have started, wherever it belongs now."""
+    """All drivers that use this broker and all their descendants, including orphans."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
@@ -135,7 +135,7 @@ def processes(bootstrap: str) -> list[psutil.Process]:
 
 
 def at_rest(pipeline: str, settings: Settings) -> list[str]:
-    """What a driver has left that has been stopped as planned."""
+    """Processes, sockets and directories left after a graceful stop."""
     problems = [f"process: {one.pid} {one.cmdline()}" for one in processes(settings.bootstrap_servers)]
     problems += [f"socket: {path}" for path in sorted(_sockets(pipeline, settings))]
     problems += [f"folder: {path}" for path in (settings.home / "spark").glob("*")]
@@ -148,7 +148,7 @@ def _sockets(pipeline: str, settings: Settings) -> set[str]:
 
 
 def leftovers(pipeline: str, settings: Settings, registry: Registry, former: set[int]) -> list[str]:
-    """Orphans, sockets, folders and consumer groups that should not be there beside the driver of now."""
+    """Orphans, sockets, directories and consumer groups that do not belong to the current driver."""
     driver = registry.driver(pipeline)
     assert driver is not None
     problems = []
@@ -156,7 +156,7 @@ def leftovers(pipeline: str, settings: Settings, registry: Registry, former: set
         with suppress(psutil.NoSuchProcess, ProcessLookupError):
             if os.getsid(process.pid) != driver.pid and process.status() != psutil.STATUS_ZOMBIE:
                 problems.append(f"orphan: {process.pid} {process.cmdline()}")
-    # A driver that lived on may have replaced what it started. One server more is the spare.
+    # A surviving driver may have replaced its children. The one extra server is the spare.
     own = members(driver.pid)
     for what, most in (("statestore.server", len(driver.servers) + 1), ("java", 1)):
         found = [each for each in own if what in each.split(" ", 2)[1] or f"-m {what}" in each]
@@ -174,7 +174,7 @@ def leftovers(pipeline: str, settings: Settings, registry: Registry, former: set
 
 
 def temporary(folder: Path, spark: Path) -> list[str]:
-    """Temporary files that somebody has left in `folder`, or more of them in Spark's own folders than one JVM has."""
+    """Leaked temporary files in `folder`, and Spark directories that more than one JVM has left."""
     known = {names.socket_folder().name}
     problems = [f"temporary: {path}" for path in sorted(folder.iterdir()) if path.name not in known]
     # There is none before a driver has needed Spark.

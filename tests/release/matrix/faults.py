@@ -1,6 +1,6 @@
-"""The faults. Each is a function of the bench and a seeded chooser; when it returns, the fault is over.
+"""The faults. Each takes the bench and a seeded random generator, and is over when it returns.
 
-What a fault has to show by itself (a fenced driver, a clear error) it asserts; that nothing was lost is asked after it.
+A fault asserts its own symptoms, such as a fenced driver or a clear error. Data loss is checked afterwards.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from tests.support.waiting import await_, require_within
 
 Fault = Callable[[Bench, random.Random], None]
 FAULTS: dict[str, Fault] = {}
-# Longer than a transaction may last, and than the broker takes to look for those that have; shorter than the 20 s in which a new
-# connection to a process that sleeps is given up, so that it is not found out, where nobody shall.
+# Longer than the transaction timeout plus the broker's check interval. Shorter than the 20 s after which a new
+# connection to a paused process times out, so that the pause goes unnoticed.
 ZOMBIE_S = TRANSACTION_S + 4.0
-# Ways of recovery that need nothing of the local disk.
+# Recovery strategies that need no local state.
 FROM_NOTHING = {"full replay", "snapshot"}
 
 
@@ -115,7 +115,7 @@ def _lives(process: psutil.Process) -> bool:
 
 @fault
 def stop_driver(bench: Bench, choose: random.Random) -> None:
-    """Its heart stands still, and the supervisor replaces it."""
+    """Pause the driver. Its heartbeat stops, and the supervisor replaces it."""
     stopped = bench.driver
     stopped.send_signal(signal.SIGSTOP)
     bench.await_("the stopped driver is replaced", lambda: not _lives(stopped), 90)
@@ -123,7 +123,7 @@ def stop_driver(bench: Bench, choose: random.Random) -> None:
 
 @fault
 def sleep_of_everything(bench: Bench, choose: random.Random) -> None:
-    """The whole machine sleeps, as it were, in a transaction that has expired when it wakes."""
+    """Pause all of the pipeline's processes in mid-transaction, until the transaction has expired."""
     with bench.unsupervised():
         _in_its_transaction(bench, choose)
         begun = bench.open_transactions()
@@ -138,7 +138,7 @@ def sleep_of_everything(bench: Bench, choose: random.Random) -> None:
 
 
 def _zombie(which: Callable[[Bench, random.Random], psutil.Process]) -> Fault:
-    """One process alone sleeps, for longer than a transaction may last, and nobody notices before it wakes up."""
+    """Pause one process for longer than the transaction timeout, without anything noticing before it resumes."""
 
     def zombie(bench: Bench, choose: random.Random) -> None:
         with _patient(bench):
@@ -155,7 +155,7 @@ def _zombie(which: Callable[[Bench, random.Random], psutil.Process]) -> Fault:
 
 
 def _goes_on(bench: Bench, mark: int) -> bool:
-    """Whether work goes on. A driver that has slept through the time limit of a question ends, and is started again."""
+    """Whether batches are finishing. Restarts a driver that exited because a request timed out during its pause."""
     if control.status(bench.registry, NAME).pid is None:
         print("    the driver ended of a question that it slept through", flush=True)
         bench.launch()
@@ -164,7 +164,7 @@ def _goes_on(bench: Bench, mark: int) -> bool:
 
 @contextmanager
 def _patient(bench: Bench) -> Iterator[None]:
-    """A driver that takes a longer silence for none, watched by nobody."""
+    """Run an unsupervised driver whose answer timeout is longer than a zombie's pause."""
     with bench.unsupervised():
         _stop(bench)
         bench.launch(answer_timeout_s=2 * ZOMBIE_S)
@@ -178,7 +178,7 @@ def _patient(bench: Bench) -> Iterator[None]:
 
 
 def _in_its_transaction(bench: Bench, choose: random.Random) -> psutil.Process:
-    """A server that has stopped itself where the broker has all of its transaction, and nothing is committed."""
+    """Pause a server after the broker has all records of its transaction but before the commit, and return it."""
     arm(bench.points, "commit.delivered", with_signal="SIGSTOP")
     server = _stopped_at(bench, "commit.delivered", bench.servers)
     assert bench.open_transactions(), "the broker knows of no transaction of the server that has stopped in it"
@@ -203,7 +203,7 @@ FAULTS["zombie-server"] = _zombie(_in_its_transaction)
 
 @fault
 def zombie_driver(bench: Bench, choose: random.Random) -> None:
-    """A driver sleeps while another machine starts one; awake again it is fenced."""
+    """Pause a driver while another machine starts one. The old driver is fenced when it resumes."""
     with bench.unsupervised():
         older = bench.driver
         family = [older, *older.children(recursive=True)]
@@ -234,7 +234,7 @@ def _await_fenced(bench: Bench, older: psutil.Process) -> None:
 
 @contextmanager
 def _rival(bench: Bench) -> Iterator[None]:
-    """A driver of the same pipeline with a home of its own, killed at the end."""
+    """Run a second driver of the pipeline with its own data directory, and kill it on exit."""
     home = bench.home / f"rival-{time.monotonic_ns()}"
     home.mkdir()
     settings = bench.settings.model_copy(update={"metastore_url": "", "state_dir": home / "state", "home": home})
@@ -253,7 +253,7 @@ def _rival(bench: Bench) -> Iterator[None]:
         shutil.rmtree(home)
 
 
-# The broker is away. A stopped process keeps its connections, as a network that swallows packets does.
+# Broker outages. A paused broker keeps its connections, like a network that drops packets.
 
 
 def _broker_away(seconds: float) -> Fault:
@@ -287,11 +287,11 @@ for _seconds in (1, 10, 60):
     FAULTS[f"network-away-{_seconds}s"] = _network_away(_seconds)
 
 
-# The network between the pipeline and a broker that goes on, and ends transactions that have expired.
+# Network faults. The broker keeps running and aborts expired transactions.
 
 
 def _commit_into(bench: Bench, choose: random.Random, away: AbstractContextManager[None]) -> None:
-    """The network goes away behind all that a transaction has produced, and its commit is sent into that."""
+    """Break the network after a transaction has produced all its records, and then let it send its commit."""
     server = _in_its_transaction(bench, choose)
     begun = bench.open_transactions()
     with away:
@@ -307,7 +307,7 @@ def network_cut(bench: Bench, choose: random.Random) -> None:
 
 @fault
 def network_silent(bench: Bench, choose: random.Random) -> None:
-    """The commit arrives when its transaction has expired, and others have come behind it."""
+    """Delay a commit until its transaction has expired and later ones have followed."""
     _commit_into(bench, choose, bench.network.silent())
 
 
@@ -328,7 +328,7 @@ def disk_full(bench: Bench, choose: random.Random) -> None:
 
 @fault
 def home_full(bench: Bench, choose: random.Random) -> None:
-    """No room for the registry, the logs, Spark's shuffles and snapshots. What cannot be told is not told."""
+    """Fill the disk of the database, logs, Spark shuffles and snapshots. Reports that cannot be written are dropped."""
     with bench.home_disk.full() as fill:
         for _ in range(60):
             time.sleep(0.25)
@@ -348,14 +348,14 @@ def _delete(*which: str) -> Fault:
             started = time.time()
             bench.launch()
         ways = _ways(bench, started)
-        # What is not deleted is not fetched again, and what is deleted comes whole: planned stops take snapshots.
+        # Intact stores are not restored, and deleted ones are restored in full: graceful stops take snapshots.
         assert ways <= FROM_NOTHING if "stores" in which else not ways & FROM_NOTHING, ways
 
     return delete
 
 
 def _ways(bench: Bench, since: float) -> set[str]:
-    """How the stores were opened since then; a stateless query has nothing to open."""
+    """The recovery strategies of stateful tasks since that time."""
     plans = [row.plan for row in bench.registry.recoveries(NAME, since=since)]
     return {plan["way"] for plan in plans if bench.has_state(plan["task"])}
 
@@ -376,7 +376,7 @@ FAULTS["delete-both"] = _delete("spark", "stores")
 
 @fault
 def retried_attempts(bench: Bench, choose: random.Random) -> None:
-    """Workers die one after the other: Spark runs their tasks again, and each may have staged a part before."""
+    """Kill workers repeatedly. Spark retries their tasks, which may already have staged part of a batch."""
     killed = 0
     for _ in range(5):
         for worker in bench.workers()[:-1]:
@@ -388,10 +388,10 @@ def retried_attempts(bench: Bench, choose: random.Random) -> None:
 
 @fault
 def duplicated_attempts(bench: Bench, choose: random.Random) -> None:
-    """Workers die behind a complete attempt, so Spark stages it again; then others stage what must never count.
+    """Kill workers after a complete attempt so that Spark stages it again, then stage stray attempts.
 
-    Some of those come between a true attempt and its commit, which has to be refused then. Where the driver computes
-    small batches itself, it is what dies or stops.
+    Some stray attempts come between a real attempt and its commit, which must then be rejected. If the driver computes
+    small batches itself, it is the process that is killed or paused.
     """
     for _ in range(3):
         arm(bench.points, "worker.staged")
@@ -403,7 +403,7 @@ def duplicated_attempts(bench: Bench, choose: random.Random) -> None:
 
 
 def _displaces(bench: Bench, duplicates: Duplicates, refused: int) -> bool:
-    """Try to put attempts in the place of those that a worker has just staged; whether a commit was refused since."""
+    """Replace the attempts that a worker has just staged with stray ones. Returns whether a commit was rejected."""
     arm(bench.points, "worker.staged", with_signal="SIGSTOP")
     worker = _stopped_at(bench, "worker.staged", lambda: [bench.driver, *bench.workers()])
     try:
@@ -450,7 +450,7 @@ def _stop(bench: Bench) -> None:
         assert control.stop(bench.settings, bench.registry, NAME, timeout_s=60)
         require_within(60, started)
         assert control.status(bench.registry, NAME).state == "stopped"
-        # What is killed at the end takes a moment to go.
+        # Killed processes take a moment to disappear.
         await_("nothing is left", lambda: not _left(bench), 10, tail=lambda: "\n".join(_left(bench)))
         want(NAME, RUNNING, bench.settings, bench.registry)
 
@@ -461,7 +461,7 @@ def _left(bench: Bench) -> list[str]:
 
 @fault
 def deleted_records(bench: Bench, choose: random.Random) -> None:
-    """Retention takes records that were never read: refused with the range, until the loss is accepted."""
+    """Delete unread source records. The driver must fail and name the range, until the loss is accepted."""
     bench.await_caught_up()
     _stop(bench)
     with bench.unsupervised():
@@ -479,7 +479,7 @@ def deleted_records(bench: Bench, choose: random.Random) -> None:
             assert {int(number): int(last) + 1 for number, last in named} == ends, (error, ends)
         else:
             raise AssertionError("a driver went on without deleted records")
-        # It had to fail.
+        # This one failure is expected.
         assert len(bench.failures()) == 1
         bench.drivers.add(present(bench.registry.driver(NAME)).pid)
         try:

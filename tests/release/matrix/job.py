@@ -36,7 +36,7 @@ class Hold(StatefulProcessor):
 
 spark = SparkSession.builder.getOrCreate()
 kafka = {"kafka.bootstrap.servers": servers}
-# Spark takes it for deterministic, but a retry gives a row another key.
+# Spark treats it as deterministic, but a retry gives a row a different key.
 lane = F.udf(lambda _id: random.randrange(7), "int")
 events = (
     spark.readStream.format("kafka")

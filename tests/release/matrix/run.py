@@ -1,4 +1,4 @@
-"""Runs faults one after the other and tells what came of each."""
+"""Runs faults in sequence and reports their outcomes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.release.matrix.faults import FAULTS, tidy
 
 @dataclass(frozen=True)
 class Outcome:
-    """Of one fault. `fault_s` is how long it lasted; `recovery_s` from its end to two new batches of every query.
+    """The outcome of one fault. `fault_s` is its duration; `recovery_s` runs from its end to two new batches per query.
 
-    `checked_s` is how long catching up and comparing took. `views` is how many views between two batches the auditor
-    has had meanwhile, `moments` how many of one task at any moment. What did not come about has no figure.
+    `checked_s` is the time for catching up and comparing. `views` and `moments` count the auditor's views of each kind.
+    A phase that was not reached has no value.
     """
 
     fault: str
@@ -33,7 +33,7 @@ class Outcome:
 
 
 def run(bench: Bench, names: Iterable[str], seed: int, *, logs: Path | None = None) -> list[Outcome]:
-    """One outcome a fault, in order. Of a fault with problems the logs are kept in `logs`, under its name."""
+    """Run the faults in order. For a fault with problems, the logs are copied to `logs`, under its name."""
     choose = random.Random(seed)
     outcomes = []
     for name in names:
@@ -52,10 +52,10 @@ def _one(bench: Bench, name: str, choose: random.Random) -> Outcome:
         bench.load.resume()
         # A fault that has failed half-way may have left no driver.
         bench.start()
-        # Whatever starts or recovers is no part of the fault's figures.
+        # Keep startup and earlier recovery out of this fault's timings.
         before = bench.mark()
         bench.await_("every query is at work", lambda: bench.progressed(before, 1))
-        # The moment within a batch is a part of what is tried.
+        # Hit a random moment within a batch.
         time.sleep(choose.uniform(1.0, 2.5))
         started = time.monotonic()
         FAULTS[name](bench, choose)

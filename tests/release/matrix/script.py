@@ -23,7 +23,7 @@ def deploy(name, settings, registry, folder):
 
 
 def caught_up(name, settings, registry):
-    """Whether all input is processed and every timer has fired; not, where Kafka does not answer."""
+    """Whether all input is processed and every timer has fired. False if Kafka is unavailable."""
     try:
         return Watch(name, deployed_queries(registry.pipeline(name)), settings, registry).has_read_all()
     except RollforwardError:

@@ -32,7 +32,7 @@ def test_faults_change_nothing(tmp_path: Path, small: bool) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs")
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("kind", [ScriptBench, JoinsBench])
-def test_faults_change_nothing_of_several_stages(tmp_path: Path, kind: type[Bench]) -> None:
+def test_faults_change_nothing_in_queries_of_several_stages(tmp_path: Path, kind: type[Bench]) -> None:
     faults = ("kill-server", "kill-driver", "kill-between-stages")
     with closing(kind(tmp_path, 7)) as bench:
         outcomes = run(bench, faults, 7)

@@ -43,7 +43,7 @@ EVENT_QUERIES = ("hot", "uniq", "cheap")
 
 
 class Leg(NamedTuple):
-    """One leg of a transfer, where it lies in the log."""
+    """One leg of a transfer, with its partition and offset."""
 
     partition: int
     offset: int
@@ -52,11 +52,11 @@ class Leg(NamedTuple):
 
 
 class Book:
-    """The bank's model at any place of its log, which may be between the two legs of a transfer."""
+    """The bank's model at any offsets, even between the two legs of a transfer."""
 
     def __init__(self, legs: Sequence[Leg]) -> None:
         self._legs = legs
-        # While the broker is away hundreds of views wait, and all are then held against the same few positions.
+        # A cache: during a broker outage hundreds of views queue up, and all are checked against the same few offsets.
         self._known: dict[frozenset[tuple[int, int]], Balances] = {}
 
     def balances(self, ends: Mapping[int, int]) -> Balances:
@@ -76,7 +76,7 @@ class Book:
 
 
 class Workload:
-    """Sends and models. Use `pause` and `resume` around anything that needs the input to stand still."""
+    """Sends the input and maintains the model. Use `pause` and `resume` around code that needs fixed input."""
 
     def __init__(self, bootstrap: str, topic: str, seed: int, *, per_second: int = 200) -> None:
         self.topic, self.legs = topic, f"{topic}_legs"
@@ -92,7 +92,7 @@ class Workload:
         self._sent = 0
         self._pause_s = 1.0 / per_second
         self._random, self._bank = random.Random(seed), random.Random(seed + 1)
-        # Long time-outs: a record is sent once and arrives once, however long the broker is away.
+        # Long timeouts, so that each record arrives exactly once however long the broker is down.
         patient = {"bootstrap.servers": bootstrap, "message.timeout.ms": 900_000, "linger.ms": 5, "log_level": 0}
         self._producer = ck.Producer({**patient, "enable.idempotence": True})
         self._banker = ck.Producer({**patient, "transactional.id": f"{topic}-bank", "transaction.timeout.ms": 900_000})
@@ -122,7 +122,7 @@ class Workload:
         self._going.set()
 
     def pause(self) -> None:
-        """Return when nothing is under way and the broker has everything."""
+        """Stop sending, and wait until the broker has every record."""
         self._going.clear()
         for lock in self._busy:
             with lock:
@@ -138,7 +138,7 @@ class Workload:
             thread.join(30)
 
     def send_event(self, *, counts: bool = True) -> None:
-        """One record. With `counts` false the model does not know it."""
+        """Send one record. With `counts` false it is left out of the model."""
         self._sent += 1
         if counts and self._sent % 101 == 0:
             value = self._random.choice(_BAD)
@@ -169,7 +169,7 @@ class Workload:
             balance[0], balance[1] = balance[0] + 1, balance[1] + moved
 
     def book(self, timeout_s: float) -> Book | None:
-        """The legs of all transfers that are in the log; None if one is under way for longer than that."""
+        """The legs of all committed transfers, or None if a transfer is still in flight after `timeout_s`."""
         if not self._busy[1].acquire(timeout=timeout_s):
             return None
         try:

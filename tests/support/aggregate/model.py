@@ -1,4 +1,4 @@
-"""What aggregation in record order means, one record at a time: dictionaries, loops, Python's own numbers."""
+"""A reference model of aggregation in record order, in plain Python, one record at a time."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Model:
 
 
 def merged(records: list[Input]) -> list[Input]:
-    """Again and again the earliest of the partitions' next records, of equally early ones that of the lowest."""
+    """Merge the partitions by always taking the earliest next record. The lowest partition wins a tie."""
     queues: dict[int, list[Input]] = {}
     for record in sorted(records, key=lambda r: r.offset):
         if record.key is not None:
@@ -85,7 +85,7 @@ def merged(records: list[Input]) -> list[Input]:
 
 
 def after(function: str, old: Any, record: Input) -> Any:
-    """The aggregate after one record more."""
+    """The aggregate after one more record."""
     match function:
         case "count_all":
             return (old or 0) + 1

@@ -12,5 +12,5 @@ __all__ = ["instance", "world"]
 
 @pytest.fixture(scope="session")
 def fetched() -> None:
-    """Both programs are there."""
+    """Fetch Prometheus and Alertmanager if they are missing."""
     tools.fetch(jars.default_cache())

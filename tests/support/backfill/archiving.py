@@ -1,4 +1,4 @@
-"""Archiving as people do it, by command, and what lies in an archive against what lies in Kafka."""
+"""Runs the archive command, and compares an archive with its Kafka topic."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from statestore.objects.open import open_objects
 
 
 def archive(settings: Settings, topic: str) -> list[tuple[int, int, int]]:
-    """First offset, end and new records of every partition."""
+    """Archive the topic. Returns each partition's first offset, end offset and number of new records."""
     records_max = settings.archive_file_records
     done = archive_topic(topic, settings.kafka_config(), settings.archive_config(), records_max=records_max)
     return [(one.first, one.end, one.records) for one in done]
@@ -34,7 +34,7 @@ def start_cli(settings: Settings, *words: str, points: Path | None = None) -> su
 
 
 def cli(settings: Settings, *words: str, points: Path | None = None) -> Any:
-    """Run a command as people do; gives its JSON, or None if it was killed."""
+    """Run a CLI command. Returns its JSON output, or None if it was killed."""
     process = start_cli(settings, *words, points=points)
     out, errors = process.communicate()
     if process.returncode < 0:
@@ -44,7 +44,7 @@ def cli(settings: Settings, *words: str, points: Path | None = None) -> Any:
 
 
 def require_kafka_s(settings: Settings, topic: str, partition: int) -> list[tuple[int, int]]:
-    """Every record that Kafka has of a partition is in the archive once, in order; gives its files' starts and ends."""
+    """Assert that the archive has each record of the partition once, in order. Returns its files' offset ranges."""
     config = settings.archive_config()
     assert config is not None
     kept = open_archive(config, Admin(settings.kafka_config()).describe([topic])[topic])

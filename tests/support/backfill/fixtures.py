@@ -1,4 +1,4 @@
-"""A source topic, and where its archive is: a folder, or an S3 server as the local stack starts it."""
+"""Fixtures for a source topic and its archive, in a directory or on the local stack's S3 server."""
 
 from __future__ import annotations
 

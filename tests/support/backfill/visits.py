@@ -1,4 +1,4 @@
-"""Visits of a few days, some of them too late for their window, and what every result must be."""
+"""A few days of visit records, some too late for their window, and the expected results."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Visits:
         self._producer = ck.Producer({"bootstrap.servers": self.bootstrap, "acks": "all"})
 
     def send(self, count: int, *, late: bool = False) -> None:
-        """So many records over all days in the order of their times, or late ones of any time."""
+        """Send records across all days in time order, or late records with arbitrary times."""
         for number in range(count):
             at = FIRST_MS + (self._random.randrange(DAYS * DAY_MS) if late else number * DAYS * DAY_MS // count)
             city, n = f"c{self._random.randrange(4)}", self._random.randrange(100)
@@ -66,14 +66,14 @@ class Visits:
 
     @property
     def records(self) -> int:
-        """How many are in the topic."""
+        """The number of records in the topic."""
         consumer = ck.Consumer({"bootstrap.servers": self.bootstrap, "group.id": "unused"})
         ends = [consumer.get_watermark_offsets(ck.TopicPartition(self.topic, p), timeout=30)[1] for p in (0, 1)]
         consumer.close()
         return sum(ends)
 
     def daily(self) -> dict[Cell, tuple[int, ...]]:
-        """The right content of the store of table `daily`."""
+        """The expected store contents of table `daily`."""
         found: dict[Cell, list[int]] = defaultdict(list)
         for city, n, at in self.sent:
             found[city, datetime.fromtimestamp(at / 1000, UTC).strftime("%Y-%m-%d")].append(n)
@@ -115,7 +115,7 @@ def shown(bootstrap: str, pipeline: str, table: str) -> dict[Any, tuple[int, ...
 
 
 def await_shown(bootstrap: str, pipeline: str, table: str, expected: Mapping[Any, tuple[int, ...] | None]) -> None:
-    """Wait until the results are these: the broker ends a transaction after it has answered the commit."""
+    """Wait for these results. The broker writes transaction markers only after it has acknowledged the commit."""
     deadline = time.monotonic() + 60
     while (found := shown(bootstrap, pipeline, table)) != expected:
         assert time.monotonic() < deadline, f"{found} instead of {expected}"

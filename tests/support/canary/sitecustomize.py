@@ -1,8 +1,7 @@
-"""Bugs on purpose, to show that the crash tests would find them.
+"""Deliberate bugs, to show that the crash tests would find them.
 
-Put on PYTHONPATH, this is imported at the start of every Python process; with ROLLFORWARD_CANARY set it breaks the
-commit of a store server in the named way, or the decoder of a driver and of its workers. The shipped code has no hook
-for it.
+On PYTHONPATH, every Python process imports this module at startup. ROLLFORWARD_CANARY names the bug: it breaks the
+store server's commit, or the decoder in the driver and its workers. The shipped code has no hook for this.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ _CANARY = os.environ.get("ROLLFORWARD_CANARY")
 
 
 def _position_outside_of_the_transaction() -> None:
-    """The position is committed by a transaction of its own before the batch's records are."""
+    """Commit the task's commit record in a separate transaction, before the batch's records."""
     from statestore.failpoints import reach
     from statestore.kafka.producer import TransactionalProducer
     from statestore.log.batch_log import POSITION, Position, encode
@@ -39,7 +38,7 @@ def _position_outside_of_the_transaction() -> None:
 
 
 def _uncommitted_batch_applied() -> None:
-    """The batch goes into the store's files when it is staged, not when it is committed."""
+    """Write the batch to the store's files when it is staged, before it is committed."""
     from statestore.local.checkpoint import Checkpoint
     from statestore.server.task import Task
 

@@ -14,11 +14,11 @@ from tests.support.feed import SQL, Feed, create_topic
 from tests.support.pipeline import PipelineUnderTest
 
 CANARIES = ROOT / "tests" / "support" / "canary"
-# So small that at nearly every commit the next batch's job is under way.
+# Batches so small that the next one is being prefetched at nearly every commit.
 SMALL_BATCHES = {"max_records_per_batch": 60}
-# Of what crashes here most is Spark's: batches that the driver computes itself are asked for.
+# The default here, since most crashes involve Spark: it computes every batch.
 SPARKS = {"small_batch_records": 0}
-# And those that need no Spark, where it has no part in what is looked at: each of its starts costs ten seconds of CPU.
+# For tests in which Spark plays no part: the driver computes the batches. Each Spark start costs 10 s of CPU.
 DRIVERS = {"small_batch_records": 30_000}
 Start = Callable[..., PipelineUnderTest]
 
@@ -38,7 +38,8 @@ def deploy(settings: Settings, feed: Feed, points: Path) -> Iterator[Start]:
     def deploy(*, canary: str = "", **changed: object) -> PipelineUnderTest:
         environment = {"ROLLFORWARD_FAILPOINTS": str(points)}
         if canary:
-            # The bug is put in before the working directory is on the path, so this very tree has to be named.
+            # The bug is injected before the working directory is on sys.path, so this checkout must be named
+            # explicitly.
             environment |= {"ROLLFORWARD_CANARY": canary, "PYTHONPATH": f"{CANARIES}{os.pathsep}{CANARIES.parents[2]}"}
         pipeline = PipelineUnderTest(
             settings.model_copy(update={**SPARKS, **changed}), feed.topic, SQL.format(topic=feed.topic), environment

@@ -1,6 +1,7 @@
-"""Queries that all have jobs all the time, on a Spark with one slot: `python -m tests.support.engine.line_child` tells how they fare.
+"""Measures fairness on a one-slot Spark where every query always has a job: `python -m
+tests.support.engine.line_child`.
 
-There are so few places in the line that it begins anew all the time.
+The job queue has so few scheduler pools that it wraps around constantly.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ WORK_S = 8.0
 
 
 def main() -> None:
-    """Print how many jobs of two tasks each query has had done, and the most other jobs that ended during one."""
+    """Print how many two-task jobs each query completed, and the most other jobs that finished during one of them."""
     builder = SparkSession.builder.master("local[1]").config("spark.scheduler.mode", "FAIR")
     session = builder.config("spark.ui.enabled", "false").getOrCreate()
     done = Counter(dict.fromkeys(QUERIES, 0))

@@ -1,9 +1,9 @@
-"""The Java programs of tests and benchmarks: applications of Kafka Streams, built by Maven from the project beside this
-module.
+"""Builds the Kafka Streams applications that tests and benchmarks use, from the Maven project next to this module.
 
-Owns `<cache>/peers-<digest of pom and sources>`: `peers.jar` with the classes, `lib/` with what they need. A folder of that
-name is complete, since it is renamed into place when Maven is done; several processes may ask at once. What Maven fetches
-is kept in `<cache>/maven` and checked against the repository's checksums; Maven itself is one of the pinned sets of jars.
+The output is `<cache>/peers-<hash of pom and sources>`, with the classes in `peers.jar` and dependencies in `lib/`. The
+directory is renamed into place when Maven is done, so it is always complete and several processes may build at once.
+Maven's downloads are kept in `<cache>/maven` and verified against the repository's checksums. Maven itself is one of
+the pinned sets of jars.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from infra.java import NETWORK_HINT, JavaHome, find_java
 PROJECT = Path(__file__).parent
 SOURCES = Path("src", "main", "java")
 BUILD_TIMEOUT_S = 900
-# Options of the JVM for a program that lives for seconds.
+# JVM options for short-lived programs.
 SHORT = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m")
 
 
 def command(name: str, *options: str, cache: Path, project: Path = PROJECT) -> list[str]:
-    """How a program is run, with these options of the JVM and before its own arguments.
+    """The command line that runs a program with these JVM options, without the program's own arguments.
 
-    `name` is a class of the project's `src/main/java`. Builds all programs first unless these sources are built. Raises
+    `name` is a class in the project's `src/main/java`. Builds all programs first if the sources have changed. Raises
     `InfraError` with the end of Maven's log.
     """
     if not (project / SOURCES / f"{name}.java").is_file():
@@ -65,7 +65,7 @@ def _build(java: JavaHome, maven: str, project: Path, work: Path, repository: Pa
     log = work / "maven.log"
     arguments = [
         *("-cp", maven, f"-Dmaven.multiModuleProjectDirectory={project}", "org.apache.maven.cli.MavenCli"),
-        # No questions, wrong checksums are errors, errors alone are told.
+        # Non-interactive, strict about checksums, and quiet except for errors.
         *("--batch-mode", "--strict-checksums", "--quiet", "--file", str(project / "pom.xml")),
         *(f"-Dmaven.repo.local={repository}", f"-Dinto={work / 'target'}", "package"),
     ]

@@ -1,4 +1,4 @@
-"""A metastore with rows as drivers and deploys write them, a Dagster instance, and a process that passes for a driver."""
+"""Fixtures for Dagster tests: a metastore with realistic rows, a Dagster instance and a fake driver process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CREATE TABLE {table} AS SELECT city, COUNT(*) AS n, AVG(amount) AS mean FROM eve
 
 
 class World:
-    """One home with its metastore."""
+    """A data directory and its metastore."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -41,17 +41,17 @@ class World:
 
     @property
     def registry(self) -> Registry:
-        """Made when first asked for, so that a test can begin without any."""
+        """Created on first use, so that a test can start without a database."""
         self._registry = self._registry or Registry(self.url)
         return self._registry
 
     @property
     def log(self) -> LocalLog:
-        """Where definitions are written."""
+        """The command log to which definitions are written."""
         return LocalLog(self.registry.engine, self.service)
 
     def deploy(self, name: str, *, topic: str = "events", table: str = "cities", desired: str = STOPPED) -> None:
-        """What a deploy leaves in the metastore."""
+        """Store the rows that a deploy would."""
         sql = SQL.format(topic=topic, table=table)
         parsed = parse_pipeline(sql, pipeline=name)
         self.log.define(
@@ -66,7 +66,7 @@ class World:
         )
 
     def connect(self, kafka: str, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Put what is deployed into a command log on this broker, for statements that have to be written."""
+        """Copy the deployed definitions to a command log on this broker, for tests that execute statements."""
         monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
         with metastore(settings_now()) as opened:
             opened.restore_from_here()
@@ -99,7 +99,7 @@ class World:
     def driver_row(
         self, pipeline: str, process: psutil.Process, *, state: str = "running", error: str = "", host: str = ""
     ) -> None:
-        """The row of a driver that is the given process, on this machine or, as far as the row says, another."""
+        """Write a driver row for the given process. The row may claim that it runs on another machine."""
         self.log.desire(pipeline, RUNNING)
         created, host = process.create_time(), host or socket.gethostname()
         self.registry.driver_started(pipeline, pid=process.pid, process_started=created, host=host)
@@ -108,7 +108,7 @@ class World:
         )
 
     def dead_driver(self, pipeline: str, *, state: str = "running", error: str = "") -> int:
-        """A driver that ran and was killed; gives its pid."""
+        """Record a driver that ran and was killed. Returns its pid."""
         child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
         self.driver_row(pipeline, psutil.Process(child.pid), state=state, error=error)
         child.kill()
@@ -118,7 +118,7 @@ class World:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    """An empty home that every entry point takes for its own; nothing is in it yet."""
+    """An empty data directory that all entry points use."""
     home = tmp_path / "home"
     monkeypatch.setenv("ROLLFORWARD_HOME", str(home))
     monkeypatch.setenv("ROLLFORWARD_CONFIG", "/dev/null")
@@ -132,7 +132,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 @pytest.fixture
 def instance() -> Iterator[dg.DagsterInstance]:
-    """A Dagster of its own, on disk."""
+    """An isolated Dagster instance on disk."""
     with dg.instance_for_test() as instance:
         yield instance
 

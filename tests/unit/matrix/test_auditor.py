@@ -1,4 +1,4 @@
-"""The auditor's rules: they must be able to find something."""
+"""The auditor accepts correct views and detects wrong ones."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TASKS = 2
 HOMES = {account: task_of(account.to_bytes(8, "big"), TASKS) for account in range(50)}
 HERE = next(account for account, task in HOMES.items() if task == 0)
 THERE = next(account for account, task in HOMES.items() if task == 1)
-# Two transfers in one partition, from a task to the other one; offsets 2 and 5 are the marks of transactions.
+# Two transfers from one task to the other, in one partition. Offsets 2 and 5 are transaction markers.
 BOOK = Book([Leg(0, 0, HERE, -30), Leg(0, 1, THERE, 30), Leg(0, 3, HERE, -5), Leg(0, 4, THERE, 5)])
 POSITIONS = [{}, {0: 3}, {0: 6}]
 
@@ -33,7 +33,7 @@ def test_whole_transfers_add_up() -> None:
     assert finding(view(6, (HERE, 2, -35), (THERE, 2, 35)), BOOK) is None
 
 
-def test_a_batch_cut_between_the_legs_is_no_finding() -> None:
+def test_a_batch_that_ends_between_the_legs_of_a_transfer_is_accepted() -> None:
     assert finding(view(4, (HERE, 2, -35), (THERE, 1, 30)), BOOK) is None
 
 
@@ -41,16 +41,16 @@ def test_a_missing_leg_a_doubled_leg_and_money_from_nowhere_are_found() -> None:
     assert finding(view(3, (HERE, 1, -30)), BOOK) is not None
     assert finding(view(3, (HERE, 1, -30), (THERE, 2, 60)), BOOK) is not None
     assert finding(view(3, (HERE, 1, -30), (THERE, 1, 31)), BOOK) is not None
-    # These add up, and are not what the position says.
+    # The total is right, but the balances do not match the offsets.
     assert finding(view(3, (HERE, 2, -60), (THERE, 2, 60)), BOOK) is not None
 
 
-def test_a_task_is_the_model_at_one_of_its_positions_while_the_other_is_at_another() -> None:
+def test_tasks_may_be_at_different_commit_records() -> None:
     assert at(0, {}) and at(1, {})
     assert at(0, {HERE: (1, -30)}) and at(1, {THERE: (2, 35)})
 
 
-def test_a_task_at_no_position_of_it_is_found() -> None:
+def test_a_view_that_matches_no_commit_record_is_detected() -> None:
     # A leg lost, one doubled, another task's account, a leg of no whole batch, and one that is not committed.
     assert not at(0, {HERE: (1, -5)})
     assert not at(0, {HERE: (3, -65)})

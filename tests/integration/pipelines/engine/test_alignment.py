@@ -129,7 +129,7 @@ def test_a_partition_that_advances_far_behind_the_others_is_named(inputs):
         assert named == lagging.stalled_by
 
 
-def test_a_transaction_marker_does_not_hold_the_records_behind_it(inputs, settings):
+def test_a_transaction_marker_does_not_hold_back_the_records_after_it(inputs, settings):
     producer = TransactionalProducer(settings.kafka_config(), inputs.topics[0])
     producer.init()
     for at in (10, 20, 30):

@@ -1,4 +1,4 @@
-"""The driver's entries in the batches topic, where the outcome of one is unknown."""
+"""The driver's writes to the batches topic when the outcome of a commit is unknown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def new_journal(settings: Settings, kafka: str, unique: str) -> Iterator[Callabl
     deploy(SQL.format(topic=unique), unique, settings, registry)
     (deployed,) = deployed_queries(registry.pipeline(unique))
     registry.close()
-    # Longer than a test may take, so a journal that waits for the broker to abort its open transaction fails.
+    # Longer than the test's timeout, so a writer that waits for the broker to abort its open transaction fails the
+    # test.
     config = replace(settings.kafka_config(), transaction_timeout_ms=900_000)
     with ExitStack() as ends:
         yield lambda: ends.enter_context(closing(BatchLogWriter(deployed, config, attempts=3)))
@@ -81,7 +82,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
     def once(producer: TransactionalProducer, *about: object, **more: object) -> None:
         if not lost:
             lost.append(True)
-            # What the transaction has so far is with the broker.
+            # Make sure that the transaction is open on the broker.
             producer.flush()
             raise ProducerFatal("no answer")
         sends(producer, *about, **more)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Ranges in large blocks: exactly the committed records of each, whatever the log holds beside them, or an error."""
+"""Reading an offset range in blocks returns exactly its committed records, or raises an error."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ def numbered(count: int, start: int = 0) -> list[tuple[int, bytes]]:
 
 
 def kept(config: KafkaConfig) -> list[Consumer]:
-    """The consumers that wait for a next range; one at the most, since one range is read at a time."""
+    """The pooled idle consumers. There is at most one, since these tests read one range at a time."""
     return list(blocks._idle.get(json.dumps(asdict(config), sort_keys=True), []))
 
 
-def test_a_range_may_end_in_markers_and_aborted_records_and_consist_of_them(config: KafkaConfig, topic: str) -> None:
+def test_a_range_may_end_in_or_consist_of_markers_and_aborted_records(config: KafkaConfig, topic: str) -> None:
     send(config, topic, 3)
     send(config, topic, 4, commit=False)
     send(config, topic, 2)
@@ -77,8 +77,8 @@ def test_a_range_may_end_in_markers_and_aborted_records_and_consist_of_them(conf
             assert [pair for pair in everything if start <= pair[0] < end] == read(config, topic, start, end)
 
 
-def test_any_ranges_one_after_the_other_with_one_consumer_are_exact(config: KafkaConfig, topic: str) -> None:
-    # Far more than a block, so that the client has fetched ahead of every range's end, which the next may begin before.
+def test_random_ranges_read_with_one_consumer_are_exact(config: KafkaConfig, topic: str) -> None:
+    # Far more than a block, so the client prefetches past the end of each range. The next range may start earlier.
     for partition in (0, 1):
         for _ in range(3):
             send(config, topic, 10_000, partition=partition)
@@ -124,7 +124,7 @@ def test_a_compacted_log_is_read_with_its_holes(config: KafkaConfig, topic: str)
 
 
 def _await_compaction(config: KafkaConfig, topic: str, producer: TransactionalProducer) -> None:
-    """A segment is compacted once a newer one has begun, so records of another partition's key keep coming."""
+    """Keep producing under another key until the log is compacted: a segment is only compacted after it has rolled."""
     deadline = time.monotonic() + 120
     while len(read(config, topic, 0, 100)) > 10:
         assert time.monotonic() < deadline, "the log was not compacted"
@@ -154,14 +154,14 @@ def test_nulls_headers_times_and_large_values_come_as_they_were_sent(config: Kaf
     assert pa.chunked_array([block.values for block in blocks]) == pa.chunked_array([block.values for block in once])
 
 
-def test_records_that_are_gone_are_told_and_the_next_range_is_read(config: KafkaConfig, topic: str) -> None:
+def test_deleted_records_raise_an_error_and_the_next_range_is_still_read(config: KafkaConfig, topic: str) -> None:
     send(config, topic, 100)
     assert numbered(5) == read(config, topic, 0, 5)
     assert 1 == len(kept(config))
     Admin(config).trim(topic, 0, before=50)
     with pytest.raises(OffsetsGone, match="first=`50`"):
         read(config, topic, 5, 60)
-    # The consumer that has met the error is not used again.
+    # The consumer that got the error is not reused.
     assert [] == kept(config)
     assert [(50, b"50")] == read(config, topic, 50, 51)
 
@@ -187,7 +187,7 @@ def test_an_open_transaction_inside_the_range_is_waited_for_and_then_an_error(co
     assert [*numbered(3), (4, b"open")] == read(config, topic, 0, 5)
 
 
-def test_a_range_that_is_not_read_to_its_end_costs_its_consumer(config: KafkaConfig, topic: str) -> None:
+def test_an_abandoned_read_does_not_return_its_consumer_to_the_pool(config: KafkaConfig, topic: str) -> None:
     send(config, topic, 20)
     assert numbered(1) == read(config, topic, 0, 1)
     assert 1 == len(kept(config))
@@ -199,6 +199,6 @@ def test_a_range_that_is_not_read_to_its_end_costs_its_consumer(config: KafkaCon
     assert numbered(20) == read(config, topic, 0, 20)
 
 
-def test_a_topic_that_is_not_there_is_an_error(kafka: str, unique: str) -> None:
+def test_a_missing_topic_is_an_error(kafka: str, unique: str) -> None:
     with pytest.raises(Unavailable, match="read of a range"):
         read(KafkaConfig(kafka, request_timeout_s=3.0), f"{unique}_none", 0, 5)

@@ -67,7 +67,7 @@ def test_every_batch_ends_before_the_times_of_the_next(kafka, unique):
     assert all(3_200 <= size <= 4_000 for size in sizes[:-1]), sizes
 
 
-def test_old_timestamps_are_found_behind_the_markers_of_transactions(kafka, unique):
+def test_old_timestamps_are_found_after_transaction_markers(kafka, unique):
     create_topic(kafka, unique, partitions=2)
     producer = ck.Producer({"bootstrap.servers": kafka, "transactional.id": unique})
     producer.init_transactions(60)

@@ -1,4 +1,4 @@
-"""A source whose log has become shorter than what was read of it: what comes next must not pass for what was read."""
+"""A source log that was truncated below the offsets already read: new records at those offsets must not be skipped."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def send(kafka: str, topic: str, count: int) -> None:
 
 
 def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> tuple[SourceTopic, OffsetTracker]:
-    """One that stands at this offset of partition 0, and at the beginning of partition 1."""
+    """A tracker at this offset of partition 0, and at the start of partition 1."""
     source = SourceTopic(topic, KafkaConfig(kafka), accept_loss=accept_loss)
     source.look()
     intake = OffsetTracker(source, BatchSizer(Bounds(1_000, 10**9, 1.0)))
@@ -49,26 +49,28 @@ def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> 
 
 @pytest.fixture
 def topic(kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Of ten records in partition 0 of two."""
+    """A topic of two partitions, with ten records in partition 0."""
     monkeypatch.setattr(source_module, "_LOOK_AGAIN_S", 0.0)
     create_topic(kafka, unique, partitions=2)
     send(kafka, unique, 10)
     return unique
 
 
-def test_a_log_that_ends_before_the_position_is_not_read_on(kafka: str, topic: str) -> None:
+def test_a_log_that_ends_before_the_tracked_offset_is_an_error(kafka: str, topic: str) -> None:
     source, intake = intake_at(kafka, topic, 12)
     with pytest.raises(Unrecoverable, match=r"partition 0 was read up to 12 but ends at 10.*--accept-loss"):
         intake.require_whole(source.stable_ends())
     assert {0: 12, 1: 0} == intake.ends
 
 
-def test_where_that_is_accepted_the_stream_goes_on_at_the_end_and_the_next_plan_tells(kafka: str, topic: str) -> None:
+def test_with_accept_loss_reading_resumes_at_the_log_end_and_the_next_plan_records_the_loss(
+    kafka: str, topic: str
+) -> None:
     source, intake = intake_at(kafka, topic, 12, accept_loss=True)
     assert intake.require_whole(source.stable_ends())
     assert {0: 10, 1: 0} == intake.ends
     assert (source.range(0, 10, 12),) == intake.lost
-    # There is nothing to take, and a plan all the same.
+    # A batch is planned although there are no records.
     assert (source.range(0, 10, 10), source.range(1, 0, 0)) == intake.next(source.stable_ends())
     send(kafka, topic, 3)
     assert (source.range(0, 10, 13), source.range(1, 0, 0)) == intake.next(source.stable_ends())
@@ -76,7 +78,7 @@ def test_where_that_is_accepted_the_stream_goes_on_at_the_end_and_the_next_plan_
 
 
 @pytest.mark.parametrize("accept_loss", [False, True])
-def test_a_topic_that_was_made_again_has_not_lost_its_end(kafka: str, topic: str, accept_loss: bool) -> None:
+def test_a_recreated_topic_is_not_treated_as_truncated(kafka: str, topic: str, accept_loss: bool) -> None:
     source, intake = intake_at(kafka, topic, 10, accept_loss=accept_loss)
     admin = Admin(KafkaConfig(kafka))
     admin.delete([topic])
@@ -91,7 +93,7 @@ def test_a_topic_that_was_made_again_has_not_lost_its_end(kafka: str, topic: str
 
 
 def chain_at(kafka: str, topic: str, at: int, home: Path) -> Chain:
-    """One that has batch 5 behind it, and accepts losses."""
+    """A chain that has finished batch 5, with `accept_loss` set."""
     chain = idle_chain(Settings(home=home, bootstrap_servers=kafka, accept_loss=True), SQL.format(topic=topic))
     (driver,) = chain.stages
     driver.sources.look()
@@ -99,7 +101,9 @@ def chain_at(kafka: str, topic: str, at: int, home: Path) -> Chain:
     return chain
 
 
-def test_the_plan_that_tells_of_a_lost_end_is_as_far_as_one_can_go_back(kafka: str, topic: str, tmp_path: Path) -> None:
+def test_the_batch_that_records_a_truncation_is_the_earliest_rewind_target(
+    kafka: str, topic: str, tmp_path: Path
+) -> None:
     chain = chain_at(kafka, topic, 12, tmp_path)
     (driver,) = chain.stages
     source, intake = driver.sources, driver.intake
@@ -114,7 +118,7 @@ def test_the_plan_that_tells_of_a_lost_end_is_as_far_as_one_can_go_back(kafka: s
     assert (7, 6, 6, ()) == (behind.batch, behind.floor, behind.cut, behind.lost)
 
 
-def test_partitions_that_are_seen_beside_a_lost_end_are_read(kafka: str, topic: str, tmp_path: Path) -> None:
+def test_partitions_discovered_together_with_a_truncation_are_read(kafka: str, topic: str, tmp_path: Path) -> None:
     chain = chain_at(kafka, topic, 12, tmp_path)
     (driver,) = chain.stages
     source, intake = driver.sources, driver.intake
@@ -128,7 +132,7 @@ def test_partitions_that_are_seen_beside_a_lost_end_are_read(kafka: str, topic: 
     assert {0: 10, 1: 0, 2: 0} == intake.ends
 
 
-def test_a_batch_by_time_ends_where_brokers_find_the_first_record_of_its_time(kafka: str, unique: str) -> None:
+def test_a_batch_cut_by_time_ends_at_the_brokers_offset_for_that_time(kafka: str, unique: str) -> None:
     create_topic(kafka, unique, partitions=2)
     producer = ck.Producer({"bootstrap.servers": kafka})
     for partition, times in enumerate(([1_000, 9_000, 2_000, 10_000], [3_000, 4_000, 12_000])):
@@ -137,7 +141,7 @@ def test_a_batch_by_time_ends_where_brokers_find_the_first_record_of_its_time(ka
     assert producer.flush(60) == 0
     source = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
     source.look()
-    # The one of 2,000 lies behind one of 9,000.
+    # Timestamp 2,000 comes after 9,000 in partition 0.
     assert [{0: 1, 1: 0}, {0: 3, 1: 2}, {0: 4, 1: 3}] == [source.at_time(at) for at in (2_000, 9_001, 12_001)]
     intake = OffsetTracker(source, BatchSizer(Bounds(3, 10**9, 1.0)), TimeCut(source.first_at, now_ms()))
     intake.take_in(source.begins(), first=True)
@@ -148,7 +152,7 @@ def test_a_batch_by_time_ends_where_brokers_find_the_first_record_of_its_time(ka
     assert [[(0, 1), (0, 2)], [(1, 4), (2, 2)], [(4, 4), (2, 3)]] == taken
 
 
-def test_an_old_answer_and_records_that_a_transaction_hides_are_no_loss(kafka: str, topic: str) -> None:
+def test_a_stale_or_last_stable_offset_is_not_treated_as_truncation(kafka: str, topic: str) -> None:
     _, intake = intake_at(kafka, topic, 10)
     assert not intake.require_whole({0: 7, 1: 0})
     assert {0: 10, 1: 0} == intake.ends
@@ -168,24 +172,24 @@ def r(start: int, end: int) -> Range:
         ((r(900, 930),), (r(950, 1000),), r(930, 950)),
     ],
 )
-def test_an_unfinished_batch_goes_on_with_what_is_left_of_it(
+def test_an_unfinished_batch_continues_with_its_remaining_records(
     deleted: tuple[Range, ...], cut: tuple[Range, ...], left: Range
 ) -> None:
     planned = without_lost(Planned(5, "h", (r(900, 1000),)), deleted, cut)
     assert ((left,), deleted + cut) == (planned.ranges, planned.lost)
-    # Of a batch that a task may have committed whole only the next one's positions are sure.
+    # A task may have committed the whole batch, so only the next batch's offsets are reliable.
     assert ((5, 6) if cut else (0, 0)) == (planned.floor, planned.cut)
 
 
 @pytest.fixture
 def own(tmp_path: Path) -> Iterator[Stack]:
-    """A broker that may lose something."""
+    """A private broker that can be made to lose data."""
     with own_broker(tmp_path / "stack") as stack:
         yield stack
 
 
 @pytest.mark.full
-def test_a_source_that_has_lost_its_end_stops_the_pipeline_until_that_is_accepted(
+def test_a_truncated_source_stops_the_pipeline_until_the_loss_is_accepted(
     own: Stack, machine: Settings, tmp_path: Path, unique: str
 ) -> None:
     kafka = own.status().bootstrap_servers or ""
@@ -211,7 +215,7 @@ def test_a_source_that_has_lost_its_end_stops_the_pipeline_until_that_is_accepte
         pipeline.settings = settings.model_copy(update={"accept_loss": True})
         assert pipeline.run_until_end() == 0, pipeline.tail()
         planned = BatchesLog(Reader(settings.kafka_config()), f"{unique}-totals-batches", tasks=1).driver_log().planned
-        # Told at once, though nothing has come: what is written next lies where the lost records were, and is read.
+        # The loss is recorded even without new input, so that new records at the lost offsets will be read.
         assert planned is not None
         assert [(5, 10)] == [(lost.start, lost.end) for lost in planned.lost]
         assert [(5, 5)] == [(each.start, each.end) for each in planned.ranges]

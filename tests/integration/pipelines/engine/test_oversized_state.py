@@ -1,4 +1,4 @@
-"""State that its changelog does not take fails the batch before any task commits, and counts against a record."""
+"""State that is too large for the changelog fails the batch before any task commits, and is blamed on a record."""
 
 import random
 import traceback
@@ -62,6 +62,6 @@ def from_a_worker(error):
     return SimpleNamespace(java_exception=SimpleNamespace(getClass=lambda: kind, getMessage=lambda: text))
 
 
-def test_a_group_that_an_aggregation_of_a_table_cannot_store_counts_against_a_record():
+def test_an_oversized_group_of_a_table_aggregation_is_a_data_error():
     reason = "the state of its group is too large to store: 2000000 bytes"
     assert reason == data_error(from_a_worker(KeysFailed({b"key": reason})))

@@ -1,4 +1,4 @@
-"""The next batch's job, begun ahead: taken once, by its own batch, or given up."""
+"""A prefetched job is either used once, by its own batch, or cancelled."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STAGED = StagedBatch(10, 0, ())
 
 
 class Spark:
-    """A job that lasts until it is allowed to end, or cancelled for the second time: the first comes too early."""
+    """A fake job that runs until it is released or cancelled twice. The first cancel comes too early to take effect."""
 
     def __init__(self) -> None:
         self.may_end = Event()
@@ -48,7 +48,7 @@ def ahead(spark: Spark) -> Iterator[Prefetcher]:
     ahead.close()
 
 
-def test_the_batch_takes_what_was_staged_for_it_once(ahead: Prefetcher, spark: Spark) -> None:
+def test_a_prefetched_result_is_used_once(ahead: Prefetcher, spark: Spark) -> None:
     ahead.begin(ONE, spark.stage)
     planned = ahead.planned
     assert ONE == planned
@@ -58,7 +58,7 @@ def test_the_batch_takes_what_was_staged_for_it_once(ahead: Prefetcher, spark: S
     assert None is ahead.take(ONE)
 
 
-def test_another_plan_of_the_batch_takes_nothing(ahead: Prefetcher, spark: Spark) -> None:
+def test_a_different_plan_does_not_use_the_prefetched_result(ahead: Prefetcher, spark: Spark) -> None:
     ahead.begin(ONE, spark.stage)
     assert None is ahead.take(Planned(1, "plan", (Range("s", "id", 0, 0, 11),)))
     assert ONE == ahead.planned
@@ -74,7 +74,7 @@ def test_a_job_that_fails_fails_its_batch(ahead: Prefetcher, spark: Spark) -> No
     ahead.begin(ONE, spark.stage)
 
 
-def test_a_job_that_is_dropped_is_over_when_drop_returns(ahead: Prefetcher, spark: Spark) -> None:
+def test_drop_waits_until_the_job_has_ended(ahead: Prefetcher, spark: Spark) -> None:
     ahead.drop()
     assert 0 == spark.cancelled
     ahead.begin(ONE, spark.stage)

@@ -28,7 +28,7 @@ BATCHES = [["a", "b", "a", "x"], ["x"], ["c", "a", "x"]]
 RESULTS = [(b"a", b"2"), (b"a", b"3"), (b"b", b"1"), (b"c", b"1")]
 
 
-def test_a_stage_survives_its_text():
+def test_a_stage_round_trips_through_json():
     stage = word_stage(["in"], "out")
     assert stage == stage_from_json(stage.text)
 
@@ -111,7 +111,7 @@ def test_state_and_results_commit_together(served, spark, way):
     assert () == runner.run(spark, batch, attempts).results
 
 
-def test_without_a_shuffle_a_refused_record_is_a_dead_letter_and_rows_keep_their_headers(served, spark):
+def test_without_a_shuffle_a_poison_record_is_a_dead_letter_and_rows_keep_their_headers(served, spark):
     columns = [
         "__key",
         "__key AS __value",

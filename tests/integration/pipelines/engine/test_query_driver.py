@@ -1,4 +1,4 @@
-"""A batch that is given up: what its error says is true of every task. A task that stops between batches is opened again."""
+"""The stage driver's handling of aborted batches, stopped tasks and backfills that fail."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -24,7 +24,7 @@ def nothing(*_, **__):
 
 @pytest.fixture
 def chain_of(tmp_path, kafka):
-    """Makes a chain of two tasks with the given figures. Its backfills fail with `error`; `seen` is what it records."""
+    """Makes a chain of two tasks with the given metrics. Its backfills fail with `error`; `seen` records what it does."""
 
     def make(figures, error=None):
         settings = Settings(home=tmp_path, bootstrap_servers=kafka, batch_attempts=2, small_batch_records=0)
@@ -76,7 +76,7 @@ def task(batch, state="running"):
         ),
     ],
 )
-def test_nothing_is_said_to_be_committed_only_where_that_is_known(chain_of, figures, known):
+def test_an_abort_reports_no_commits_only_when_that_is_certain(chain_of, figures, known):
     def commit(*_, **__):
         raise Unavailable("store server has exited", task="q-1")
 
@@ -89,7 +89,7 @@ def test_nothing_is_said_to_be_committed_only_where_that_is_known(chain_of, figu
 
 
 @pytest.mark.parametrize(("state", "times"), [("running", 0), ("broken", 1)])
-def test_a_task_that_a_query_has_stopped_is_opened_again_though_no_batch_comes(chain_of, state, times):
+def test_a_stopped_task_is_reopened_without_a_new_batch(chain_of, state, times):
     figures, opened = [task(6), task(6, state)], []
     chain = chain_of(figures)
     (driver,) = chain.stages
@@ -112,14 +112,14 @@ HELD = Unrecoverable("archive does not contain the requested records", partition
 
 
 @pytest.mark.parametrize("error", [HELD, DataCorrupted("archive file has an unexpected schema or end offset")])
-def test_a_period_that_the_archive_does_not_hold_any_more_is_given_up_and_the_stream_goes_on(chain_of, error):
+def test_a_backfill_missing_from_the_archive_is_aborted_and_the_stream_continues(chain_of, error):
     chain = chain_of(NONE_COMMITTED, error)
     chain._backfills._run(PERIOD)
     assert {"planned": [NOTHING], "finished": [NOTHING], "failed": [("r", str(error))], "done": []} == chain.seen
 
 
 @pytest.mark.parametrize("figures", [[task(7), {**task(6), "task": "q-1"}], [task(6)]])
-def test_a_period_that_may_be_committed_in_part_is_not_given_up(chain_of, figures):
+def test_a_backfill_that_may_be_partly_committed_is_not_aborted(chain_of, figures):
     chain = chain_of(figures, HELD)
     with pytest.raises(Unrecoverable):
         chain._backfills._run(PERIOD)
@@ -127,7 +127,7 @@ def test_a_period_that_may_be_committed_in_part_is_not_given_up(chain_of, figure
 
 
 def resume(chain, restarts):
-    """Let it find the period that so many drivers have begun again."""
+    """Resume the chain with an unfinished backfill that has been restarted `restarts` times."""
     (driver,) = chain.stages
     driver.newest, driver.done = restarted(restarts), Done(6)
     chain.resume()
@@ -138,21 +138,21 @@ def restarted(times):
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_a_planned_period_is_counted_before_it_is_begun_again(chain_of, restarts):
+def test_a_backfills_restart_is_recorded_before_it_runs_again(chain_of, restarts):
     chain = chain_of(NONE_COMMITTED)
     resume(chain, restarts)
     again = [restarted(restarts + 1)]
     assert {"planned": again, "finished": again, "failed": [], "done": [("r", 7, None)]} == chain.seen
 
 
-def test_a_planned_period_that_drivers_end_of_is_given_up(chain_of):
+def test_a_backfill_that_keeps_crashing_drivers_is_aborted(chain_of):
     chain = chain_of(NONE_COMMITTED, AssertionError("the period is begun again"))
     resume(chain, 2)
     told = "2 drivers crashed while computing it; try a shorter range or a lower max_records_per_batch"
     assert {"planned": [NOTHING], "finished": [NOTHING], "failed": [("r", told)], "done": []} == chain.seen
 
 
-def test_a_planned_period_that_is_committed_in_part_is_begun_as_often_as_it_takes(chain_of):
+def test_a_partly_committed_backfill_is_retried_without_limit(chain_of):
     chain = chain_of([task(7), {**task(6), "task": "q-1"}])
     resume(chain, 2)
     again = [restarted(3)]
@@ -166,7 +166,7 @@ def test_a_batch_is_not_finished_without_the_notes_of_every_task(chain_of):
     assert {"planned": [restarted(3)], "finished": [], "failed": [], "done": []} == chain.seen
 
 
-def test_a_driver_that_stops_in_order_does_not_count_among_those_that_ended_of_a_planned_period(chain_of):
+def test_a_graceful_stop_does_not_count_as_a_crash_of_the_backfill(chain_of):
     chain = chain_of(NONE_COMMITTED)
     chain.abort()
     resume(chain, 1)
@@ -177,7 +177,7 @@ def test_a_driver_that_stops_in_order_does_not_count_among_those_that_ended_of_a
     assert [restarted(2), restarted(1)] == chain.seen["planned"]
 
 
-def test_a_staged_batch_does_not_fail_of_what_the_next_one_asks(chain_of):
+def test_an_error_while_planning_the_prefetch_does_not_fail_the_staged_batch(chain_of):
     def gone(_ends):
         raise Unavailable("partition has no leader")
 
@@ -188,7 +188,7 @@ def test_a_staged_batch_does_not_fail_of_what_the_next_one_asks(chain_of):
     assert driver.ahead.planned is None
 
 
-def test_a_search_that_finds_nothing_takes_back_the_plan_whose_answer_was_lost(chain_of, monkeypatch):
+def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unacknowledged(chain_of, monkeypatch):
     short = replace(PLANNED, ranges=(Range("s", "id", 0, 0, 5),))
     searches, log = iter([short, PLANNED]), [PLANNED]
     monkeypatch.setattr(stage_module, "without_refused", lambda *_, **__: next(searches))
@@ -202,5 +202,5 @@ def test_a_search_that_finds_nothing_takes_back_the_plan_whose_answer_was_lost(c
     driver.journal.plan = plan
     with pytest.raises(Unavailable):
         driver._refuse(PLANNED)
-    # What the tasks commit is what the next driver goes on behind.
+    # The logged plan must match what the tasks commit, because the next driver resumes after it.
     assert PLANNED == driver._refuse(PLANNED) == log[-1]

@@ -1,4 +1,4 @@
-"""The time of a row is that of its state, of its changelog record and of its result, also where it is 0."""
+"""A row has the same timestamp in the store, the changelog and the result topic, even if it is 0."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def world(kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
 def test_a_store_built_from_its_changelog_has_the_times_that_were_written(world: TaskWorld, kafka: str) -> None:
     task = world.running
     staged = task.begin_stage(batch=0, attempt=1, token=task.token)
-    # Of a changelog's records the last one is sent in another way.
+    # The last changelog record is sent by a different code path.
     staged.add(rows([0, 5, 0]))
     task.close_stage(staged)
     assert task.commit(batch=0, attempt=1, plan=PLAN, ends={"0": 1})
@@ -65,8 +65,10 @@ def test_a_store_built_from_its_changelog_has_the_times_that_were_written(world:
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_time_of_a_column_that_is_far_ahead_stops_nothing(settings: Settings, kafka: str, unique: str) -> None:
-    """A broker refuses it as the time of a record, unless the topic is told otherwise."""
+def test_a_timestamp_column_far_in_the_future_does_not_stop_the_pipeline(
+    settings: Settings, kafka: str, unique: str
+) -> None:
+    """A broker rejects such a record timestamp unless the topic is configured to allow it."""
     create_topic(kafka, unique, partitions=1)
     producer = ck.Producer({"bootstrap.servers": kafka})
     for price, at in ((1, 5), (2, IN_2100_MS), (3, 7)):
@@ -110,5 +112,5 @@ def test_a_record_without_a_time_is_a_dead_letter(settings: Settings, kafka: str
         pipeline.close()
 
 
-def test_only_a_time_of_0_is_another() -> None:
+def test_only_timestamp_0_is_adjusted() -> None:
     assert [1, 1, 2, -1, None] == record_times(pa.array([0, 1, 2, -1, None], pa.int64())).to_pylist()

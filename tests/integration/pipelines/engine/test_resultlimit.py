@@ -1,4 +1,4 @@
-"""How large a result may be: as its topic takes it, compressed, and as the client takes it, plain."""
+"""Result size limits: the topic's applies to the compressed size, and the producer's to the uncompressed size."""
 
 from __future__ import annotations
 
@@ -21,38 +21,38 @@ def columns(*values: bytes | None) -> tuple[pa.Array, pa.Array]:
     return pa.array([b"k" if at else None for at in range(len(values))], pa.binary()), pa.array(values, pa.binary())
 
 
-def test_a_topics_limit_is_of_the_compressed_result() -> None:
+def test_the_topic_limit_applies_to_the_compressed_size() -> None:
     limit = ResultLimit("t", compressed=4 * KIB)
     limit.require(*columns(b"a" * 64 * KIB, None, NOISE[: 3 * KIB], NOISE[: 3 * KIB]))
     with pytest.raises(ResultTooLarge, match=r"topic=`t` bytes=`8193` .* most=`4096`; hint: set a larger max.message"):
         limit.require(*columns(b"a", NOISE))
 
 
-def test_a_clients_limit_is_of_the_plain_result() -> None:
+def test_the_producer_limit_applies_to_the_uncompressed_size() -> None:
     limit = ResultLimit("t", plain=4 * KIB)
     limit.require(*columns(NOISE[: 3 * KIB], NOISE[: 3 * KIB]))
     with pytest.raises(ResultTooLarge):
         limit.require(*columns(b"a" * 5 * KIB))
 
 
-def test_what_is_not_emitted_is_no_result() -> None:
+def test_rows_that_are_not_emitted_are_not_checked() -> None:
     limit = ResultLimit("t", compressed=4 * KIB)
     limit.require(*columns(NOISE), pa.array([EMIT_NOTHING], pa.int8()))
     with pytest.raises(ResultTooLarge):
         limit.require(*columns(NOISE), pa.array([EMIT_VALUE], pa.int8()))
 
 
-def test_without_a_limit_every_result_is_taken() -> None:
+def test_without_a_limit_every_result_is_accepted() -> None:
     ANY.require(*columns(NOISE))
 
 
-def test_a_slice_is_looked_at_alone() -> None:
+def test_only_the_rows_of_a_slice_are_checked() -> None:
     keys, values = columns(NOISE, b"a", b"b")
     ResultLimit("t", compressed=KIB).require(keys.slice(1), values.slice(1))
 
 
-def test_a_limit_is_of_what_the_client_makes_of_a_result(kafka: str, unique: str) -> None:
-    # Each block of the client's is compressed for itself: looking back into the one before would save most of this.
+def test_the_limit_uses_the_size_after_the_producers_compression(kafka: str, unique: str) -> None:
+    # The producer compresses each block independently. Back-references across blocks would save most of this value.
     value = random.Random(2).randbytes(50 * KIB) * 6
     size = lz4_bytes(b"k" + value)
     assert len(pa.compress(value, codec="lz4")) < size / 2
@@ -68,7 +68,7 @@ def test_a_limit_is_of_what_the_client_makes_of_a_result(kafka: str, unique: str
     }
 
 
-def test_a_topic_that_is_written_uncompressed_takes_plain_results(kafka: str, unique: str) -> None:
+def test_an_uncompressed_topic_limits_the_uncompressed_size(kafka: str, unique: str) -> None:
     config, value = KafkaConfig(kafka), b"a" * 64 * KIB
     admin = Admin(config)
     settings = {"max.message.bytes": str(16 * KIB), "compression.type": "uncompressed"}
@@ -79,7 +79,7 @@ def test_a_topic_that_is_written_uncompressed_takes_plain_results(kafka: str, un
 
 
 def is_taken(config: KafkaConfig, topic: str, value: bytes) -> bool:
-    """Whether the broker takes one record of our client's; False where it is too large."""
+    """Whether the broker accepts the record from our producer. False if it is too large."""
     producer = TransactionalProducer(config, f"{topic}-p", transactions=False)
     producer.produce(topic, key=b"k", value=value)
     try:

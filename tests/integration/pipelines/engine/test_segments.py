@@ -50,7 +50,7 @@ def tuples(table):
         ),
     ],
 )
-def test_both_kinds_filter_compute_and_leave_bad_rows_alone(spark, passed, expected):
+def test_arrow_and_spark_segments_filter_compute_and_pass_bad_rows_through(spark, passed, expected):
     options = {"where": "(`N` = 2)", "keep": ["L"], "passed": passed, "for_tombstones": ["KEY"]}
     in_arrow = expression_segment(ROWS.schema, [KEY, DOUBLED], **options)
     in_spark = expression_segment(ROWS.schema, [KEY, DOUBLED, NEEDS_SPARK], **options)

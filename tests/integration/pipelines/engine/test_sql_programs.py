@@ -68,7 +68,7 @@ def test_a_stateless_query_gives_the_same_in_arrow_and_in_spark(spark, name, mon
 
 
 @pytest.mark.parametrize("kind", ["STREAM", "TABLE"])
-def test_a_result_without_a_time_is_a_dead_letter_and_what_where_hides_needs_none(kind):
+def test_a_result_without_a_time_is_a_dead_letter_unless_where_filters_it_out(kind):
     select = f"CREATE {kind} r WITH (timestamp='b') AS SELECT id, b FROM s WHERE t = 'open';"
     run = SqlRun((STREAM if kind == "STREAM" else TABLE) + select, 1)
     given = [(state, time) for state in ("open", "closed") for time in (None, -2, 5)]
@@ -99,7 +99,7 @@ def test_a_record_explodes_wholly_or_not_at_all(spark, monkeypatch):
     assert [each.value for each in records[1:3]] == [b64decode(each["value"]) for each in run.letters]
 
 
-def test_explain_says_who_computes_each_step_and_why():
+def test_explain_says_where_each_step_runs_and_why():
     select = "SELECT k, SUM(CAST(i AS DOUBLE)) AS n FROM s WHERE REGEXP_EXTRACT('a+', t) = 'a' GROUP BY k"
     rows = dict(explain_rows(query_of(f"{STREAM} CREATE TABLE q AS {select};"), "p"))
     assert rows["step 2: filter, keys and arguments"].startswith("Spark: Arrow has no kernel for ")

@@ -1,4 +1,4 @@
-"""Python workers that are started ahead are those that the first batch finds."""
+"""The first batch uses the Python workers that were pre-started."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def as_they_are(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
 
 
 @pytest.mark.full
-def test_a_batch_uses_the_daemon_that_was_started_ahead(machine: Settings, tmp_path: Path) -> None:
+def test_a_batch_uses_the_prestarted_daemon(machine: Settings, tmp_path: Path) -> None:
     session = start_session(machine, "workers", tmp_path)
     try:
-        # Those of an earlier session of this JVM end when they like.
+        # Daemons of an earlier session in this JVM may exit at any time.
         before = daemons(session)
         start_workers(session).join(timeout=60)
         [ahead] = daemons(session) - before
@@ -67,7 +67,7 @@ def test_workers_are_reached_by_private_unix_sockets_and_those_of_killed_process
         session.stop()
 
 
-def test_a_failure_to_start_workers_ahead_is_logged_and_not_raised(
+def test_a_failure_to_prestart_workers_is_logged_and_not_raised(
     machine: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uncaught: list[threading.ExceptHookArgs] = []

@@ -1,4 +1,4 @@
-"""What `rollforward test` says of statements is what their pipeline does on a real broker."""
+"""`rollforward test` gives the same results as the pipeline on a real broker."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CREATE STREAM h (k STRING KEY, n INT) WITH (kafka_topic='{topic}-h', value_forma
 CREATE STREAM w WITH (kafka_topic='{topic}-w', key_format='json') AS
   SELECT k, n, WINDOWSTART AS since, WINDOWEND AS until FROM h WHERE WINDOWSTART >= 5000;
 """
-# Of now: behind records of long ago the end of their transaction begins a new segment, and Kafka compacts the old one.
+# Use current timestamps. After old ones a transaction marker rolls the segment, and Kafka compacts it.
 NOW_MS = int(time.time() * 1000)
 
 
@@ -82,7 +82,7 @@ def with_window(record: Stored) -> bytes | None:
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_pipeline_gives_what_the_test_of_its_statements_gives(settings: Settings, kafka: str, unique: str) -> None:
+def test_a_pipeline_gives_the_same_results_as_the_test_runner(settings: Settings, kafka: str, unique: str) -> None:
     for name in ("s", "t", "h"):
         create_topic(kafka, f"{unique}-{name}", partitions=1)
     sql = SQL.format(topic=unique)
@@ -99,6 +99,6 @@ def test_a_pipeline_gives_what_the_test_of_its_statements_gives(settings: Settin
         found = [(m.key(), m.value(), m.timestamp()[1]) for m in read_topic(kafka, topic)]
         expected_rows = [(with_window(record), record.value, record.time_ms) for record in stored]
         if topic.endswith("-c"):
-            # Its keys are of several tasks here and of one in a test: only each key's results have an order.
+            # The pipeline has several tasks and the test runner one, so only the order within a key is defined.
             expected_rows, found = (sorted(rows, key=lambda row: present(row[0])) for rows in (expected_rows, found))
         assert expected_rows == found, Path(topic).name

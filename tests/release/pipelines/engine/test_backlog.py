@@ -1,4 +1,4 @@
-"""A driver that starts behind a backlog works before Spark is there, in batches that it computes itself."""
+"""A driver that starts on a backlog computes batches itself until Spark is up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large records: no batch of a running pipeline holds many more bytes than it may, the first one included."""
+"""With large records every batch, including the first, stays close to `max_bytes_per_batch`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ CREATE STREAM papers (id BIGINT, text VARCHAR) WITH (kafka_topic='{topic}', valu
 CREATE TABLE counts AS SELECT id, COUNT(*) AS n FROM papers GROUP BY id EMIT CHANGES;
 """
 BATCH_BYTES = 2_000_000
-# A batch is cut by the mean of the sizes before it: they differ by a tenth here, and so may batches, and a bit more.
+# Batches are sized by the mean of earlier record sizes, which vary by a tenth here. Allow a little more than that.
 TOLERANCE = 1.25
 TOO_LARGE = "batch is too large for the driver; using Spark"
 
 
 def create_backlog(kafka: str, topic: str) -> None:
-    """Fifteen batches or more, which are there before the first."""
+    """Produce at least fifteen batches of records before the pipeline starts."""
     create_topic(kafka, topic)
     producer = ck.Producer({"bootstrap.servers": kafka})
     for number in range(300):
@@ -37,7 +37,7 @@ def create_backlog(kafka: str, topic: str) -> None:
 
 
 def ways_of(pipeline: PipelineUnderTest) -> set[str]:
-    """How batches were staged."""
+    """The log events that show where batches were computed."""
     told = [json.loads(line).get("event") for line in pipeline.log.read_text().splitlines() if line.startswith("{")]
     return {"staging", "staged without spark", TOO_LARGE}.intersection(told)
 
@@ -48,11 +48,11 @@ def ways_of(pipeline: PipelineUnderTest) -> set[str]:
     [
         pytest.param({"small_batch_records": 0}, "staging", marks=pytest.mark.slow),
         ({}, "staged without spark"),
-        # A sample has told the size of records before the first batch.
+        # The record size is sampled before the first batch.
         ({"small_batch_bytes": BATCH_BYTES // 2}, "staging"),
     ],
 )
-def test_batches_of_large_records_stay_within_their_bytes(
+def test_batches_of_large_records_stay_within_the_byte_limit(
     settings: Settings, kafka: str, unique: str, small: dict[str, int], way: str
 ) -> None:
     create_backlog(kafka, unique)
@@ -74,14 +74,14 @@ def test_batches_of_large_records_stay_within_their_bytes(
     ]
     assert sum(taken) == sum(sum(each) for each in sizes.values())
     assert max(taken) <= TOLERANCE * BATCH_BYTES
-    # And no smaller than they need be.
+    # Batches are not needlessly small either.
     assert len(taken) <= 2 * sum(taken) / BATCH_BYTES
 
 
 @pytest.mark.timeout(600)
 def test_a_batch_of_few_and_large_records_is_left_to_spark(settings: Settings, kafka: str, unique: str) -> None:
     create_backlog(kafka, unique)
-    # So few that they fit into a batch whatever their size is: no sample is taken.
+    # There are so few records that they fit into a batch at any size, so none is sampled.
     pipeline = PipelineUnderTest(
         settings.model_copy(update={"small_batch_bytes": BATCH_BYTES}), unique, SQL.format(topic=unique)
     )

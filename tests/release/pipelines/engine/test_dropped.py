@@ -1,4 +1,4 @@
-"""A driver whose pipeline is dropped ends, also where it has not seen that it was to stop before."""
+"""A driver exits when its pipeline is dropped, even if it missed the stop request before that."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.waiting import await_
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_driver_ends_with_its_pipeline(settings: Settings, kafka: str, unique: str) -> None:
+def test_a_driver_exits_when_its_pipeline_is_dropped(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)
     pipeline = PipelineUnderTest(settings, unique, SQL.format(topic=unique))
     try:
         process = pipeline.start()
         pipeline.await_running()
-        # Both between two of its heartbeats, most often.
+        # Both usually happen between two heartbeats.
         want(unique, STOPPED, settings, pipeline.registry)
         execute(drop_pipeline(unique), settings)
         code = await_("the driver's end", lambda: (process.poll(),) if process.poll() is not None else None, 60)

@@ -48,7 +48,7 @@ def test_an_idle_pipeline_commits_nothing_and_wakes_for_new_input(settings: Sett
         # pipeline would show in every window.
         assert any(is_quiet_for_a_window() for _ in range(WINDOWS))
         assert ends(f"{unique}-") == before
-        # And it is awake: the same driver processes what comes now.
+        # The same driver still processes new input.
         feed.send(100)
         pipeline.await_("more is processed", pipeline.caught_up(feed.sent))
         assert pipeline.process.pid == root

@@ -1,4 +1,4 @@
-"""Records as large as a broker takes: bad ones are dead letters, and so are those of a result too large for its topic."""
+"""Records at the broker's size limit. Bad records, and those whose result is too large, become dead letters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CREATE STREAM papers (id BIGINT, text VARCHAR) WITH (kafka_topic='{topic}', valu
 CREATE STREAM twice AS SELECT id, CONCAT(text, text) AS text FROM papers EMIT CHANGES;
 CREATE TABLE newest AS SELECT id, LATEST_BY_OFFSET(CONCAT(text, text)) AS text FROM papers GROUP BY id EMIT CHANGES;
 """
-# What a broker takes as one batch of records. The rest is for what is written around the value.
+# The broker's default limit for a record batch. `LARGEST` leaves room for the record's overhead.
 BROKERS_BYTES = 1_048_588
 LARGEST = BROKERS_BYTES - 150
 
@@ -46,7 +46,7 @@ def send(kafka: str, topic: str, values: list[str]) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("small", "limit"), [(0, LARGEST), (30_000, 700_000)], ids=["topics-limit", "clients-limit"])
-def test_a_bad_record_as_large_as_brokers_take_is_a_dead_letter(
+def test_a_bad_record_at_the_brokers_size_limit_is_a_dead_letter(
     settings: Settings, kafka: str, unique: str, small: int, limit: int
 ) -> None:
     create_topic(kafka, unique)
@@ -61,7 +61,7 @@ def test_a_bad_record_as_large_as_brokers_take_is_a_dead_letter(
         pipeline.close()
     copies = read_topic(kafka, f"{unique}-copies")
     assert ["a", "b"] == sorted(json.loads(present(copy.value()))["TEXT"] for copy in copies)
-    # One of each query.
+    # One dead letter per query.
     letters = read_topic(kafka, f"{unique}-dead-letters")
     assert 2 == len(letters)
     for letter in letters:
@@ -73,7 +73,9 @@ def test_a_bad_record_as_large_as_brokers_take_is_a_dead_letter(
 
 
 @pytest.mark.timeout(600)
-def test_topics_of_a_query_take_records_as_large_as_its_source(settings: Settings, kafka: str, unique: str) -> None:
+def test_a_querys_topics_accept_records_as_large_as_its_source_does(
+    settings: Settings, kafka: str, unique: str
+) -> None:
     create_topic(kafka, unique)
     admin = Admin(settings.kafka_config())
     admin.configure(unique, {MAX_BYTES: str(4 * BROKERS_BYTES)})
@@ -91,11 +93,11 @@ def test_topics_of_a_query_take_records_as_large_as_its_source(settings: Setting
 
 
 @pytest.mark.timeout(600)
-def test_a_record_whose_result_its_topic_does_not_take_is_a_dead_letter(
+def test_a_record_whose_result_is_too_large_for_its_topic_is_a_dead_letter(
     settings: Settings, kafka: str, unique: str
 ) -> None:
     create_topic(kafka, unique)
-    # The fourth one's result is larger, and its topic takes it since it is compressed.
+    # The fourth result is larger, but fits once it is compressed.
     texts = ["a", incompressible(600_000), "b", "c" * 600_000]
     send(kafka, unique, [json.dumps({"id": at, "text": text}) for at, text in enumerate(texts)])
     pipeline = PipelineUnderTest(settings, unique, TWICE.format(topic=unique))
@@ -117,7 +119,7 @@ def test_a_record_whose_result_its_topic_does_not_take_is_a_dead_letter(
 
 
 @pytest.mark.timeout(600)
-def test_a_query_that_stops_of_a_large_result_tells_the_topic(settings: Settings, kafka: str, unique: str) -> None:
+def test_a_query_stopped_by_a_large_result_names_the_topic(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique)
     send(kafka, unique, [json.dumps({"id": 1, "text": incompressible(600_000)})])
     stopping = settings.model_copy(update={"batch_attempts": 2, "on_error": "stop"})
@@ -127,7 +129,7 @@ def test_a_query_that_stops_of_a_large_result_tells_the_topic(settings: Settings
         told = pipeline.log.read_text()
         assert f"{unique}-twice" in told or f"{unique}-newest" in told
         assert f"larger {MAX_BYTES}" in told
-        # What its error says helps.
+        # Following the error's hint fixes it.
         for result in ("twice", "newest"):
             Admin(settings.kafka_config()).configure(f"{unique}-{result}", {MAX_BYTES: str(2 * BROKERS_BYTES)})
         Admin(settings.kafka_config()).configure(f"{unique}-newest-changelog", {MAX_BYTES: str(2 * BROKERS_BYTES)})

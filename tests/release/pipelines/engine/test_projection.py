@@ -56,7 +56,7 @@ def found(kafka: str, topic: str) -> list[tuple]:
     ]
 
 
-# An expression of Spark's costs a start of it with every driver.
+# An expression that needs Spark makes every restarted driver start a JVM.
 @pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("item", ["item", pytest.param("UCASE(item)", marks=pytest.mark.slow)])

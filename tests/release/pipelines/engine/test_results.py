@@ -30,7 +30,7 @@ ITEMS = ("tea", "Tea", "pot", "junk", None)
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_every_clause_gives_what_python_gives(settings: Settings, kafka: str, unique: str) -> None:
+def test_every_clause_matches_the_python_model(settings: Settings, kafka: str, unique: str) -> None:
     create_topic(kafka, unique, partitions=2)
     producer = ck.Producer({"bootstrap.servers": kafka})
     model: dict[tuple[str, str], list[tuple[int | None, str]]] = defaultdict(list)

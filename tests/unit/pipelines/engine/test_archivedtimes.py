@@ -1,4 +1,4 @@
-"""A backlog is cut by time whatever the brokers have of it, and whatever they say of what lies before it."""
+"""A backlog is cut by time correctly when part of it is only in the archive, or follows an outlier timestamp."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TOPIC = Topic("t", "id", 2)
 
 
 class Brokers(Log):
-    """A topic behind a source: brokers have it from some offsets on, and answer for all that they have."""
+    """A fake source topic whose brokers hold the records from `begins` on."""
 
     def __init__(self, whole: Log, begins: dict[int, int], archive: ObjectsConfig | None = None) -> None:
         super().__init__(*whole.partitions)
@@ -53,7 +53,7 @@ class Brokers(Log):
         return [tuple(np.array(timed, np.int64).reshape(-1, 2).T)]
 
     def left(self, time_ms: int) -> dict[int, int]:
-        """What brokers answer."""
+        """The brokers' offsets for a timestamp."""
         return {
             number: next((n for n in range(begin, len(times)) if (times[n] or -1) >= time_ms), len(times))
             for number, begin in self.begins.items()
@@ -66,7 +66,7 @@ class Brokers(Log):
 
 
 class Shortened(Brokers):
-    """A topic whose beginnings were archived in files of so many offsets, and deleted."""
+    """A topic whose first records were archived in files of `file_records` offsets and then deleted."""
 
     def __init__(self, whole: Log, begins: dict[int, int], config: ObjectsConfig, file_records: int) -> None:
         super().__init__(whole, begins, config)
@@ -89,10 +89,12 @@ def config(tmp_path: Path) -> ObjectsConfig:
 
 @pytest.mark.parametrize("begins", [{0: 1_000, 1: 100}, {0: 617, 1: 0}, {0: 0, 1: 33}])
 @pytest.mark.parametrize("most", [15, 110, 700])
-def test_the_order_is_that_of_a_log_that_is_whole(config: ObjectsConfig, begins: dict[int, int], most: int) -> None:
+def test_the_record_order_matches_that_of_the_complete_log(
+    config: ObjectsConfig, begins: dict[int, int], most: int
+) -> None:
     whole = uneven()
     times = list(whole.partitions[0])
-    # Some jump back, some are gone: all of a file, too.
+    # Some timestamps go backwards and some records are missing, including a whole file.
     times[300:303], times[400:520] = [times[200], None, times[310]], [None] * 120
     whole = Log(times, whole.partitions[1])
     one = [record for ranges in batches(whole, most) for record in in_order(inputs(whole, ranges))]
@@ -101,7 +103,7 @@ def test_the_order_is_that_of_a_log_that_is_whole(config: ObjectsConfig, begins:
     assert 0 == dropped(whole, batches(short, most))
 
 
-def test_files_that_lie_behind_are_forgotten_and_those_ahead_are_not_read(
+def test_passed_archive_files_are_evicted_and_later_ones_are_not_read(
     config: ObjectsConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = Shortened(uneven(), {0: 1_000, 1: 100}, config, 50)
@@ -117,7 +119,7 @@ def test_files_that_lie_behind_are_forgotten_and_those_ahead_are_not_read(
     assert {0, 50, 100} == {piece.start for piece in fresh.source._archived_times()._read if piece.partition == 0}
 
 
-def test_what_is_archived_later_is_found(config: ObjectsConfig) -> None:
+def test_records_archived_later_are_found(config: ObjectsConfig) -> None:
     log = Shortened(uneven(), {0: 100, 1: 0}, config, 50)
     middle = log.partitions[0][150] or 0
     assert 100 == log.first_at(0, {0: 100, 1: 0}, 500)[0]
@@ -128,9 +130,9 @@ def test_what_is_archived_later_is_found(config: ObjectsConfig) -> None:
 
 
 @pytest.mark.parametrize("most", [300, 1_000])
-def test_a_record_that_was_ahead_of_its_time_long_ago_holds_nothing_back(most: int) -> None:
+def test_an_already_read_record_with_a_future_timestamp_holds_nothing_back(most: int) -> None:
     hours = [[NOW_MS - 2 * HOUR_MS + n * 1_000 for n in range(7_200)] for _ in range(2)]
-    # As far ahead as brokers take it; read when it came.
+    # An outlier as far ahead as brokers accept, at an offset that was already consumed.
     hours[0][3_000] += 55 * MINUTE_MS
     log = Brokers(Log(*hours), {0: 0, 1: 0})
     cut = batches(log, most, begin=3_600)

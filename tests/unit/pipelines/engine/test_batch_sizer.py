@@ -1,4 +1,4 @@
-"""How much a batch takes: within its bounds, and towards its time."""
+"""The batch size stays within its limits and converges on the target duration."""
 
 from __future__ import annotations
 
@@ -32,27 +32,25 @@ def settled(
 
 @pytest.mark.parametrize("records_per_s", [20_000.0, 300_000.0, 2_000_000.0])
 @pytest.mark.parametrize("overhead_s", [0.0, 0.3])
-def test_a_full_batch_comes_to_last_as_long_as_it_shall(records_per_s: float, overhead_s: float) -> None:
+def test_full_batches_converge_on_the_target_duration(records_per_s: float, overhead_s: float) -> None:
     _, seconds = settled(records_per_s, overhead_s, Bounds(10**9, 10**12, 1.0))
     assert 0.9 <= seconds <= 1.1
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_noise_moves_it_and_does_not_drive_it_away(seed: int) -> None:
+def test_noise_does_not_make_the_batch_size_diverge(seed: int) -> None:
     _, seconds = settled(300_000.0, 0.3, Bounds(10**9, 10**12, 1.0), noise=0.2, seed=seed)
     assert 0.6 <= seconds <= 2.0
 
 
 @pytest.mark.parametrize(("overhead_s", "expected_s"), [(0.45, 1.0), (0.9, 1.4), (2.0, 2.5), (4.0, 4.5)])
-def test_where_the_fixed_time_is_much_of_the_target_records_take_half_of_the_target(
-    overhead_s: float, expected_s: float
-) -> None:
+def test_with_a_high_fixed_cost_records_still_get_half_of_the_target_time(overhead_s: float, expected_s: float) -> None:
     _, seconds = settled(20_000.0, overhead_s, Bounds(10**9, 10**12, 1.0))
     assert seconds == pytest.approx(expected_s, rel=0.1)
 
 
 def behind_a_backlog(catch_up_s: float, left_s: float) -> float:
-    """How long a batch comes to last."""
+    """The duration on which batches converge."""
     pace = BatchSizer(Bounds(10**9, 10**12, 1.0, catch_up_s))
     for _ in range(40):
         taken = pace.offsets
@@ -62,12 +60,12 @@ def behind_a_backlog(catch_up_s: float, left_s: float) -> float:
 
 
 @pytest.mark.parametrize("left_s", [5.0, 600.0])
-def test_behind_a_backlog_a_batch_lasts_its_target(left_s: float) -> None:
+def test_with_a_backlog_a_batch_lasts_its_target(left_s: float) -> None:
     assert behind_a_backlog(0.0, left_s) == pytest.approx(1.0, rel=0.1)
 
 
 @pytest.mark.parametrize(("left_s", "expected_s"), [(5.0, 1.0), (20.0, 2.0), (600.0, 4.0)])
-def test_behind_a_long_backlog_a_batch_may_last_longer_where_that_is_allowed(left_s: float, expected_s: float) -> None:
+def test_with_a_long_backlog_batches_may_last_up_to_the_catch_up_limit(left_s: float, expected_s: float) -> None:
     assert behind_a_backlog(4.0, left_s) == pytest.approx(expected_s, rel=0.1)
 
 
@@ -75,7 +73,7 @@ def test_behind_a_long_backlog_a_batch_may_last_longer_where_that_is_allowed(lef
 @pytest.mark.parametrize("noise", [0.0, 0.3])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, noise, seed):
-    """Input arrives at a quarter of the rate at which records are computed, behind ten minutes of backlog."""
+    """Input arrives at a quarter of the processing rate, on top of ten minutes of backlog."""
     pace, chance = BatchSizer(Bounds(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
     left = 600 * 25_000
     for _ in range(150):
@@ -89,8 +87,8 @@ def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, 
     pytest.fail(f"{left} records are left, and a batch takes {taken}")
 
 
-def test_a_slow_start_behind_a_backlog_does_not_make_batches_small() -> None:
-    """Costs that grow less than their size, as of keys that come again: measured with 500,000 of them."""
+def test_a_slow_start_on_a_backlog_does_not_make_batches_small() -> None:
+    """Cost grows sublinearly with batch size when keys repeat. The curve was measured with 500,000 keys."""
     pace = BatchSizer(Bounds(1_000_000, 10**12, 1.0, 4.0))
     warm_up = [5.6, 1.2, 1.1, 1.0]
     for number in range(30):
@@ -101,8 +99,8 @@ def test_a_slow_start_behind_a_backlog_does_not_make_batches_small() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_costs_that_grow_less_than_their_size_do_not_drive_it_away(seed: int) -> None:
-    """As of keys that come again, behind a slow start: measured with 500,000 of them. A fit calls much of that fixed."""
+def test_sublinear_costs_do_not_make_the_batch_size_diverge(seed: int) -> None:
+    """Repeating keys after a slow start, as measured with 500,000 keys. A linear fit would overestimate the fixed cost."""
     pace, chance = BatchSizer(Bounds(2_000_000, 10**12, 1.0)), random.Random(seed)
     warm_up, lasted = [5.6, 1.2, 1.1, 1.0], []
     for number in range(60):
@@ -119,7 +117,7 @@ def test_records_and_bytes_bound_a_batch_however_fast_it_is() -> None:
     assert settled(1e9, 0.0, Bounds(3, 10**12, 1.0))[0] == 3
 
 
-def test_a_batch_is_never_empty_and_short_input_teaches_nothing() -> None:
+def test_a_batch_is_never_empty_and_a_partial_batch_does_not_change_the_size() -> None:
     pace = BatchSizer(Bounds(10**9, 1, 1.0))
     before = pace.offsets
     pace.took(offsets=10, values=0, read_bytes=0, seconds=50.0)
@@ -136,20 +134,20 @@ def test_one_batch_moves_the_bound_by_a_factor_of_two_at_most() -> None:
     assert pace.offsets == before // 2
 
 
-def test_partitions_share_a_batch_by_what_they_have() -> None:
+def test_partitions_share_a_batch_in_proportion_to_their_lag() -> None:
     assert shares({0: 10, 1: 20}, 100) == {0: 10, 1: 20}
     assert shares({0: 1_000, 1: 3_000}, 400) == {0: 100, 1: 300}
     assert shares({0: 1_000_000, 1: 2}, 10) == {0: 9, 1: 1}
 
 
 @pytest.mark.parametrize(("size_ms", "advance_ms", "first"), [(60, 60, 50_000), (60, 25, 16_666), (86_400, 60, 34)])
-def test_where_a_record_is_in_many_windows_the_first_batch_has_fewer(size_ms: int, advance_ms: int, first: int) -> None:
+def test_overlapping_windows_make_the_first_batch_smaller(size_ms: int, advance_ms: int, first: int) -> None:
     overlap = Window("hopping", size_ms, advance_ms, 0, size_ms).overlap
     assert first == BatchSizer(Bounds(10**9, 10**12, 1.0), rows=overlap).offsets
     assert min(10, first) == BatchSizer(Bounds(10, 10**12, 1.0), rows=overlap).offsets
 
 
-def test_where_a_record_is_in_many_windows_a_batch_comes_to_last_as_long_as_it_shall_by_few_records() -> None:
+def test_with_overlapping_windows_small_batches_converge_on_the_target_duration() -> None:
     pace = BatchSizer(Bounds(10**9, 10**12, 1.0), rows=1440)
     for _ in range(20):
         taken = pace.offsets
@@ -157,7 +155,7 @@ def test_where_a_record_is_in_many_windows_a_batch_comes_to_last_as_long_as_it_s
     assert 150 <= taken <= 250
 
 
-def test_the_first_job_of_spark_is_not_learnt_from_also_after_batches_without_one() -> None:
+def test_the_first_spark_job_is_ignored_even_after_batches_without_spark() -> None:
     pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
     pace.took(offsets=100, values=0, read_bytes=0, seconds=0.05, by_spark=False)
     before = pace.offsets
@@ -172,17 +170,17 @@ def test_full_batches_without_spark_make_the_next_one_larger() -> None:
     assert pace.offsets > before
 
 
-def test_before_anything_is_known_of_the_records_a_batch_that_may_be_too_large_is_a_guess() -> None:
+def test_a_large_batch_is_a_guess_until_the_record_size_is_known() -> None:
     pace = BatchSizer(Bounds(1_000_000, 512 * 1024 * 1024, 1.0))
     assert not pace.is_guess(512) and pace.is_guess(513)
     pace.expect(100_000.0)
     assert pace.offsets == 512 * 1024 * 1024 // 100_000 and not pace.is_guess(10**6)
     pace.expect(None)
     assert pace.offsets == 512
-    # What a batch shows counts more.
+    # A measured batch overrides the sample.
     pace.took(offsets=512, values=512, read_bytes=512, seconds=0.1)
     assert pace.offsets > 1_000 and not pace.is_guess(10**6)
-    # One of nulls shows nothing: large records may come behind them. A sample of nulls is one all the same.
+    # A batch of nulls gives no size, since large records may follow. A sample of nulls does count as a sample.
     pace.took(offsets=512, values=0, read_bytes=0, seconds=0.1)
     assert pace.offsets > 1_000 and pace.is_guess(10**6)
     pace.expect(0.0)
@@ -190,7 +188,7 @@ def test_before_anything_is_known_of_the_records_a_batch_that_may_be_too_large_i
 
 
 def after(batches: int, part: float, offsets_per_s: float) -> BatchSizer:
-    """The pace after so many full batches, one of so many offsets of which has a value of 10 kB."""
+    """The sizer after `batches` full batches in which the fraction `part` of offsets has a 10 kB value."""
     pace = BatchSizer(Bounds(4_000_000, 512 * 1024 * 1024, 1.0))
     pace.expect(10_000.0)
     for _ in range(batches):
@@ -202,17 +200,17 @@ def after(batches: int, part: float, offsets_per_s: float) -> BatchSizer:
 
 
 @pytest.mark.parametrize("part", [0.01, 0.5, 1.0])
-def test_few_values_among_many_offsets_let_no_batch_be_too_large_once_all_have_one(part: float) -> None:
-    """As behind the compacted head of a topic, or behind many tombstones."""
+def test_a_sparse_range_does_not_make_batches_too_large_for_a_dense_one(part: float) -> None:
+    """Sparse ranges occur in the compacted part of a topic, or with many tombstones."""
     assert after(14, part, 10**7).offsets * 10_000 <= 512 * 1024 * 1024
 
 
-def test_one_batch_lowers_the_size_of_a_value_by_a_factor_of_two_at_most() -> None:
+def test_one_batch_at_most_halves_the_estimated_value_size() -> None:
     pace = after(3, 1.0, 10**7)
     assert 10_000 == pace.bytes_of(1)
     pace.took(offsets=10, values=1, read_bytes=1, seconds=0.1)
     assert 5_000 == pace.bytes_of(1)
-    # Nor do nulls, though a sample is asked for, which counts where it is larger.
+    # The same holds for nulls. They trigger a new sample, which wins if it is larger.
     pace.took(offsets=10, values=0, read_bytes=0, seconds=0.1)
     assert pace.is_guess(10**6)
     pace.expect(0.0)
@@ -221,7 +219,7 @@ def test_one_batch_lowers_the_size_of_a_value_by_a_factor_of_two_at_most() -> No
     assert 20_000 == pace.bytes_of(1)
 
 
-def test_states_of_any_size_begin_with_few_records_and_come_to_as_many_as_fit() -> None:
+def test_with_unbounded_state_batches_start_small_and_grow_to_the_target() -> None:
     pace = BatchSizer(Bounds(10**9, 10**12, 1.0), fixed_states=False)
     assert 1_000 == pace.offsets
     for _ in range(12):
@@ -230,7 +228,7 @@ def test_states_of_any_size_begin_with_few_records_and_come_to_as_many_as_fit() 
 
 
 @pytest.mark.parametrize(("fixed_s", "records_per_s", "largest"), [(0.1, 25, 250), (2.0, 100_000, 50_000)])
-def test_behind_a_shortened_batch_they_grow_unless_their_records_are_what_takes_long(
+def test_batches_grow_again_after_a_shrink_unless_the_records_are_slow(
     fixed_s: float, records_per_s: int, largest: int
 ) -> None:
     pace, sizes = BatchSizer(Bounds(10**9, 10**12, 1.0)), []
@@ -243,7 +241,7 @@ def test_behind_a_shortened_batch_they_grow_unless_their_records_are_what_takes_
 
 
 @given(st.lists(st.integers(0, 50), max_size=30), st.integers(1, 200))
-def test_a_batch_takes_all_that_it_may_however_many_partitions_share_it(lefts: list[int], most: int) -> None:
+def test_a_batch_reaches_its_limit_with_any_number_of_partitions(lefts: list[int], most: int) -> None:
     taken = shares(dict(enumerate(lefts)), most)
     assert all(min(1, left) <= taken[partition] <= left for partition, left in enumerate(lefts))
     assert min(most, sum(lefts)) <= sum(taken.values()) <= most + len(lefts)

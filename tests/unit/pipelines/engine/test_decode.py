@@ -95,13 +95,13 @@ def test_a_block_whose_records_spell_a_field_in_every_way_is_read() -> None:
     assert [str(number) for number in range(64)] == [row["NAME"] for row in rows]
 
 
-def test_null_values_stand_between_others() -> None:
+def test_null_values_keep_their_place_among_other_records() -> None:
     values = [None, b'{"a":1}', None, b"bad", b'{"a":2}', None]
     rows = decode(values, [b"k" * 8] * 5 + [b"k"])
     assert [None, 1, None, None, 2, None] == [row["A"] for row in rows]
     reasons = [row["__error"] for row in rows]
     assert [NULL_VALUE, None, NULL_VALUE, None] == [reasons[row] for row in (0, 1, 2, 4)]
-    # Of a record whose key is bad as well, nothing but a dead letter says what it was.
+    # A null value with a bad key is reported as a bad record, not as a null value.
     assert all(reason not in (None, NULL_VALUE) for reason in (reasons[3], reasons[5]))
 
 
@@ -171,7 +171,7 @@ def test_a_bad_record_is_bad_alone_and_among_many(bad: bytes | None) -> None:
 
 @pytest.mark.parametrize("constant", ["NaN", "Inf", "Infinity", "-Inf", "-NaN"])
 @pytest.mark.parametrize("white", ["", " ", "\t", "\n", "\r", "\r\n "])
-def test_a_constant_is_found_wherever_it_may_stand(constant: str, white: str) -> None:
+def test_a_non_json_constant_is_rejected_at_any_position(constant: str, white: str) -> None:
     rest = f"{white}{constant}{white}"
     bad = [
         f'{{"a":2,"x":{rest}}}',
@@ -185,7 +185,7 @@ def test_a_constant_is_found_wherever_it_may_stand(constant: str, white: str) ->
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_a_bad_record_is_told_from_its_neighbours(bad: bytes | None) -> None:
+def test_a_bad_record_does_not_affect_its_neighbours(bad: bytes | None) -> None:
     rows = decode([b'{"a":1}', bad, b'{"a":3}'])
     assert [1, None, 3] == [row["A"] for row in rows]
     assert [False, True, False] == [row["__error"] is not None for row in rows]
@@ -277,7 +277,7 @@ def objects(draw: st.DrawFn) -> bytes:
 
 
 def read_alone(source: Source, values: list[bytes]) -> list[tuple[str | None, str | None]]:
-    """Of each value the row or the reason, whatever others there are."""
+    """Each value's row or error reason when it is decoded on its own."""
     read = value_codec(source).read
 
     @cache
@@ -291,7 +291,7 @@ def read_alone(source: Source, values: list[bytes]) -> list[tuple[str | None, st
 
 
 def read_in_blocks(source: Source, blocks: list[list[bytes]]) -> list[list[tuple[str | None, str | None]]]:
-    """The same by one decoder that reads block after block."""
+    """Each value's row or error reason when one decoder reads all blocks in order."""
     names = [column.name for column in source.columns if not column.key]
     decoded = decoder(source, (), lambda *_: None)(records(block) for block in blocks)
     return [
@@ -311,7 +311,7 @@ WITH_DECIMAL = replace(SOURCE, columns=(*SOURCE.columns, Column("M", "m", "decim
     st.sampled_from(PLAIN),
     st.sampled_from([SOURCE, WITH_DECIMAL]),
 )
-def test_a_record_is_read_as_alone_whatever_is_read_with_it_and_before(
+def test_a_record_decodes_the_same_in_any_block_and_after_any_other(
     blocks: list[list[bytes]], times: int, plain: bytes, source: Source
 ) -> None:
     blocks = [[*block, *[plain] * times] for block in blocks]
@@ -333,10 +333,10 @@ AMOUNT = Source("S", "s", "json", (Column("AMOUNT", "amount", "bigint"), Column(
         (b'{"aMount":2,"other":1,"other":2}', 2),
     ],
 )
-def test_what_a_field_was_called_before_changes_nothing(value: bytes, amount: int, times: int) -> None:
+def test_earlier_spellings_of_a_field_do_not_change_the_result(value: bytes, amount: int, times: int) -> None:
     spellings = ["".join(letters) + "nt" for letters in product(*zip("amou", "AMOU", strict=True))]
     given = [[b'{"%s":7,"k":"x"}' % name.encode()] * times for name in ["aMount", *spellings]]
-    # The first block makes one spelling known, all of them are more than are kept.
+    # The first block caches one spelling; all blocks together overflow the cache.
     for before in ([], given[:1], given):
         row = read_in_blocks(AMOUNT, [*before, [value] * times])[-1][-1]
         assert row == (repr([amount, "x" if b'"k"' in value else None]), None)
@@ -388,7 +388,7 @@ GERMAN_FIELDS = st.sampled_from(
         ]
     ),
 )
-def test_the_case_of_other_letters_is_that_of_one_record_alone(
+def test_non_ascii_field_names_match_the_same_in_blocks_as_alone(
     blocks: list[list[dict[str, int]]], ascii_: bool, times: int, source: Source
 ) -> None:
     extra = [b'{"summe":1,"other":2}'] * times
@@ -405,7 +405,7 @@ SIZE = Source("S", "s", "json", (Column("SIZE", "größe", "bigint"), Column("K"
         (SIZE, '{"größe":1,"k":"x","länge":2}'),
         (SIZE, '{"GRÖSSE":1,"k":"x","länge":2,"länge":3}'),
         (SIZE, '{"Größe":1,"k":"x","LÄNGE":2}'),
-        # These spellings are learnt.
+        # These spellings are cached.
         (SIZE, '{"GRÖßE":1,"k":"x","länge":2}'),
         (SIZE, '{"GrÖSSE":1,"k":"x"}'),
         (SIZE, r'{"gr\u00f6\u00dfe":1,"k":"x","l\u00e4nge":2}'),
@@ -416,7 +416,7 @@ SIZE = Source("S", "s", "json", (Column("SIZE", "größe", "bigint"), Column("K"
         (SOURCE, '{"a":1,"theName":"ß","ß":2}'),
     ],
 )
-def test_fields_that_are_no_columns_may_have_any_letters_and_no_record_is_read_alone_for_them(
+def test_unused_fields_with_non_ascii_names_do_not_force_row_by_row_decoding(
     source: Source, record: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alone: list[int] = []
@@ -432,7 +432,7 @@ def test_fields_that_are_no_columns_may_have_any_letters_and_no_record_is_read_a
     assert 0 == sum(alone)
 
 
-def test_a_block_may_have_more_names_of_any_letters_than_are_kept() -> None:
+def test_a_block_may_have_more_non_ascii_names_than_the_cache_holds() -> None:
     fields = [
         '"ä%d":1,"größe":%d',
         '"GRÖßE":1,"ü%d":%d',
@@ -443,7 +443,7 @@ def test_a_block_may_have_more_names_of_any_letters_than_are_kept() -> None:
     assert [read_alone(SIZE, block)] == read_in_blocks(SIZE, [block])
 
 
-def test_a_field_of_two_columns_is_read_as_alone() -> None:
+def test_columns_that_differ_only_in_case_decode_the_same_in_blocks_as_alone() -> None:
     source = Source("S", "s", "json", (Column("a", "a", "bigint"), Column("A", "A", "bigint")))
     values = [b'{"a":1}', b'{"A":1}', b'{"a":null,"A":1}', b'{"a":2,"A":1}']
     for times in (1, 700):
@@ -451,12 +451,12 @@ def test_a_field_of_two_columns_is_read_as_alone() -> None:
 
 
 def nested(levels: int, name: str) -> bytes:
-    """A record of so many levels, itself the first."""
+    """A record nested `levels` deep, counting the record itself."""
     return b'{"%s":' % name.encode() + b"[" * (levels - 1) + b"]" * (levels - 1) + b"}"
 
 
 def with_stack_left(frames: int, work: Callable[[], Any]) -> Any:
-    """What comes of work that may call so many functions, one in the other."""
+    """Call `work` with only `frames` stack frames left before the recursion limit."""
 
     def deeper(calls: int) -> Any:
         return work() if calls <= 0 else deeper(calls - 1)
@@ -468,7 +468,7 @@ def with_stack_left(frames: int, work: Callable[[], Any]) -> Any:
 @pytest.mark.parametrize("source", [SOURCE, WITH_DECIMAL], ids=["arrow", "decimal"])
 @pytest.mark.parametrize("name", ["other", "theName"])
 @pytest.mark.parametrize("times", [0, 700])
-def test_a_record_may_have_so_many_levels_and_no_more_whoever_calls(
+def test_the_nesting_limit_does_not_depend_on_the_callers_stack_depth(
     name: str, source: Source, frames: int, times: int
 ) -> None:
     limits = [nested(DEPTH_MAX, name), nested(DEPTH_MAX + 1, name), nested(100_000, name)]
@@ -478,13 +478,13 @@ def test_a_record_may_have_so_many_levels_and_no_more_whoever_calls(
     assert [None, reason, reason, *[None] * times] == [why for _, why in rows]
 
 
-def test_brackets_in_texts_are_no_levels() -> None:
+def test_brackets_in_strings_do_not_count_as_nesting() -> None:
     value = b'{"theName":"%s","other":[1,"\\"%s"]}' % (b"[" * 600, b"{" * 600)
     for times in (1, 700):
         assert [(repr([None, "[" * 600, None, None]), None)] * times == read_in_blocks(SOURCE, [[value] * times])[0]
 
 
-def test_a_key_is_nested_as_deep_as_a_value() -> None:
+def test_keys_have_the_same_nesting_limit_as_values() -> None:
     columns = (Column("K", "k", "string", key=True), Column("L", "l", "string", key=True), Column("A", "a", "int"))
     source = Source("S", "s", "json", columns, key_format="json")
     (rows,) = decoder(source, (), lambda *_: None)([records([b"{}"] * 2, [nested(500, "x"), nested(501, "x")])])
@@ -494,13 +494,13 @@ def test_a_key_is_nested_as_deep_as_a_value() -> None:
 @pytest.mark.parametrize(
     "value", [b'{"theName":{"q":1,"q":2}}', b'{"theName":[{"q":1,"q":2}]}', b'{"zz":1,"A":1,"A":2}']
 )
-def test_a_doubled_field_that_is_read_is_bad(value: bytes) -> None:
+def test_a_duplicate_field_of_a_column_is_an_error(value: bytes) -> None:
     for source in (SOURCE, WITH_DECIMAL):
         ((_, reason),) = read_in_blocks(source, [[value]])[0]
         assert str(reason).endswith("a field is given twice")
 
 
-def test_a_number_that_is_too_long_is_no_text() -> None:
+def test_an_overlong_number_is_not_converted_to_a_string() -> None:
     ((_, reason),) = read_in_blocks(SOURCE, [[b'{"theName":[1%s]}' % (b"0" * 4_300)]])[0]
     assert reason == "value does not fit the columns: theName: a number of more than 4300 digits is no STRING"
     assert read_in_blocks(SOURCE, [[b'{"theName":1%s}' % (b"0" * 4_299)]]) == [
@@ -508,7 +508,7 @@ def test_a_number_that_is_too_long_is_no_text() -> None:
     ]
 
 
-def test_words_that_java_knows_are_numbers_and_texts_may_have_them() -> None:
+def test_nan_and_infinity_in_strings_parse_as_doubles_and_stay_text_in_string_columns() -> None:
     texts = ["NaN", "-Infinity", "+NaN", "1e999", " 1.5 "]
     rows = decode([b'{"x":"%s","theName":":NaN, Inf"}' % text.encode() for text in texts])
     assert [repr(float(text)) for text in texts] == [repr(row["X"]) for row in rows]
@@ -577,13 +577,13 @@ def test_decimals_keep_every_digit(price: str) -> None:
         b'{"price":"1_0"}',
     ],
 )
-def test_records_that_do_not_fit_beside_decimals_are_errors(bad: bytes) -> None:
+def test_bad_records_are_errors_in_a_source_with_decimals(bad: bytes) -> None:
     rows = money([b'{"price":1.5}', bad, b'{"price":2.5}'])
     assert [Decimal("1.50"), None, Decimal("2.50")] == [row["PRICE"] for row in rows]
     assert [False, True, False] == [row["__error"] is not None for row in rows]
 
 
-def test_a_refused_record_is_bad_for_its_reason_and_hidden_from_every_expression() -> None:
+def test_a_poison_record_carries_its_reason_and_has_null_columns() -> None:
     values = [b'{"a":1}', b'{"a":2}', b'{"a":3}']
     decoded = decoder(SOURCE, (), lambda *_: None, {(3, 1): "division by zero", (0, 2): "of another partition"})
     (rows,) = decoded([records(values, [b"\0" * 8] * 3)])
@@ -597,7 +597,7 @@ def test_a_refused_record_is_bad_for_its_reason_and_hidden_from_every_expression
     )
 
 
-def test_a_value_nested_too_deeply_is_bad_and_no_more() -> None:
+def test_a_value_nested_too_deeply_fails_only_its_own_record() -> None:
     deep = b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}"
     (rows,) = decoder(MONEY, (), lambda *_: None)([records([deep, b"{}"])])
     assert [True, False] == [row["__error"] is not None for row in rows.to_pylist()]
@@ -618,7 +618,7 @@ TYPES = Source(
 )
 
 
-def test_nested_values_and_texts_of_numbers_are_read_as_their_types() -> None:
+def test_nested_values_and_numeric_strings_are_read_as_their_types() -> None:
     value = b'{"A":["1",2,null],"m":{"q":1},"P":{"x":1.0,"y":{"z":true}},"t":5,"b":"YWI="}'
     (rows,) = decoder(TYPES, (), lambda *_: None)([records([value, b'{"a":1}', b"{}"], [b"k"] * 3)])
     good, bad, empty = rows.to_pylist()
@@ -653,13 +653,13 @@ def test_a_timestamp_column_is_the_rows_time_and_a_wrong_one_an_error() -> None:
     assert [(1577923200000, False), (5, True)] == [(row["ROWTIME"], row["__error"] is not None) for row in rows]
 
 
-def test_a_timestamp_column_has_names_of_days_and_a_zone_as_its_offset() -> None:
+def test_a_timestamp_format_may_have_day_names_and_a_zone_offset() -> None:
     pattern = "EEEE dd MMM yyyy HH:mm:ss.SSS XXX"
     rows = delimited([b"1,Thursday 02 Jan 2020 01:00:00.250 +01:00,1"], timestamp="B", timestamp_format=pattern)
     assert [(1577923200250, None)] == [(row["ROWTIME"], row["__error"]) for row in rows]
 
 
-def test_a_timestamp_column_is_cut_off_at_its_millisecond() -> None:
+def test_a_timestamp_column_is_truncated_to_milliseconds() -> None:
     pattern = "yyyy-MM-dd HH:mm:ss.SSSSSS"
     (row,) = delimited([b"1,2020-01-01 00:59:59.999600,1"], timestamp="B", timestamp_format=pattern)
     assert 1577840399999 == row["ROWTIME"]
@@ -705,6 +705,6 @@ class TestWindowedKeys:
         assert (None, None, None) == (nothing["K"], nothing["WINDOWSTART"], nothing["WINDOWEND"])
         assert bytes([0, 0, 0, 7]) + suffix == join_key(bytes([0, 0, 0, 7]), 1000, 1500, window_type)
 
-    def test_a_key_without_a_window_is_told(self) -> None:
+    def test_a_key_without_a_window_suffix_is_an_error(self) -> None:
         (row,) = self.rows("tumbling", 500, [b"1234567"])
         assert "7 bytes are no key with a window" in row["__error"]

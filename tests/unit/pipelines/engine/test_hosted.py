@@ -1,4 +1,4 @@
-"""A server on another machine may stay silent for ever: nobody waits for it longer than until it is given up."""
+"""A remote store server may hang forever, so callers are released when the driver abandons it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ TRACE: ContextVar[str] = ContextVar("TRACE", default="none")
 
 
 def server() -> RemoteServer:
-    # Questions are asked by whoever asks: the client is not looked at.
+    # Callers pass their own functions to `ask`, so the client is never used.
     client: Any = None
     return RemoteServer("tls://away:1", client)
 
 
-def test_whoever_waits_is_freed_when_the_server_is_given_up() -> None:
+def test_waiting_callers_are_released_when_the_server_is_abandoned() -> None:
     away, asked, never = server(), threading.Event(), threading.Event()
     failed: list[BaseException] = []
 
@@ -49,7 +49,7 @@ def test_whoever_waits_is_freed_when_the_server_is_given_up() -> None:
     assert "store server is not responding" in str(failed[0])
 
 
-def test_answers_and_errors_come_through_and_the_context_goes_along() -> None:
+def test_results_errors_and_context_variables_are_propagated() -> None:
     def fenced() -> None:
         raise Fenced("a newer driver")
 
@@ -60,7 +60,7 @@ def test_answers_and_errors_come_through_and_the_context_goes_along() -> None:
 
 
 class Machine:
-    """Store servers by address, as the client of a driver of pipeline `p` sees them: the tasks they have."""
+    """Fake store servers by address, with the tasks that each one holds."""
 
     def __init__(self, *addresses: str) -> None:
         self.tasks: dict[str, dict[str, int]] = {address: {} for address in addresses}
@@ -89,7 +89,7 @@ class Machine:
             pass
 
 
-def test_servers_of_other_machines_let_go_of_what_has_moved_and_of_a_driver_that_ends(
+def test_remote_servers_release_moved_tasks_and_those_of_an_exiting_driver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine("here", "there")
@@ -98,7 +98,7 @@ def test_servers_of_other_machines_let_go_of_what_has_moved_and_of_a_driver_that
     kafka = KafkaConfig("127.0.0.1:1")
     store = StoreSpec("q", "c", "id")
     specs = [TaskSpec("p", "q", number, 2, "b", "o", "d", store, tmp_path / str(number)) for number in range(2)]
-    # It was given up once, and has come back with what it had.
+    # This server was abandoned earlier and has come back with its old tasks.
     machine.tasks["there"] = {"q-0": 3, "other-0": 7}
     found = StoreServers(
         "p", 0, tmp_path, kafka, transactions=True, log_file=tmp_path / "log", addresses=("here", "there")

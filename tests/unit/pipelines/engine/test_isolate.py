@@ -1,4 +1,4 @@
-"""The search for records that fail: exactly those, at a bounded cost, and never for another error."""
+"""The bisection for poison records finds exactly those, at a bounded cost, and ends on any other error."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def offsets(part: tuple[Range, ...]) -> int:
 
 
 class Job:
-    """Fails if it is given a poisoned place that is not left out."""
+    """A fake job that fails if its ranges contain a poison record that is not excluded."""
 
     def __init__(self, poisoned: set[Place]) -> None:
         self.poisoned, self.runs = poisoned, 0
@@ -37,7 +37,7 @@ class Job:
 
 
 class Left:
-    """A job that is given what is left of a batch."""
+    """Runs a job without the records that the plan excludes."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -62,19 +62,19 @@ def test_the_cost_grows_with_the_logarithm_of_the_batch() -> None:
     assert job.runs <= 2 * math.ceil(math.log2(2_000_000)) + 3
 
 
-def test_with_the_most_records_the_batch_ends_behind_the_last_of_them() -> None:
+def test_at_the_poison_record_limit_the_batch_ends_after_the_last_one() -> None:
     found, known = find_refused(ranges(3, 100, 7), Job({(1, 5 + 2 * n) for n in range(50)}), most=10)
     assert [(1, 5 + 2 * n) for n in range(10)] == [(r.partition, r.offset) for r in found]
     assert known[1] == Range("t", "id", 1, 5, 24)
 
 
-def test_where_the_batch_ends_every_partition_has_its_share() -> None:
+def test_a_cut_batch_keeps_a_share_of_every_partition() -> None:
     _, known = find_refused(ranges(100, 100, 100), Job({(1, 5 + 50)}), most=1)
     assert [(5, 56), (5, 56), (5, 55)] == [(r.start, r.end) for r in known]
 
 
 def more_than(most: int) -> Trial:
-    """Fails of more records than that."""
+    """A trial that fails on more than `most` records."""
     return lambda part, _without: "sum" if offsets(part) > most else None
 
 
@@ -84,14 +84,14 @@ def test_halves_that_fail_only_together_end_the_batch_between_them() -> None:
     assert find_refused(ranges(1, 1), more_than(1), most=9) == ((), ranges(1, 0))
 
 
-def test_a_record_that_fails_once_is_not_refused() -> None:
+def test_a_record_that_fails_only_once_is_not_excluded() -> None:
     answers = iter(["once", "once", None, None, None])
     planned = Planned(1, "plan", ranges(2))
     assert without_refused(planned, lambda _planned, _part: next(answers), most=9).refused == ()
 
 
 class Sum:
-    """Fails of amounts that are more than 9 together; an amount of 10 is a poisoned record. `state` is what is committed."""
+    """Fails if the sum exceeds 9, so an amount of 10 is a poison record. `state` is the committed sum."""
 
     def __init__(self, amounts: list[int]) -> None:
         self.amounts, self.state, self.runs = amounts, 0, 0
@@ -109,7 +109,7 @@ class Sum:
 @given(st.lists(st.integers(-10, 10), min_size=1, max_size=60), st.integers(1, 5))
 @example([9, -5, 10, 0, 0, 4, 0, 0, 0], 9)
 @example([5, -10, 10, 3, 5, 5, -6, 0, 5, -10, 10, 7, 9, -5, 10, 10, 7], 3)
-def test_batch_after_batch_goes_through_and_only_what_cannot_be_added_is_refused(amounts: list[int], most: int) -> None:
+def test_batches_progress_and_only_records_that_overflow_are_excluded(amounts: list[int], most: int) -> None:
     total, at, refused = Sum(amounts), 5, []
     end = 5 + len(amounts)
     while at < end:
@@ -126,7 +126,7 @@ def test_batch_after_batch_goes_through_and_only_what_cannot_be_added_is_refused
     assert total.state == sum(amount for offset, amount in enumerate(amounts, start=5) if offset not in refused)
 
 
-def test_a_record_for_which_those_in_front_make_room_is_not_refused() -> None:
+def test_a_record_that_fits_after_the_records_before_it_is_not_excluded() -> None:
     total = Sum([-5, 10, 0, 0, 4, 0, 0, 0])
     total.state = 9
     planned = without_refused(Planned(1, "plan", ranges(8)), total, most=9)
@@ -154,7 +154,7 @@ def test_no_partition_waits_for_another_and_no_record_is_lost(partitions: list[l
 
 
 @pytest.mark.parametrize("is_period", [False, True])
-def test_where_no_record_matters_to_another_none_is_read_again_for_it(is_period: bool) -> None:
+def test_a_search_among_independent_records_does_not_reread_earlier_ones(is_period: bool) -> None:
     poisoned, read = Job({(0, 5 + 2_000 * n) for n in range(50)}), []
 
     def failure(planned: Planned, part: tuple[Range, ...]) -> str | None:
@@ -168,7 +168,7 @@ def test_where_no_record_matters_to_another_none_is_read_again_for_it(is_period:
     assert sum(read) < 12 * 100_000
 
 
-def test_a_period_is_not_cut() -> None:
+def test_a_backfill_is_never_cut() -> None:
     period = Recompute("request", 0, 1, ranges(50))
     planned = Planned(1, "plan", ranges(0), recompute=period)
     poisoned = Job({(0, 5 + n) for n in range(20)})
@@ -176,20 +176,20 @@ def test_a_period_is_not_cut() -> None:
         without_refused(planned, lambda _planned, part: poisoned(part), most=10)
 
 
-def test_a_period_may_fail_of_as_many_records_as_can_be_left_out() -> None:
+def test_a_backfill_may_exclude_poison_records_up_to_the_limit() -> None:
     planned = Planned(1, "plan", ranges(0), recompute=Recompute("request", 0, 1, ranges(50)))
     left_out = without_refused(planned, Left(Job({(0, 5 + n) for n in range(10)})), most=10)
     assert [5 + n for n in range(10)] == [r.offset for r in left_out.refused]
 
 
-def test_a_period_that_fails_only_together_says_so() -> None:
+def test_a_backfill_that_fails_only_on_a_combination_of_records_says_so() -> None:
     planned = Planned(1, "plan", ranges(0), recompute=Recompute("request", 0, 1, ranges(50)))
     with pytest.raises(InvalidInput, match="backfill fails on a combination of records, not on a single record"):
         without_refused(planned, lambda _planned, part: "sum" if offsets(part) > 20 else None, most=10)
 
 
 @pytest.mark.parametrize("most", [1, 10])
-def test_a_record_that_fails_though_it_is_left_out_ends_the_search(most: int) -> None:
+def test_a_failure_that_persists_after_exclusion_ends_the_search(most: int) -> None:
     poisoned = Job({(0, 9)})
     with pytest.raises(InvalidInput, match="batch still fails after the poison record was excluded"):
         without_refused(Planned(1, "plan", ranges(50)), lambda _planned, part: poisoned(part), most=most)
@@ -203,9 +203,9 @@ def test_another_error_ends_the_search() -> None:
         find_refused(ranges(8), gone, most=9)
 
 
-def test_an_error_whose_text_is_gone_has_a_cause_as_well() -> None:
+def test_an_error_whose_str_raises_still_has_a_cause() -> None:
     class Lost(Exception):
-        """As py4j's: its text is the JVM's, which has ended."""
+        """Like a py4j error, whose message comes from a JVM that has exited."""
 
         def __str__(self) -> str:
             raise ConnectionRefusedError

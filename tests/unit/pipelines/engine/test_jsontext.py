@@ -1,4 +1,4 @@
-"""JSON of columns is what it says of each row, whole numbers of any size among it."""
+"""JSON encoded from Arrow columns matches each row's values, including integers of any size."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KINDS = (pa.int64(), pa.int32(), pa.string(), pa.bool_())
 @settings(deadline=None)
 @given(ROWS)
 @example([(-(2**63), -(2**31), "", True), (2**63 - 1, 0, None, None), (9, 10, '"', False), (-9, -10, "\n", None)])
-def test_objects_say_what_the_columns_say(rows: list[tuple[object, ...]]) -> None:
+def test_json_objects_match_the_columns(rows: list[tuple[object, ...]]) -> None:
     # Slices: a column that READ gives need not begin at 0.
     columns = [
         pa.array([None, *column], kind).slice(1) for column, kind in zip(zip(*rows, strict=True), KINDS, strict=True)
@@ -36,7 +36,7 @@ def test_objects_say_what_the_columns_say(rows: list[tuple[object, ...]]) -> Non
     assert expected == found
 
 
-def test_texts_are_escaped_as_jackson_escapes_them() -> None:
+def test_strings_are_escaped_as_jackson_escapes_them() -> None:
     short = dict(zip('\b\f\n\r\t"\\', 'bfnrt"\\', strict=True))
     for char in map(chr, range(0x80)):
         written = f"\\{short[char]}" if char in short else f"\\u{ord(char):04X}" if char < " " else char

@@ -1,4 +1,4 @@
-"""A driver's process launches its JVM before it imports what it is made of, and Spark's session uses that one."""
+"""The driver launches its JVM before its slow imports, and the Spark session uses that JVM."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def run(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_what_is_imported_before_the_launch_is_quick() -> None:
+def test_no_slow_module_is_imported_before_the_jvm_launch() -> None:
     found = run("-c", "import sys, pipelines.driver.__main__; print(*sys.modules)")
     assert set() == SLOW & set(found.stdout.split()), found.stderr
 
@@ -64,12 +64,12 @@ def test_the_session_uses_the_jvm_that_was_launched(machine: Settings, tmp_path:
     found = run("-c", LAUNCHED, str(tmp_path), java_options, ROLLFORWARD_JAVA_HOME=str(machine.java_home))
     about, folders = found.stdout.splitlines()
     assert f"True {machine.spark_driver_memory}" == about, found.stderr
-    # What Spark or a library of it leaves when the JVM is killed is removed with the driver's folder.
+    # Temporary files that a killed JVM leaves are removed with the driver's directory.
     java, spark = map(Path, folders.split())
     assert java == tmp_path / "tmp" and spark.is_relative_to(java)
 
 
-def test_a_driver_gives_memory_back_as_its_servers_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_driver_returns_freed_memory_to_the_os_as_store_servers_do(monkeypatch: pytest.MonkeyPatch) -> None:
     giving: list[None] = []
     monkeypatch.setattr(allocator, "give_back_often", lambda: giving.append(None))
     with pytest.raises(InvalidInput):
@@ -77,7 +77,7 @@ def test_a_driver_gives_memory_back_as_its_servers_do(monkeypatch: pytest.Monkey
     assert [None] == giving
 
 
-def test_a_name_that_is_none_ends_the_process_before_it_makes_anything(tmp_path: Path) -> None:
+def test_an_invalid_pipeline_name_exits_before_any_file_is_created(tmp_path: Path) -> None:
     found = run("-m", "pipelines.driver", "../p", ROLLFORWARD_HOME=str(tmp_path / "home"))
     assert EXIT_FAILED == found.returncode
     assert "invalid pipeline name" in found.stderr
@@ -89,7 +89,7 @@ def test_a_name_that_is_none_ends_the_process_before_it_makes_anything(tmp_path:
     ("which", "kind", "error"),
     [("bug", "ZeroDivisionError", "all of it"), ("lost", "Lost", "Lost('all of it')")],
 )
-def test_what_nobody_expected_is_logged_with_its_place_also_where_it_cannot_say_what_it_is(
+def test_an_unexpected_error_is_logged_with_its_traceback_even_if_it_has_no_message(
     which: str, kind: str, error: str
 ) -> None:
     found = run("-c", BROKEN, which)
@@ -110,7 +110,7 @@ def test_a_driver_that_fails_early_leaves_no_files(machine: Settings, tmp_path: 
         "ROLLFORWARD_REQUEST_TIMEOUT_S": "2",
         "ROLLFORWARD_SPARK_START": "at-once",
     }
-    # Of its own, since other tests' drivers come and go in everybody's; and short, for sockets.
+    # A private TMPDIR, since other tests' drivers use the shared one. Its path is short because of sockets.
     with tempfile.TemporaryDirectory(prefix="rf-") as temporary:
         found = run("-m", "pipelines.driver", "unknown", TMPDIR=temporary, **environment)
         assert EXIT_FAILED == found.returncode

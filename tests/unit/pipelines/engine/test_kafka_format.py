@@ -1,4 +1,4 @@
-"""One value in the KAFKA format: the bytes of Kafka's serializers, and nothing that does not fit."""
+"""The KAFKA format writes the bytes of Kafka's serializers, and rejects values that do not fit their type."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_bytes_are_those_of_kafkas_serializers(value: Plain, type_: str, wri
 
 
 @given(VALUES)
-def test_what_is_written_is_read_as_it_was(pair: tuple[Plain, str]) -> None:
+def test_values_round_trip(pair: tuple[Plain, str]) -> None:
     value, type_ = pair
     assert value == kafka_format.decode(kafka_format.encode(value, type_), type_)
 

@@ -1,4 +1,4 @@
-"""Where queries are more than Spark's slots, each of them gets its turns, whatever it is called."""
+"""When queries outnumber Spark's slots, each gets its turn, whatever its name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.engine.line_child import QUERIES
 @pytest.mark.full
 @pytest.mark.timeout(300)
 def test_no_query_is_starved(machine: Settings) -> None:
-    # In a process of its own: a Spark of one slot must not be the next test's.
+    # A separate process, so that the next test does not inherit a one-slot Spark.
     ran = subprocess.run(
         [sys.executable, "-m", "tests.support.engine.line_child"],
         env={**os.environ, "JAVA_HOME": str(machine.java_home)},
@@ -31,12 +31,12 @@ def test_no_query_is_starved(machine: Settings) -> None:
     told = json.loads(ran.stdout)
     done = told["done"]
     assert min(done.values()) >= max(done.values()) / 2, told
-    # A job waits for one of each other query, not for a whole round of the line.
+    # A job waits for about one job of each other query, not for a whole round of the queue.
     assert max(told["overtaken"].values()) < 4 * len(QUERIES), told
 
 
 class Given:
-    """What a thread that submits a job says of it."""
+    """A fake Spark context that records the scheduler pool of each job."""
 
     def __init__(self) -> None:
         self.pools: list[str] = []
@@ -46,7 +46,7 @@ class Given:
         self.pools.append(value)
 
 
-def test_nobody_of_a_new_round_overtakes_one_of_the_last() -> None:
+def test_a_new_round_waits_for_the_jobs_of_the_previous_one() -> None:
     context, line, ended = Given(), Line(pools=2), threading.Event()
     spark: Any = context
 
@@ -59,7 +59,7 @@ def test_nobody_of_a_new_round_overtakes_one_of_the_last() -> None:
             pass
         waiting = threading.Thread(target=next_round, daemon=True)
         waiting.start()
-        # Long jobs wait for no round, and none for them.
+        # Long jobs neither wait for a round nor hold one up.
         with line.place(spark, long=True):
             assert not ended.wait(0.3)
     assert ended.wait(10)

@@ -1,4 +1,4 @@
-"""A process that was written down is known again when the clock has been set, and no other one is taken for it."""
+"""A recorded process is recognized after a clock change, and is not confused with another that has its pid."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def child() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("moved_s", [-86_400, -1, 1, 3, 1_700_000_000])
-def test_a_process_is_known_when_the_clock_has_been_set(
+def test_a_process_is_recognized_after_a_clock_change(
     child: int, monkeypatch: pytest.MonkeyPatch, moved_s: int
 ) -> None:
     started, created, moved = started_of(child), psutil.Process(child).create_time(), psutil.boot_time() + moved_s
@@ -31,20 +31,20 @@ def test_a_process_is_known_when_the_clock_has_been_set(
     assert runs(child, started)
 
 
-def test_another_process_of_the_same_number_is_none(child: int) -> None:
+def test_a_reused_pid_is_not_the_same_process(child: int) -> None:
     assert runs(child) and runs(child, started_of(child))
     assert not runs(child, started_of(child) - 2)
     assert not runs(child, started_of(child) + 2)
     assert not runs(child, 0.0)
 
 
-def test_what_an_earlier_build_wrote_is_understood(child: int) -> None:
+def test_a_start_time_written_by_an_earlier_release_is_understood(child: int) -> None:
     created = psutil.Process(child).create_time()
     assert runs(child, created)
     assert not runs(child, created - 2)
 
 
-def test_the_same_number_and_beginning_in_another_boot_is_another_process(
+def test_the_same_pid_and_start_time_in_another_boot_is_another_process(
     child: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     started = started_of(child)
@@ -55,7 +55,7 @@ def test_the_same_number_and_beginning_in_another_boot_is_another_process(
     assert runs(child, started_of(child))
 
 
-def test_a_system_without_a_boot_id_has_times_of_day(
+def test_without_a_boot_id_the_wall_clock_start_time_is_used(
     child: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(processes, "_BOOT_ID", tmp_path / "none")

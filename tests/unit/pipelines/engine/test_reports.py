@@ -1,4 +1,4 @@
-"""What is told to a registry that is slow, away or broken: in order, bounded, and nobody waits for it."""
+"""Reports to a slow or unavailable database are written in order from a bounded queue, and never block the driver."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pipelines.metastore.registry import DriverRow, Registry
 from tests.support.waiting import await_
 
 
-def test_reports_are_made_in_their_order_and_an_error_ends_none_behind_it() -> None:
+def test_reports_are_written_in_order_and_an_error_does_not_stop_later_ones() -> None:
     made: list[int] = []
     reports = Reports("p")
     for number in range(100):
@@ -34,7 +34,7 @@ def test_reports_are_made_in_their_order_and_an_error_ends_none_behind_it() -> N
     assert {"could not write a progress report to the database"} == {line["event"] for line in logged}
 
 
-def test_a_registry_that_does_not_answer_holds_nobody_up() -> None:
+def test_an_unresponsive_database_blocks_no_caller() -> None:
     answers = threading.Event()
     reports = Reports("p", most=3)
     # Blocks until the end of the test, so a `put` or `close` that waited for it would never return.
@@ -43,7 +43,7 @@ def test_a_registry_that_does_not_answer_holds_nobody_up() -> None:
         for _ in range(10):
             reports.put(lambda: None)
     reports.close(0.2)
-    # One may have been taken up before the queue was full.
+    # The writer may have taken one from the queue before it filled up.
     assert logged[-1]["dropped"] in (7, 8)
     answers.set()
 
@@ -55,7 +55,7 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
     registry.close()
 
 
-def test_a_driver_that_runs_is_shown_again_after_its_database_was_lost(registry: Registry) -> None:
+def test_a_running_driver_recreates_its_row_after_the_database_was_lost(registry: Registry) -> None:
     beats = Heartbeat("p", registry, lambda: ("running", []), lambda: None)
     beats.start(metrics_port=7)
     with registry.engine.begin() as connection:
@@ -65,7 +65,7 @@ def test_a_driver_that_runs_is_shown_again_after_its_database_was_lost(registry:
     row = registry.driver("p")
     assert row is not None
     assert (os.getpid(), 7) == (row.pid, row.metrics_port)
-    # Another driver's row is left alone, also in a container where it has the same number.
+    # Another driver's row is left alone, even if it has the same pid in another container.
     registry.driver_started("p", pid=os.getpid(), process_started=0.0, host="there")
     beats._show()
     row = registry.driver("p")
@@ -74,7 +74,7 @@ def test_a_driver_that_runs_is_shown_again_after_its_database_was_lost(registry:
     beats.end("stopped", "")
 
 
-def test_a_driver_begins_behind_its_deployment_whatever_the_clocks_say(registry: Registry) -> None:
+def test_a_drivers_start_time_follows_its_deployment_despite_clock_skew(registry: Registry) -> None:
     now = time.time()
     for ahead_s in (0, 120, 86_400):
         began = []
@@ -85,12 +85,12 @@ def test_a_driver_begins_behind_its_deployment_whatever_the_clocks_say(registry:
             assert row is not None and is_of(row, now + ahead_s)
             began.append(row.started_at)
             time.sleep(0.01)
-        # Two drivers of one pid are told apart by it.
+        # The start time distinguishes two drivers with the same pid.
         assert began[0] < began[1]
         assert ahead_s or began[0] >= now
 
 
-def test_while_the_registry_is_away_the_stream_is_told_of_no_request(
+def test_no_backfill_request_is_reported_while_the_database_is_down(
     registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     away = threading.Event()
@@ -115,7 +115,7 @@ def test_while_the_registry_is_away_the_stream_is_told_of_no_request(
     beats.end("stopped", "")
 
 
-def test_a_registry_that_does_not_answer_any_more_does_not_keep_a_driver(
+def test_an_unresponsive_database_does_not_block_the_drivers_exit(
     registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(heart, "_REPORTS_S", 0.3)
@@ -130,6 +130,6 @@ def test_a_registry_that_does_not_answer_any_more_does_not_keep_a_driver(
     assert "database is not responding; the driver exits without recording its final state" in [
         line["event"] for line in logged
     ]
-    # Should it answer yet, the last word is the last.
+    # If the database responds after all, the final state is written last.
     answers.set()
     await_("the last word", lambda: (row := registry.driver("p")) is not None and row.state == "stopped", 10)

@@ -19,14 +19,14 @@ CREATE TABLE r AS SELECT k, COUNT(*) AS n FROM s WINDOW TUMBLING (SIZE 1 HOUR, R
 
 
 class Topics:
-    """Topics of one retention."""
+    """A fake admin client whose topics all have the same retention."""
 
     def configs(self, _topic: str) -> dict[str, str]:
         return {"retention.ms": WEEK_MS}
 
 
 def retention(statement: str, *, timestamp: str = "") -> tuple[str, str]:
-    """Of the result of a statement over `s`, whose own times are of the column given: its policy and retention."""
+    """The cleanup policy and retention of a statement's result topic. `timestamp` adds to the source's properties."""
     source = f"CREATE STREAM s (k STRING KEY, at BIGINT) WITH (kafka_topic='s', value_format='json', partitions=1{timestamp});"
     (query,) = parse_pipeline(source + statement, pipeline="p", default_tasks=1).queries
     settings = result_settings(query, cast(Admin, Topics()))
@@ -40,8 +40,8 @@ def test_a_stream_is_kept_as_long_as_its_source_and_a_window_as_long_as_its_stor
 
 
 @pytest.mark.parametrize("days", [2, 9])
-def test_results_whose_times_are_of_a_column_are_not_deleted_by_them(days: int) -> None:
-    """A broker deletes by the times of records, and those of a column may be long ago when they are written."""
+def test_results_timed_by_a_column_are_kept_forever(days: int) -> None:
+    """Brokers delete by record timestamp, and a column's time may already be old when the record is written."""
     of_source = ", timestamp='at'"
     assert ("delete", FOREVER) == retention(STREAM.format(result="WITH (timestamp='at')"))
     assert ("delete", FOREVER) == retention(STREAM.format(result=""), timestamp=of_source)

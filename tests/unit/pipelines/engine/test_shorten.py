@@ -1,4 +1,4 @@
-"""What is left of a batch that drivers end of."""
+"""Shrinking a batch that repeatedly crashes the driver."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ def ranges(*ends: int) -> tuple[Range, ...]:
     return tuple(Range("s", "id", partition, 10, end) for partition, end in enumerate(ends))
 
 
-def test_every_partition_stays_in_the_plan_and_no_record_behind_it_stays_refused() -> None:
+def test_shrinking_keeps_every_partition_and_drops_exclusions_past_the_new_end() -> None:
     within, behind = Refused(0, 109, "poison"), Refused(0, 110, "poison")
     planned = Planned(7, "plan", ranges(810, 10, 1_610), refused=(within, behind), restarts=1)
     assert replace(planned, ranges=ranges(110, 10, 210), refused=(within,)) == shortened(planned)
 
 
-def test_a_query_with_windows_says_where_its_batch_ends() -> None:
+def test_a_windowed_query_chooses_where_its_shrunk_batch_ends() -> None:
     planned = Planned(7, "plan", ranges(810, 810))
     assert ranges(210, 10) == shortened(planned, lambda _ranges, most: ranges(10 + most, 10)).ranges
 
 
-def test_the_largest_batch_comes_to_the_least_before_its_pipeline_is_given_up() -> None:
+def test_the_largest_batch_shrinks_to_the_minimum_before_the_pipeline_fails() -> None:
     planned = Planned(7, "plan", ranges(4_000_010))
     assert not is_suspect(planned)
     planned, sizes = replace(planned, restarts=1), []

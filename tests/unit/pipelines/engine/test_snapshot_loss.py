@@ -1,4 +1,4 @@
-"""Throughput lost beside snapshots, from batches and spans that are written down."""
+"""The throughput lost during snapshots, computed from recorded batch and snapshot times."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import pytest
 from pipelines.metrics.snapshot_loss import SnapshotLoss
 
 
-def test_batches_beside_snapshots_are_compared_with_those_between() -> None:
+def test_batches_during_snapshots_are_compared_with_the_others() -> None:
     loss = SnapshotLoss()
     for number in range(8):
-        # One a second. Those that begin at 2, 3, 4 s are beside the snapshot and twice as slow.
+        # One batch per second. Those starting at 2, 3 and 4 s overlap the snapshot and are half as fast.
         records = 50 if number in (2, 3, 4) else 100
         loss.batch(records, began_ms=number * 1_000, ended_ms=(number + 1) * 1_000)
     assert loss.ratio() is None, "could not take a snapshot"
@@ -19,7 +19,7 @@ def test_batches_beside_snapshots_are_compared_with_those_between() -> None:
     assert pytest.approx(0.5) == loss.ratio()
 
 
-def test_too_few_batches_and_batches_of_nothing_say_nothing() -> None:
+def test_too_few_or_empty_batches_give_no_ratio() -> None:
     loss = SnapshotLoss()
     loss.snapshot(began_ms=0, ended_ms=2_000)
     for number in range(4):

@@ -1,4 +1,4 @@
-"""Spark that starts when it is first needed: a pipeline of small batches has no JVM, and one that needs it gets it."""
+"""Lazy Spark startup: a pipeline with only small batches has no JVM, and one that needs Spark starts it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_small_batches_need_no_jvm_and_a_backlog_gets_one(
     pipeline.await_running()
     feed.send(400)
     pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
-    # A batch whose server dies is tried again without it, too.
+    # A batch whose store server dies is also retried without Spark.
     for point in ("stage.closed", "commit.begun"):
         arm(points, point)
         feed.send(200)
@@ -45,7 +45,7 @@ def test_small_batches_need_no_jvm_and_a_backlog_gets_one(
         pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
     assert pipeline.jvms() == []
     pipeline.kill_driver()
-    # More than a small batch: it is worked at from the first moment, and Spark starts beside.
+    # A backlog is processed from the start, while Spark starts in the background.
     feed.send(3_000)
     pipeline.start()
     pipeline.await_("spark is up", lambda: "spark is up" in pipeline.log.read_text())
@@ -93,7 +93,7 @@ def test_a_stop_does_not_wait_for_a_spark_that_hangs_as_it_starts(
     assert all_differences(pipeline, feed) == []
 
 
-def test_it_starts_once_and_tells_so_once() -> None:
+def test_spark_starts_once_and_reports_it_once() -> None:
     session, may_start, starts = MagicMock(), threading.Event(), []
 
     def start() -> MagicMock:
@@ -112,7 +112,7 @@ def test_it_starts_once_and_tells_so_once() -> None:
     assert [1] == starts
 
 
-def test_whoever_waits_for_one_that_fails_learns_why() -> None:
+def test_callers_get_the_error_of_a_failed_start() -> None:
     def start() -> MagicMock:
         raise Unavailable("no java")
 
@@ -123,7 +123,7 @@ def test_whoever_waits_for_one_that_fails_learns_why() -> None:
     assert found.news() is None
 
 
-def test_one_that_takes_too_long_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_start_that_takes_too_long_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spark, "_START_S", 0.0)
     may_end = threading.Event()
     found = SparkStart(lambda: MagicMock(may_end.wait(20)))
@@ -134,7 +134,7 @@ def test_one_that_takes_too_long_is_given_up(monkeypatch: pytest.MonkeyPatch) ->
     may_end.set()
 
 
-def test_nobody_waits_for_one_that_is_given_up() -> None:
+def test_an_aborted_start_releases_waiting_callers() -> None:
     may_end = threading.Event()
     found = SparkStart(lambda: MagicMock(may_end.wait(20)))
     with ThreadPoolExecutor(1) as pool:
@@ -146,7 +146,7 @@ def test_nobody_waits_for_one_that_is_given_up() -> None:
     may_end.set()
 
 
-def test_one_that_is_given_up_does_not_start_any_more() -> None:
+def test_spark_does_not_start_after_an_abort() -> None:
     starts: list[int] = []
     found = SparkStart(lambda: MagicMock(starts.append(1)))
     found.give_up()

@@ -1,4 +1,4 @@
-"""Store server processes that wait: they take the place of those that are needed, and outlive nobody."""
+"""Pre-started store server processes are used when a server is needed, and exit with their launcher."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ time.sleep(60)
 
 
 def waiting(log: Path) -> set[int]:
-    """Processes of servers that this process has started and that write to this log."""
+    """The server processes that this process started and that write to this log."""
     children = [child for child in psutil.Process().children() if child.status() != psutil.STATUS_ZOMBIE]
     return {child.pid for child in children if Path(f"/proc/{child.pid}/fd/2").resolve() == log}
 
@@ -56,7 +56,7 @@ def servers(tmp_path: Path) -> Iterator[StoreServers]:
     assert not waiting(tmp_path / "log")
 
 
-def test_what_was_launched_before_serves(servers: StoreServers, tmp_path: Path) -> None:
+def test_prestarted_processes_become_the_servers(servers: StoreServers, tmp_path: Path) -> None:
     servers.launch()
     launched = waiting(tmp_path / "log")
     servers.ensure("start")
@@ -64,7 +64,7 @@ def test_what_was_launched_before_serves(servers: StoreServers, tmp_path: Path) 
     assert 2 == len(launched)
 
 
-def test_one_that_died_while_it_waited_is_passed_over(servers: StoreServers, tmp_path: Path) -> None:
+def test_a_prestarted_process_that_died_is_skipped(servers: StoreServers, tmp_path: Path) -> None:
     servers.launch()
     first, second = sorted(waiting(tmp_path / "log"))
     psutil.Process(first).kill()
@@ -90,7 +90,7 @@ def test_a_dead_server_is_replaced_by_the_spare(
     await_("its replacement", lambda: servers.replace_dead() or serving(servers) == replaced)
 
 
-def test_one_that_waits_ends_with_its_launcher(tmp_path: Path) -> None:
+def test_a_prestarted_process_exits_with_its_launcher(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", LAUNCHER, str(tmp_path / "log")], stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout is not None
         assert b"launched\n" == launcher.stdout.readline()

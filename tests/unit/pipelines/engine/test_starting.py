@@ -1,4 +1,4 @@
-"""A driver that starts: what hangs meanwhile is noticed, and a signal that comes in the middle of anything is heard."""
+"""Driver startup: a hang is detected, and a signal is handled whatever code it interrupts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_jvm_that_hangs_while_it_starts_ends_the_driver(settings: Settings, ka
         pipeline.close()
 
 
-def test_a_signal_is_heard_whatever_it_interrupts(tmp_path: Path) -> None:
+def test_a_signal_is_handled_whatever_it_interrupts(tmp_path: Path) -> None:
     settings = Settings(home=tmp_path, bootstrap_servers=f"127.0.0.1:{_unused_port()}", metrics=False)
     registry = Registry(settings.metastore)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}

@@ -124,7 +124,7 @@ def test_coding_holds_the_states_and_the_columns_and_little_else() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 12, 25, 26, 28])
-def test_a_state_that_is_shorter_than_it_says_is_told(size: int) -> None:
+def test_a_truncated_state_is_an_error(size: int) -> None:
     codec = StateCodec([pa.int64(), pa.string(), pa.int32()])
     (state,) = codec.encode(pa.array([1]), [pa.array([2]), pa.array(["abc"]), pa.array([3], pa.int32())]).to_pylist()
     for states in ([state[:size]], [state, state[:size]], [state[:size], state]):
@@ -132,7 +132,7 @@ def test_a_state_that_is_shorter_than_it_says_is_told(size: int) -> None:
             codec.decode(pa.array(states, pa.binary()))
 
 
-def test_another_format_is_refused() -> None:
+def test_an_unknown_format_is_rejected() -> None:
     codec = StateCodec([pa.int64()])
     state = bytearray(codec.encode(pa.array([1], pa.int64()), [pa.array([2])])[0].as_py())
     state[8] = 9

@@ -1,4 +1,4 @@
-"""Batches of a backlog in several partitions end at one time in all of them, so none makes late what the next ones hold."""
+"""Backlog batches end at the same time in all partitions, so no batch makes the records of a later one late."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WINDOWED = query_of(COUNTS, window=Window("tumbling", 10 * MINUTE_MS, 10 * MINUT
 
 
 class Log:
-    """A topic: of each partition the records' times, None where there is no record any more. Answers as a source does."""
+    """A fake source topic: each partition's record timestamps, with None for a missing record."""
 
     def __init__(self, *partitions: Sequence[int | None]) -> None:
         self.partitions = partitions
@@ -55,7 +55,7 @@ class Log:
 
 
 def batches(log: Log, most: int, *, by_time: bool = True, begin: int = 0) -> list[tuple[Range, ...]]:
-    """What batch after batch takes, each of so many records at the most, until nothing is left from an offset on."""
+    """The ranges of successive batches of at most `most` records, from `begin` to the end of the log."""
     source: Any = log
     intake = OffsetTracker(
         source, BatchSizer(Bounds(most, 10**12, 1.0)), TimeCut(log.first_at, NOW_MS) if by_time else None
@@ -80,7 +80,7 @@ def inputs(log: Log, ranges: tuple[Range, ...]) -> list[Input]:
 
 
 def dropped(log: Log, taken: list[tuple[Range, ...]]) -> int:
-    """How many records come late."""
+    """The number of late records."""
     task = Model(WINDOWED)
     for ranges in taken:
         task.batch(inputs(log, ranges))
@@ -140,7 +140,7 @@ def in_order(records: list[Input]) -> list[Input]:
 @example(log=Log([-1] * 30, [-1] * 30), most=7)
 @example(log=Log([2**63 - 1] * 30, [0] * 30), most=7)
 @given(log=logs(), most=st.integers(1, 50))
-def test_every_record_is_in_one_batch_and_a_full_one_where_more_is_left(log: Log, most: int) -> None:
+def test_every_record_is_in_one_batch_and_batches_are_full_while_records_remain(log: Log, most: int) -> None:
     taken = batches(log, most)
     for number, end in log.ends.items():
         spans = [(r.start, r.end) for ranges in taken for r in ranges if r.partition == number and r.offsets]
@@ -152,9 +152,9 @@ def test_every_record_is_in_one_batch_and_a_full_one_where_more_is_left(log: Log
 
 @settings(deadline=None)
 @given(log=logs(), most=st.integers(20, 60))
-def test_batch_after_batch_is_the_order_of_one(log: Log, most: int) -> None:
+def test_small_batches_give_the_record_order_of_a_single_batch(log: Log, most: int) -> None:
     everything = in_order(inputs(log, tuple(log.range(number, 0, end) for number, end in log.ends.items())))
-    # None of what comes at one time is more than a batch.
+    # The records of any one timestamp fit into a batch.
     heads: dict[int, int] = {}
     at_once: dict[int, int] = {}
     for number, times in enumerate(log.partitions):
@@ -165,7 +165,7 @@ def test_batch_after_batch_is_the_order_of_one(log: Log, most: int) -> None:
         assert everything == [record for ranges in batches(log, most) for record in in_order(inputs(log, ranges))]
 
 
-def test_while_records_go_on_alike_brokers_are_asked_once_a_batch() -> None:
+def test_at_a_steady_record_rate_brokers_are_queried_once_per_batch() -> None:
     begin = NOW_MS - 24 * HOUR_MS
     log = Log(*([begin + n * 2_000 + p for n in range(40_000 - 5_000 * p)] for p in range(3)))
     first = Log(*log.partitions)
@@ -175,7 +175,7 @@ def test_while_records_go_on_alike_brokers_are_asked_once_a_batch() -> None:
     assert log.asked <= first.asked + 1.5 * len(taken)
 
 
-def test_of_records_of_one_time_few_questions_are_asked() -> None:
+def test_records_with_equal_timestamps_need_few_broker_queries() -> None:
     log = Log(*([NOW_MS + n // 15_000 * 24 * HOUR_MS for n in range(60_000)] for _ in range(3)))
     taken = batches(log, 1_000)
     assert len(taken) <= 180 + 3
@@ -183,7 +183,7 @@ def test_of_records_of_one_time_few_questions_are_asked() -> None:
 
 
 def poisoned(log: Log, most: int) -> list[tuple[Range, ...]]:
-    """Batch after batch, each cut since it fails of more than so many records, as amounts do that are too much together."""
+    """Successive batches, each cut because it fails above a number of records, as an overflowing sum does."""
     cut, at, taken = TimeCut(log.first_at, NOW_MS), dict.fromkeys(log.ends, 0), []
     while at != log.ends:
         planned = Planned(0, "h", tuple(log.range(number, at[number], end) for number, end in log.ends.items()))
@@ -207,7 +207,7 @@ def test_a_batch_that_is_cut_because_it_fails_ends_at_one_time_as_well() -> None
 
 
 @pytest.mark.parametrize("partitions", [[list(range(100))], [list(range(100)), []]])
-def test_where_one_partition_waits_nobody_is_asked(partitions: list[list[int]]) -> None:
+def test_with_a_backlog_in_only_one_partition_brokers_are_not_queried(partitions: list[list[int]]) -> None:
     log = Log(*partitions)
     assert [10] * 10 == [sum(r.offsets for r in ranges) for ranges in batches(log, 10)]
     assert 0 == log.asked

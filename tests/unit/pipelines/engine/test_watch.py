@@ -1,4 +1,4 @@
-"""The watch goes on looking after the others when it has killed one that was silent."""
+"""The watchdog keeps checking the other processes after it has killed an unresponsive one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SILENCE_S = 0.4
 
 
 class Servers:
-    """Counts how often they were looked after."""
+    """Fake servers that count their health checks."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -27,7 +27,7 @@ class Servers:
 
 
 class SilentJvm:
-    """A process that answers no question."""
+    """A process that never responds."""
 
     def __init__(self) -> None:
         self.proc = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
@@ -38,7 +38,7 @@ class SilentJvm:
         self.never.wait()
 
 
-def test_behind_a_silent_jvm_the_servers_are_looked_after() -> None:
+def test_servers_are_still_checked_after_an_unresponsive_jvm_is_killed() -> None:
     servers, gateway = Servers(), SilentJvm()
     watch = Watch(servers, answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
     try:
