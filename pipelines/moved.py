@@ -11,6 +11,7 @@ MOVED = {
     "pipelines.data_starts": "pipelines.metastore.data_starts",
     "pipelines.database": "pipelines.metastore.database",
     "pipelines.deploy": "pipelines.metastore.deploy",
+    "pipelines.driver.__main__": "pipelines.driver_process",
     "pipelines.heart": "pipelines.driver.heartbeat",
     "pipelines.home": "pipelines.config.home",
     "pipelines.jsonvalue": "pipelines.formats.json.row_writer",

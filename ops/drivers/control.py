@@ -18,7 +18,7 @@ from pathlib import Path
 from infra.process import MARK
 from ops.drivers import driver_logs
 from ops.drivers.driver_logs import driver_log
-from ops.drivers.driver_processes import Adopted, await_gone, detached_drivers, end_process, exit_text
+from ops.drivers.driver_processes import DRIVER_MODULE, Adopted, await_gone, detached_drivers, end_process, exit_text
 from ops.drivers.driver_status import (
     HEARTBEAT_STALE_S,
     LIVING,
@@ -164,7 +164,7 @@ def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progr
     in_home(settings.home, driver_logs.FOLDER)
     with driver_log(settings, name).open("ab") as output:
         return subprocess.Popen(
-            [sys.executable, "-m", "pipelines.driver", name, *(["--script"] if row.script else [])],
+            [sys.executable, "-m", DRIVER_MODULE, name, *(["--script"] if row.script else [])],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

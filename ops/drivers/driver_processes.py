@@ -14,6 +14,9 @@ import psutil
 from pipelines.host.processes import runs, started_of
 from pipelines.metastore.registry import DriverRow
 
+DRIVER_MODULE = "pipelines.driver_process"
+# Drivers of earlier releases have the second command line, and may still be running after an upgrade.
+_DRIVER_COMMANDS = (["-m", DRIVER_MODULE], ["-m", "pipelines.driver"])
 _ABORT_S = 10.0
 _LOOK_S = 0.1
 
@@ -45,7 +48,7 @@ def detached_drivers(home: Path) -> Iterator[tuple[str, Adopted]]:
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
             words = process.cmdline()
-            if words[1:3] != ["-m", "pipelines.driver"] or len(words) < 4:
+            if words[1:3] not in _DRIVER_COMMANDS or len(words) < 4:
                 continue
             parent = process.parent()
             is_fork = os.getsid(process.pid) != process.pid and parent is not None and parent.cmdline() == words

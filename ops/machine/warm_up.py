@@ -36,8 +36,8 @@ def lacks_archive(settings: Settings) -> bool:
 def warm_up(settings: Settings) -> None:
     """Do the missing work in this process; waits for another process that is doing it."""
     from pipelines.engine import jit_warmup
+    from statestore.checksums import column_hashes
     from statestore.columnar import search
-    from statestore.integrity import column_hashes
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})

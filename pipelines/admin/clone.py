@@ -40,7 +40,7 @@ from statestore.log.batch_log import (
     Range,
     encode_fields,
 )
-from statestore.timetravel.rewrite import Rewrite
+from statestore.server.rewrite import Rewrite
 
 Progress = Callable[[str, str], None]
 

@@ -18,9 +18,9 @@ from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import DONE, Done, Order, Planned, Range, encode
+from statestore.server.rewrite import Rewrite, Rewritten
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry
-from statestore.timetravel.rewrite import Rewrite, Rewritten
 from statestore.timetravel.task_version import OutOfReach
 
 

@@ -2,4 +2,4 @@
 
 from statestore.runtime.aliases import forward_names
 
-__getattr__ = forward_names(__name__, "pipelines.driver.__main__", ("EXIT_FAILED", "main", "run"))
+__getattr__ = forward_names(__name__, "pipelines.driver_process", ("EXIT_FAILED", "main", "run"))

@@ -16,8 +16,6 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from statestore.layouts import timestamped
-
 # Records to produce. Their times are CreateTimes in ms since the epoch.
 RECORDS = pa.schema([("key", pa.binary()), ("value", pa.binary()), ("time_ms", pa.int64())])
 Timed = tuple[bytes | None, bytes | None, int]
@@ -109,8 +107,9 @@ class Columns:
     def stamped(self) -> pa.LargeBinaryArray:
         """The values, each prefixed with its timestamp, as `layouts.timestamped` stores them."""
         count = len(self.keys)
-        ends = np.arange(0, timestamped.SIZE * (count + 1), timestamped.SIZE)
-        buffers = [None, pa.py_buffer(ends), pa.py_buffer(self.times_ms.astype(">i8"))]
+        prefixes = self.times_ms.astype(">i8")
+        ends = np.arange(count + 1) * prefixes.itemsize
+        buffers = [None, pa.py_buffer(ends), pa.py_buffer(prefixes)]
         times = pa.Array.from_buffers(pa.large_binary(), count, buffers)
         return pc.binary_join_element_wise(times, self.values, pa.scalar(b"", pa.large_binary()))
 

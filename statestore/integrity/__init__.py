@@ -1,1 +1,1 @@
-"""Store checksums, and verification against the changelog and snapshots."""
+"""Verifies a store against its checksum, its changelog and its snapshots."""

@@ -1,6 +1,6 @@
 """Compares a store with its committed checksum, its changelog or a snapshot, while the pipeline keeps running.
 
-Checksum: each commit record has the store's checksum (`statestore.integrity.checksum`), so one scan is enough. If it
+Checksum: each commit record has the store's checksum (`statestore.checksums.checksum`), so one scan is enough. If it
 differs, or the commit record is gone, the store is compared with the changelog.
 
 Changelog: it is replayed up to the store's offset into a temporary store, and the two are compared in key order. Keys
@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from statestore.checksums.checksum import EMPTY, Digesting, digest_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import Unavailable, Unrecoverable
-from statestore.integrity.checksum import EMPTY, Digesting, digest_of
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.directories import replaced, unfinished

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import structlog
 
+from statestore.checksums.checksum import digest_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import (
     DataCorrupted,
@@ -30,7 +31,6 @@ from statestore.errors import (
     Unrecoverable,
 )
 from statestore.failpoints import reach
-from statestore.integrity.checksum import digest_of
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import TaskDatabase, wipe

@@ -38,9 +38,8 @@ from statestore.rocks.errors import LockHeld, translated
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, cut
 from statestore.rocks.view import Pinned, Present, View
-from statestore.spaces.base import DEFAULT, Base, ChangeColumns, Changes
+from statestore.spaces.base import DEFAULT, Base, ChangeColumns, Changes, Range
 from statestore.store import Entry
-from statestore.transactions.range_tombstones import Range
 
 _SPACES = b"spaces"
 # The name of the temporary SST file for bulk loads. RocksDB ignores files with names that are not its own.

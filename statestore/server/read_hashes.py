@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from statestore.integrity.column_hashes import Hashes, column_hashes, rows_of
+from statestore.checksums.column_hashes import Hashes, column_hashes, rows_of
 
 Read = Callable[[pa.BinaryArray], pa.BinaryArray]
 

@@ -30,6 +30,7 @@ import pyarrow as pa
 import pyarrow.flight as flight
 import structlog
 
+from statestore.checksums import column_hashes
 from statestore.columnar import murmur3, search
 from statestore.config import (
     KafkaConfig,
@@ -41,7 +42,6 @@ from statestore.config import (
     UncommittedConfig,
 )
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
-from statestore.integrity import column_hashes
 from statestore.kafka import messages
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreMeter
@@ -51,10 +51,10 @@ from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.server import folders, protocol, transport
 from statestore.server.fencing import require_newest
+from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import SCANNED
 from statestore.server.task import Task
 from statestore.server.write_stream import stage_part
-from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
 from statestore.store import Isolation
 

@@ -22,10 +22,10 @@ from typing import Any
 import pyarrow as pa
 import structlog
 
+from statestore.checksums.checksum import EMPTY
 from statestore.config import KafkaConfig, RocksConfig, TaskSpec, UncommittedConfig
 from statestore.errors import InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
-from statestore.integrity.checksum import EMPTY
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader

@@ -13,13 +13,13 @@ import numpy as np
 import pyarrow as pa
 import structlog
 
+from statestore.checksums.checksum import changed, hashed
+from statestore.checksums.column_hashes import column_hashes
 from statestore.columnar.search import ascending
 from statestore.columnar.sort import last_in_order
 from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
-from statestore.integrity.checksum import changed, hashed
-from statestore.integrity.column_hashes import column_hashes
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import AtIsolation, Placement
 from statestore.server.attempts import Staged

@@ -10,7 +10,7 @@ version_at_ms: when the version was written to the store. The changelog has all 
 `delete.retention.ms` after this time.
 steps: every batch of the task since the previous snapshot, in order. They give the changelog offset of a batch between
 two snapshots.
-digest: the checksum that was committed with the batch (`statestore.integrity.checksum`), or null. Format 1 does not
+digest: the checksum that was committed with the batch (`statestore.checksums.checksum`), or null. Format 1 does not
 have this field.
 """
 

@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 from statestore.store import Entry
-from statestore.transactions.range_tombstones import Range
 
 # Reserved column families: for the stores' checkpoint, and for the list of column families. No store may use these
 # names.
@@ -22,6 +21,8 @@ OWN_SPACES = frozenset({CHECKPOINT, DEFAULT})
 
 Change = tuple[bytes, bytes | None]
 Changes = Iterable[Change]
+Range = tuple[bytes | None, bytes | None]
+"""A key range. Both bounds are inclusive, and None is unbounded."""
 
 
 @dataclass(frozen=True)

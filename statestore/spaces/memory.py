@@ -9,9 +9,8 @@ from threading import RLock
 from sortedcontainers import SortedDict
 
 from statestore.errors import InvalidStateStore
-from statestore.spaces.base import Base, Changes
+from statestore.spaces.base import Base, Changes, Range
 from statestore.store import Entry
-from statestore.transactions.range_tombstones import Range
 
 
 class MemoryBase(Base):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-Range = tuple[bytes | None, bytes | None]
-"""Lower and upper end, both included; None is open."""
+from statestore.spaces.base import Range
 
 
 class Ranges:

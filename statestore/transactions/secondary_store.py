@@ -35,11 +35,11 @@ from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
 from statestore.rocks.database import Database
 from statestore.rocks.view import View
-from statestore.spaces.base import ChangeColumns, Changes
+from statestore.spaces.base import ChangeColumns, Changes, Range
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction, noting_failure, owns
 from statestore.transactions.commit_marker import CommitFile, Metadata
-from statestore.transactions.range_tombstones import EVERYTHING, Range, Ranges
+from statestore.transactions.range_tombstones import EVERYTHING, Ranges
 from statestore.transactions.write_buffer import merge
 
 T = TypeVar("T")

@@ -44,7 +44,7 @@ class PipelineUnderTest:
         command = [
             sys.executable,
             "-m",
-            "pipelines.driver",
+            "pipelines.driver_process",
             self.name,
             *self._flags,
             *(["--until-end"] if until_end else []),

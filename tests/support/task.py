@@ -41,15 +41,15 @@ from statestore.log.batch_log import (
     encode_fields,
 )
 from statestore.objects.base import ObjectStore
+from statestore.server.rewrite import Rewrite, Rewritten
+from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import EMIT_NOTHING, SCHEMA
 from statestore.server.task import Opened, Task
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
-from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
 from statestore.store import Isolation
 from statestore.timetravel.query_history import Cut, look_back
-from statestore.timetravel.rewrite import Rewrite, Rewritten
 from statestore.timetravel.task_version import OutOfReach
 
 COMPACT = {"cleanup.policy": "compact", "message.timestamp.type": "CreateTime"}

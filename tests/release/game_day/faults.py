@@ -66,7 +66,7 @@ def hang_driver(world: Watched, _stack: Stack, _dice: random.Random) -> str:
 def rival_driver(world: Watched, _stack: Stack, _dice: random.Random) -> str:
     """Somebody starts a second driver by hand: it fences the first."""
     environment = driver_environment(world.settings)
-    command = [sys.executable, "-m", "pipelines.driver", world.name]
+    command = [sys.executable, "-m", "pipelines.driver_process", world.name]
     rival = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,

@@ -13,8 +13,8 @@ from infra.stack import Stack
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import TaskDatabase
+from statestore.server.rewrite import Rewrite
 from statestore.server.task import TaskState
-from statestore.timetravel.rewrite import Rewrite
 from tests.support.counting import Counting, Input, config_for
 from tests.support.own_broker import lose_end, own_broker
 from tests.support.statestore.fixtures import ONE, TWO

@@ -172,11 +172,12 @@ def test_down_leaves_a_driver_of_another_machine_alone(world: World) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("wipe", [False, True])
+# The drivers of earlier releases ran as `pipelines.driver`.
+@pytest.mark.parametrize(("wipe", "module"), [(False, "driver_process"), (True, "driver_process"), (False, "driver")])
 def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
-    world: World, tmp_path: Path, wipe: bool
+    world: World, tmp_path: Path, wipe: bool, module: str
 ) -> None:
-    stub = tmp_path / "stub" / "pipelines" / "driver.py"
+    stub = tmp_path / "stub" / "pipelines" / f"{module}.py"
     stub.parent.mkdir(parents=True)
     stub.write_text("input()")
     world.home.mkdir()
@@ -184,7 +185,7 @@ def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
     (world.home / "run").mkdir()
     drivers = [
         subprocess.Popen(
-            [sys.executable, "-m", "pipelines.driver", "sales"],
+            [sys.executable, "-m", f"pipelines.{module}", "sales"],
             cwd=tmp_path / "stub",
             env={**os.environ, "ROLLFORWARD_HOME": str(home)},
             stdin=subprocess.PIPE,

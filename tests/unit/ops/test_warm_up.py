@@ -60,6 +60,6 @@ def test_a_driver_imports_neither_the_working_directory_nor_another_spark(tmp_pa
     monkeypatch.setenv("SPARK_REMOTE", "sc://localhost:1")
     environment = driver_environment(Settings(bootstrap_servers="unused:1"))
     assert not {"SPARK_HOME", "SPARK_REMOTE"} & set(environment)
-    command = [sys.executable, "-m", "pipelines.driver", "--help"]
+    command = [sys.executable, "-m", "pipelines.driver_process", "--help"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert (0, "") == (done.returncode, done.stderr)

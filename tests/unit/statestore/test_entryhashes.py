@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from statestore.checksums.checksum import entry_hashes
+from statestore.checksums.column_hashes import column_hashes, rows_of
 from statestore.errors import InvariantBroken
-from statestore.integrity.checksum import entry_hashes
-from statestore.integrity.column_hashes import column_hashes, rows_of
 from statestore.server.read_hashes import CommittedHashes
 
 # The hash has a way of its own for each range of lengths: up to 16, 128, 240, 1024 bytes and above.

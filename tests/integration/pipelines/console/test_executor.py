@@ -87,7 +87,7 @@ def bare(tmp_path: Path, kafka: str, unique: str) -> Iterator[Bare]:
 
 def run_until_end(pipeline: str, settings: Settings) -> int:
     """Run the pipeline's driver over what is there; gives the number of records it read."""
-    command = [sys.executable, "-m", "pipelines.driver", pipeline, "--until-end"]
+    command = [sys.executable, "-m", "pipelines.driver_process", pipeline, "--until-end"]
     done = subprocess.run(command, env=driver_environment(settings), capture_output=True, text=True, timeout=200)
     assert 0 == done.returncode, done.stderr[-2000:]
     return int(json.loads(done.stdout)["records"])

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from statestore.checksums.checksum import digest_of
 from statestore.errors import InvalidInput
-from statestore.integrity.checksum import digest_of
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.timestamped import pack
 from statestore.local.checkpoint import TaskDatabase
 from statestore.log.batch_log import POSITION, Planned
+from statestore.server.rewrite import Rewrite
 from statestore.snapshots.manifest import Step
 from statestore.store import Isolation
 from statestore.timetravel.commit_history import BEGIN, Known
-from statestore.timetravel.rewrite import Rewrite
 from statestore.timetravel.task_version import OutOfReach
 from tests.integration.statestore.snapshots.test_tombstones import EAGER, records
 from tests.support.task import COMPACT, PLAN, TaskWorld, config_of

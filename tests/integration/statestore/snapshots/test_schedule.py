@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 
 from statestore.config import SnapshotConfig
 from statestore.errors import Unavailable
+from statestore.server.snapshotter import Snapshotter, why_due
 from statestore.server.task import Task
-from statestore.snapshots.schedule import Snapshotter, why_due
 from tests.support.task import TaskWorld, config_of
 from tests.support.waiting import await_
 
@@ -153,7 +153,7 @@ def test_one_that_fails_is_due_again_half_a_minute_later(
         raise Unavailable("storage is away")
 
     with monkeypatch.context() as patch:
-        patch.setattr("statestore.snapshots.schedule.take_snapshot", away)
+        patch.setattr("statestore.server.snapshotter.take_snapshot", away)
         # What is known of a task begins with its first look, and growth is counted from there.
         snapshotter.take_due()
         world.commit(some(100))
@@ -173,7 +173,7 @@ def test_one_that_fails_is_due_again_half_a_minute_later(
 def test_the_thread_takes_them_outlives_what_fails_and_ends(
     world: TaskWorld, clock: Clock, due: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("statestore.snapshots.schedule._LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("statestore.server.snapshotter._LOOK_EVERY_S", 0.01)
     world.open()
     world.commit(some(10))
     snapshotter, failed = due(), threading.Event()

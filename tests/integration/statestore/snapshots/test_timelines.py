@@ -20,10 +20,10 @@ from statestore.log.batch_log import BatchesLog
 from statestore.recovery.executor import BringUp
 from statestore.recovery.facts import SNAPSHOTS_MAX, Found, with_snapshots
 from statestore.recovery.planner import Way
+from statestore.server.snapshotter import Snapshotter
 from statestore.server.task import Task
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
-from statestore.snapshots.schedule import Snapshotter
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch
 from tests.support.waiting import require_within
 

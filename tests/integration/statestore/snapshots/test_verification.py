@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.integrity.checksum import EMPTY, changed, digest_of, entry_hashes
+from statestore.checksums.checksum import EMPTY, changed, digest_of, entry_hashes
 from statestore.integrity.verification import Verified, is_sampled, verify, verify_against, verify_digest
 from statestore.local.checkpoint import TaskDatabase
 from tests.support.present import present

@@ -46,8 +46,8 @@ from statestore.log.batch_log import (
     encode,
     encode_fields,
 )
+from statestore.server.snapshotter import Snapshotter
 from statestore.server.task import Task
-from statestore.snapshots.schedule import Snapshotter
 from statestore.snapshots.service import Snapshots
 from tests.support.pipeline import settings_for
 from tests.support.present import present

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from pipelines import driver_process as driver
 from pipelines.config.settings import Settings
 from pipelines.driver import EXIT_FAILED
-from pipelines.driver import __main__ as driver
 from statestore.errors import InvalidInput
 from statestore.runtime import allocator
 
@@ -36,7 +36,7 @@ print(session._jvm.System.getProperty("java.io.tmpdir"), session._jvm.org.apache
 """
 BROKEN = """
 import sys
-from pipelines.driver import __main__ as driver
+from pipelines import driver_process as driver
 class Lost(Exception):
     def __str__(self):
         raise ConnectionRefusedError
@@ -54,7 +54,7 @@ def run(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_no_slow_module_is_imported_before_the_jvm_launch() -> None:
-    found = run("-c", "import sys, pipelines.driver.__main__; print(*sys.modules)")
+    found = run("-c", "import sys, pipelines.driver_process; print(*sys.modules)")
     assert set() == SLOW & set(found.stdout.split()), found.stderr
 
 
@@ -77,8 +77,9 @@ def test_a_driver_returns_freed_memory_to_the_os_as_store_servers_do(monkeypatch
     assert [None] == giving
 
 
-def test_an_invalid_pipeline_name_exits_before_any_file_is_created(tmp_path: Path) -> None:
-    found = run("-m", "pipelines.driver", "../p", ROLLFORWARD_HOME=str(tmp_path / "home"))
+@pytest.mark.parametrize("module", ["pipelines.driver_process", "pipelines.driver"])
+def test_an_invalid_pipeline_name_exits_before_any_file_is_created(tmp_path: Path, module: str) -> None:
+    found = run("-m", module, "../p", ROLLFORWARD_HOME=str(tmp_path / "home"))
     assert EXIT_FAILED == found.returncode
     assert "invalid pipeline name" in found.stderr
     assert "Traceback" not in found.stderr
@@ -112,7 +113,7 @@ def test_a_driver_that_fails_early_leaves_no_files(machine: Settings, tmp_path: 
     }
     # A private TMPDIR, since other tests' drivers use the shared one. Its path is short because of sockets.
     with tempfile.TemporaryDirectory(prefix="rf-") as temporary:
-        found = run("-m", "pipelines.driver", "unknown", TMPDIR=temporary, **environment)
+        found = run("-m", "pipelines.driver_process", "unknown", TMPDIR=temporary, **environment)
         assert EXIT_FAILED == found.returncode
         (sockets,) = Path(temporary).glob("rollforward-*")
         assert not list((home / "spark").iterdir())

@@ -19,11 +19,11 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from statestore.checksums.checksum import Digesting
 from statestore.columnar.columns import records_of
 from statestore.config import KafkaConfig, RocksConfig, TaskSpec
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
-from statestore.integrity.checksum import Digesting
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import (
     ABORT_S,

@@ -1,0 +1,1 @@
+"""The checksum of a store's entries, which every commit records."""
