@@ -27,7 +27,7 @@ RECORDS = [("x", 1), ("y", 2), ("x", 3)]
 
 
 class Cli:
-    """The command as people run it: a process with its own stdout and stderr."""
+    """Runs the CLI as a separate process, with its own stdout and stderr."""
 
     def __init__(self, home: Path, bootstrap_servers: str) -> None:
         self._cwd = home
@@ -126,7 +126,9 @@ def test_a_lost_store_is_planned_as_a_full_replay(cli: Cli, source: str, tmp_pat
 
 
 @pytest.mark.full
-def test_a_restore_names_what_ends_by_it_before_it_asks(cli: Cli, source: str, kafka: str, tmp_path: Path) -> None:
+def test_a_restore_names_the_pipelines_it_will_stop_before_asking(
+    cli: Cli, source: str, kafka: str, tmp_path: Path
+) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")
     cli.json("metastore", "backup", "saved", "--json")

@@ -1,4 +1,4 @@
-"""The demo's judge: what it expects, and that it sees every kind of difference."""
+"""The demo's result check: its expected values, and that it detects every kind of difference."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ def test_expected_routes_are_by_day() -> None:
     ],
     ids=["missing", "too many", "wrong", "wrong type", "one bit off", "no column"],
 )
-def test_every_difference_is_told(change: Callable[[dict[tuple[Any, ...], dict[str, Any]]], object], told: str) -> None:
+def test_every_kind_of_difference_is_reported(
+    change: Callable[[dict[tuple[Any, ...], dict[str, Any]]], object], told: str
+) -> None:
     found = expected.carrier_delays(some_flights())
     wanted = expected.carrier_delays(some_flights())
     assert [] == list(compare.differences("t", found, wanted, stored=False))
@@ -81,7 +83,7 @@ def test_every_difference_is_told(change: Callable[[dict[tuple[Any, ...], dict[s
     assert differences[0].startswith(told)
 
 
-def test_records_hold_whole_numbers_and_nulls() -> None:
+def test_records_hold_integers_and_nulls() -> None:
     (key, value, time_ms), (no_key, cancelled, _), *_ = flights.records(some_flights())
     assert (b"N1", None, 1_357_156_800_000) == (key, no_key, time_ms)
     assert (16, None) == (json.loads(value or b"")["dep_delay"], json.loads(cancelled or b"")["dep_delay"])

@@ -1,4 +1,4 @@
-"""The checks of tables as Dagster runs them: one that cannot be made keeps none of the others from being made."""
+"""The table checks in Dagster. A check that cannot run does not prevent the others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Found = dict[tuple[str, str], tuple[bool, str]]
 
 
 def deployed(world: World, kafka: str, monkeypatch: pytest.MonkeyPatch) -> dg.RepositoryDefinition:
-    """What is loaded while three pipelines are deployed whose topics are gone; then the first of them is dropped."""
+    """Load the definitions of three pipelines whose topics are missing, and then drop the first pipeline."""
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
     monkeypatch.setenv("ROLLFORWARD_REQUEST_TIMEOUT_S", "2")
     for name in ("a", "b", "c"):
@@ -41,7 +41,7 @@ def run(repository: dg.RepositoryDefinition, job: str, instance: dg.DagsterInsta
 
 
 @pytest.mark.full
-def test_a_check_that_cannot_be_made_fails_and_the_others_tell(
+def test_a_check_that_cannot_run_fails_and_the_others_still_report(
     world: World, instance: dg.DagsterInstance, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     success, found = run(deployed(world, kafka, monkeypatch), "check_health", instance)
@@ -53,7 +53,7 @@ def test_a_check_that_cannot_be_made_fails_and_the_others_tell(
     assert found["b", "snapshot_age"][1].startswith("the check could not run: ")
 
 
-def test_a_pipeline_that_cannot_be_verified_leaves_the_others_their_verification(
+def test_a_pipeline_that_cannot_be_verified_does_not_stop_verification_of_the_others(
     world: World, instance: dg.DagsterInstance, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = deployed(world, kafka, monkeypatch)

@@ -36,7 +36,7 @@ def run(job: dg.JobDefinition, op: str, instance: dg.DagsterInstance, **config: 
 
 
 def failure(result: dg.ExecuteInProcessResult) -> dg.Failure:
-    """What the run failed of."""
+    """The run's failure."""
     [event] = result.get_step_failure_events()
     data = event.step_failure_data
     assert data.user_failure_data is not None
@@ -44,7 +44,7 @@ def failure(result: dg.ExecuteInProcessResult) -> dg.Failure:
 
 
 def logged(instance: dg.DagsterInstance, result: dg.ExecuteInProcessResult) -> str:
-    """All that the run told."""
+    """The run's whole log."""
     return "\n".join(entry.user_message for entry in instance.all_logs(result.run_id))
 
 
@@ -93,7 +93,7 @@ def test_an_unknown_pipeline_fails_with_the_names_that_exist(world: World, insta
         ({"to": "offsets"}, "offsets is missing"),
     ],
 )
-def test_a_reset_whose_time_or_offsets_were_forgotten_does_not_begin_with_everything(
+def test_a_reset_with_a_missing_time_or_offsets_does_not_default_to_earliest(
     world: World, instance: dg.DagsterInstance, config: dict[str, object], why: str
 ) -> None:
     world.deploy("sales")
@@ -111,7 +111,7 @@ def test_a_run_carries_its_pipeline_and_its_worker(world: World, instance: dg.Da
     assert f"/{psutil.Process().pid}/" in stored.tags[WORKER_TAG]
 
 
-def test_a_run_at_work_is_one_when_the_clock_has_been_set(
+def test_an_active_run_is_still_recognized_after_a_clock_change(
     instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tags = {PIPELINE_TAG: "sales", WORKER_TAG: _this_process()}
@@ -136,7 +136,7 @@ def test_a_run_of_the_sensor_does_not_start_what_was_stopped_meanwhile(
     assert world.registry.driver("sales") is None
 
 
-def test_a_stop_during_the_estimate_of_a_sensors_recovery_stands(
+def test_a_stop_during_a_sensor_recoverys_estimate_is_respected(
     world: World, instance: dg.DagsterInstance, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")
@@ -161,7 +161,7 @@ def test_a_stop_during_the_estimate_of_a_sensors_recovery_stands(
     ("job", "op", "desired"),
     [(launch_pipeline, "launch", RUNNING), (recover_pipeline, "recover", RUNNING), (stop_pipeline, "stop", STOPPED)],
 )
-def test_a_run_of_the_sensor_never_says_what_is_desired(
+def test_a_sensor_run_never_changes_the_desired_state(
     world: World,
     instance: dg.DagsterInstance,
     monkeypatch: pytest.MonkeyPatch,
@@ -218,7 +218,7 @@ def test_stop_ends_the_driver(
 def test_a_recovery_reports_each_task_on_the_run_and_on_its_store(
     world: World, instance: dg.DagsterInstance, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The driver itself is played: it writes the rows that a real one writes when it opens its tasks."""
+    """A fake driver writes the rows that a real one writes when it opens its tasks."""
     world.deploy("sales")
     world.dead_driver("sales")
 
@@ -252,7 +252,7 @@ def test_a_recovery_reports_each_task_on_the_run_and_on_its_store(
     assert table.splitlines()[2].startswith("| cities-0 | roll forward | store stands at batch 1")
 
 
-def test_a_pipeline_that_nothing_brings_back_is_not_started(
+def test_an_unrecoverable_pipeline_is_not_started(
     world: World, instance: dg.DagsterInstance, kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
@@ -282,7 +282,7 @@ def test_without_kafka_a_recovery_fails_and_says_so(world: World, instance: dg.D
     assert failed.metadata["hint"].value
 
 
-def test_jobs_are_never_repeated_by_dagster_and_are_bounded() -> None:
+def test_jobs_have_no_retries_and_a_maximum_runtime() -> None:
     for job in JOBS:
         assert job.tags["dagster/max_retries"] == "0"
         assert float(job.tags["dagster/max_runtime"]) <= 3600

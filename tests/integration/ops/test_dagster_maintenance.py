@@ -1,4 +1,4 @@
-"""Work by the clock: one run a tick, none beside another, one for a whole downtime, not all at the same second."""
+"""Scheduled maintenance: one run per tick, no overlap, one catch-up run after downtime, and jitter."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NOW = datetime.now(UTC)
 
 
 def tick(instance: dg.DagsterInstance, due: datetime) -> Any:
-    """What the schedule's tick that was due then asks for."""
+    """Evaluate the tick that was due at that time. Returns its run request or skip message."""
     context = dg.build_schedule_context(instance=instance, scheduled_execution_time=due)
     data = SNAPSHOTS.evaluate_tick(context)
     return data.run_requests[0] if data.run_requests else data.skip_message
@@ -42,13 +42,15 @@ def run(instance: dg.DagsterInstance, status: dg.DagsterRunStatus) -> dg.Dagster
     return instance.create_run_for_job(snapshot_pipelines, run_config={"ops": {"snapshot": {}}}, status=status)
 
 
-def test_a_tick_asks_for_a_run_that_waits_a_little(instance: dg.DagsterInstance) -> None:
+def test_a_tick_requests_a_run_with_jitter(instance: dg.DagsterInstance) -> None:
     asked = tick(instance, NOW)
     assert {"ops": {"snapshot": {"config": {"jitter_s": JITTER_S}}}} == asked.run_config
 
 
-def test_a_run_by_the_clock_that_was_killed_is_not_at_work_for_ever(world: World, instance: dg.DagsterInstance) -> None:
-    # Dagster heeds the tag only while it looks after its runs.
+def test_scheduled_runs_have_a_maximum_runtime_so_a_killed_one_does_not_block_forever(
+    world: World, instance: dg.DagsterInstance
+) -> None:
+    # Dagster only enforces the tag when run monitoring is enabled.
     settings = yaml.safe_load((ROOT / "dagster.yaml").read_text())
     assert settings["run_monitoring"]["enabled"] is True
     world.deploy("sales")
@@ -63,7 +65,7 @@ def test_a_run_by_the_clock_that_was_killed_is_not_at_work_for_ever(world: World
         )
 
 
-def test_a_run_at_work_keeps_the_next_away(instance: dg.DagsterInstance) -> None:
+def test_an_active_run_makes_the_next_tick_skip(instance: dg.DagsterInstance) -> None:
     at_work = run(instance, dg.DagsterRunStatus.STARTED)
     assert f"Run {at_work.run_id[:8]} is still in progress" == tick(instance, NOW + timedelta(hours=1))
     instance.report_run_failed(at_work)
@@ -79,7 +81,7 @@ def test_a_downtime_is_made_up_for_once(instance: dg.DagsterInstance) -> None:
     assert isinstance(tick(instance, NOW + timedelta(hours=1)), dg.RunRequest)
 
 
-def test_services_wait_for_different_times_and_each_always_for_its_own() -> None:
+def test_jitter_differs_between_services_and_is_stable_for_each() -> None:
     waits = [wait_s(60.0, f"service{number}") for number in range(100)]
     assert waits == [wait_s(60.0, f"service{number}") for number in range(100)]
     assert all(0 <= wait <= 60 for wait in waits)
@@ -114,7 +116,7 @@ def test_an_unknown_pipeline_fails_the_run_after_the_others(world: World, instan
     assert any("sales: skipped" in line for line in told)
 
 
-def test_backups_are_written_and_the_oldest_go(
+def test_backups_are_written_and_the_oldest_are_deleted(
     world: World, kafka: str, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")
@@ -131,7 +133,7 @@ def test_backups_are_written_and_the_oldest_go(
     assert saved.fault is None and saved.records
 
 
-def test_a_damaged_log_takes_no_backup_away(
+def test_no_backup_is_pruned_while_the_log_is_damaged(
     world: World, kafka: str, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")
@@ -153,7 +155,7 @@ def test_a_damaged_log_takes_no_backup_away(
     assert set(good) < set(folder.iterdir())
 
 
-def test_a_log_that_has_lost_its_end_takes_no_backup_away(
+def test_no_backup_is_pruned_after_the_log_lost_its_tail(
     world: World, kafka: str, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")

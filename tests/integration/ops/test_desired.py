@@ -1,4 +1,4 @@
-"""What `run` and `recover` make of what is desired, which Dagster and other machines act on."""
+"""How `run` and `recover` change the desired state, which Dagster and other machines act on."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = ["world"]
 
 @pytest.fixture(autouse=True)
 def no_jvm_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What runs here is in the tests' own process, whose JVM and its folders others use."""
+    """Keep `run` from ending the JVM and deleting its files, since it runs in the test process that others share."""
     monkeypatch.setattr(jvm, "end", lambda: None)
     monkeypatch.setattr(jvm, "remove_files", lambda work: None)
 
@@ -77,7 +77,7 @@ def test_a_pipeline_is_desired_to_run_while_it_runs_in_the_foreground(
     assert (error is None) == (0 == result.exit_code), result.output
 
 
-def test_who_starts_what_runs_in_the_foreground_is_not_undone_by_its_end(
+def test_a_start_during_a_foreground_run_survives_the_end_of_that_run(
     world: World, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales", desired=STOPPED)
@@ -96,7 +96,7 @@ def test_who_starts_what_runs_in_the_foreground_is_not_undone_by_its_end(
     assert [] == list((world.home / "locks").glob("*.lent-*"))
 
 
-def test_whoever_wants_it_to_run_keeps_what_runs_for_now(world: World) -> None:
+def test_an_explicit_start_makes_a_temporary_running_state_permanent(world: World) -> None:
     world.deploy("sales", desired=RUNNING)
     world.deploy("sales2", desired=RUNNING, table="towns")
     settings = environment.settings_now()
@@ -133,10 +133,10 @@ def test_a_database_that_is_broken_at_the_end_does_not_replace_the_runs_own_erro
     assert "run `rollforward stop sales`" in result.output
 
 
-def test_a_run_to_the_end_that_is_stopped_before_it_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_to_the_end_fails_if_it_is_stopped_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings(home=tmp_path, bootstrap_servers="127.0.0.1:1", metrics=False)
     registry = Registry(settings.metastore)
-    # By the clock of another machine.
+    # Deployed from a machine whose clock is ahead.
     deployed_at = time.time() + 3600
     definition = PipelineDefinition(name="p", sql="", sources=[], queries=[], deployed_at=deployed_at)
     driver = PipelineDriver(definition, settings, registry, until_end=True)
@@ -151,7 +151,7 @@ def test_a_run_to_the_end_that_is_stopped_before_it_fails(tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize("before", [STOPPED, RUNNING])
-def test_a_recovery_that_starts_nothing_leaves_what_is_desired(
+def test_a_recovery_that_starts_nothing_leaves_the_desired_state(
     world: World, kafka: str, monkeypatch: pytest.MonkeyPatch, before: str
 ) -> None:
     world.deploy("sales", desired=before)
@@ -163,7 +163,7 @@ def test_a_recovery_that_starts_nothing_leaves_what_is_desired(
     assert before == desired(world)
 
 
-def test_a_recovery_starts_what_was_stopped_and_tells_of_what_it_recovers(
+def test_a_recovery_starts_a_stopped_pipeline_and_reports_the_cause(
     world: World, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")

@@ -1,4 +1,4 @@
-"""`doctor` finds what stands in the way, names the fix, and says by its exit status whether something is wrong."""
+"""`doctor` finds problems, names their fixes, and reports through its exit status whether there are any."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.feed import SQL, Feed, create_topic
 
 
 def levels(settings: Settings) -> dict[str, tuple[Level, str]]:
-    """Level and text of every finding, by what was looked at."""
+    """The level and text of each finding, by subject."""
     found = list(examine(settings))
     assert all(finding.fix for finding in found if finding.level is not Level.OK)
     return {finding.what: (finding.level, finding.text) for finding in found}
@@ -76,7 +76,7 @@ def test_records_that_are_in_the_archive_are_not_lost(deployed: Settings, tmp_pa
     lost = (Level.ERROR, f"{100 - len(deleted)} records of {unique} were deleted before they were read")
     assert lost == levels(deployed)[f"source of {unique}.totals"]
     assert Level.OK == levels(with_archive)[f"source of {unique}.totals"][0]
-    # What came behind it is in neither.
+    # Later records are in neither Kafka nor the archive.
     feed.send(100)
     feed.delete_all()
     assert Level.ERROR == levels(with_archive)[f"source of {unique}.totals"][0]

@@ -1,4 +1,4 @@
-"""Snapshots that dropped pipelines have left: freed by their name, and nothing of those that live."""
+"""Garbage collection deletes the snapshots of dropped pipelines, and none of deployed ones."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Storage:
         return self.written.settings.home / "snapshots"
 
     def files(self) -> set[str]:
-        """All that is stored."""
+        """All stored files."""
         return {str(path.relative_to(self.folder)) for path in self.folder.rglob("*") if path.is_file()}
 
     def repositories(self) -> list[Repository]:
@@ -73,14 +73,14 @@ def storage(kafka: str, unique: str, tmp_path: Path) -> Iterator[Storage]:
     storage.written.registry.close()
 
 
-def test_what_is_deployed_is_not_dropped_however_old(storage: Storage) -> None:
+def test_snapshots_of_a_deployed_pipeline_are_kept_however_old(storage: Storage) -> None:
     storage.age()
     before = storage.files()
     assert [] == storage.collect()
     assert before == storage.files()
 
 
-def test_a_dropped_pipeline_s_snapshots_go_when_they_are_old_enough(storage: Storage) -> None:
+def test_a_dropped_pipelines_snapshots_are_deleted_once_old_enough(storage: Storage) -> None:
     storage.drop()
     before = storage.files()
     assert [((), 0)] * 2 == [(one.snapshots_deleted, one.files_deleted) for one in storage.collect()]

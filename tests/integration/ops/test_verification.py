@@ -1,4 +1,4 @@
-"""Verifications side by side: each has a work folder of its own, and what killed ones left goes."""
+"""Concurrent verifications each have their own work directory, and remove those of killed ones."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_two_verifications_at_once_find_the_same_and_leave_nothing(kafka: str, u
     killed, living = (world.spec.folder.with_name(f"0.verify-0-{pid}") for pid in (dead.pid, os.getppid()))
     killed.mkdir()
     living.mkdir()
-    # Each is in the middle of its replay while the other one is.
+    # Make the two replays overlap.
     both = Barrier(2)
 
     def tell(_task: str, _detail: str) -> None:

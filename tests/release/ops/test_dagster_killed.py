@@ -36,7 +36,7 @@ def test_dagster_may_die_at_any_time(watched: Watched, record_property: Callable
     want(watched.name, RUNNING, watched.settings, watched.registry)
     assert {DAEMON, WEBSERVER} == set(watched.start())
 
-    # The sensor's run has started the driver and waits for it: now the worker and the daemon die.
+    # Kill the worker and the daemon while the sensor's run waits for the driver that it started.
     driver = await_("a driver", watched.driver)
     worker = await_("the run's worker", watched.worker)
     os.kill(worker, signal.SIGKILL)
@@ -53,7 +53,7 @@ def test_dagster_may_die_at_any_time(watched: Watched, record_property: Callable
     await_("the dead run is ended", lambda: all(run["status"] not in ("STARTED", "STARTING") for run in watched.runs()))
     assert [driver] == watched.drivers()
 
-    # The driver dies: one recovery run, whose worker dies in the middle too, and one driver.
+    # Kill the driver, and then the recovery run's worker. There must still be exactly one driver.
     began = time.monotonic()
     os.kill(driver, signal.SIGKILL)
     second = await_("another driver", lambda: watched.driver() not in (None, driver) and watched.driver())

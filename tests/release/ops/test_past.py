@@ -1,4 +1,4 @@
-"""The past at the command line, with Spark: a store asked at a batch, a pipeline brought back, and clones, also killed."""
+"""Point-in-time queries, rewinds and clones from the CLI, with Spark and with kills."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def totals(cli: Cli, store: str, *words: str) -> dict[str, int]:
 
 
 def killed(cli: Cli, points: Path, point: str, *words: str) -> None:
-    """The command dies at the point."""
+    """Run a command that is killed at the failpoint."""
     points.mkdir(exist_ok=True)
     arm(points, point)
     cli.environment["ROLLFORWARD_FAILPOINTS"] = str(points)
@@ -43,7 +43,7 @@ def killed(cli: Cli, points: Path, point: str, *words: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_pipeline_goes_back_and_a_clone_goes_on(cli: Cli, source: str, kafka: str, tmp_path: Path) -> None:
+def test_a_pipeline_is_rewound_and_a_clone_continues(cli: Cli, source: str, kafka: str, tmp_path: Path) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
     cli.json("deploy", "a.sql", "--pipeline", source, "--json")
     cli.json("run", source, "--until-end")
@@ -51,17 +51,17 @@ def test_a_pipeline_goes_back_and_a_clone_goes_on(cli: Cli, source: str, kafka: 
     cli.json("run", source, "--until-end")
     store, name = f"{source}.t", f"{source}_clone"
 
-    # The past is read beside everything else, and only where it is kept exactly.
+    # Point-in-time reads leave the current state alone, and need a finished batch.
     assert THEN == totals(cli, store, "--at-batch", "0")
     assert NOW == totals(cli, store, "--at-batch", "1") == totals(cli, store)
     asked = cli("query", store, "--key", "y", "--at-batch", "7", "--json")
     assert "batch is not finished" in json.loads(asked.stdout)["error"]["message"]
     assert not any((tmp_path / "past").iterdir())
 
-    # Nobody's name is taken, which would fence whoever runs under it.
+    # A clone cannot reuse an existing name, since it would fence that pipeline.
     assert "different name" in cli("clone", source, "--as", source).stderr
 
-    # A clone of the first batch: killed twice, refused until it is whole, then run to the same results.
+    # A clone of the first batch cannot run while kills leave it incomplete, and then gives the same results.
     for point in [*CLONE_POINTS, "rewrite.before-commit"]:
         killed(cli, tmp_path / "points", point, "clone", source, "--as", name, "--at-batch", "0", "--stopped")
     refused = cli("run", name, "--until-end")
@@ -75,7 +75,7 @@ def test_a_pipeline_goes_back_and_a_clone_goes_on(cli: Cli, source: str, kafka: 
     assert 2 == cli.json("run", name, "--until-end")["records"], "only what came after the batch"
     assert NOW == totals(cli, f"{name}.t")
 
-    # The original goes back, and runs forward over the same records.
+    # Rewind the original, and reprocess the same records.
     looked = cli.json("recover", source, "--to-batch", "0", "--dry-run", "--json")["queries"][0]
     assert (0, None) == (looked["batch"], looked["as_batch"])
     # Markers of transactions take offsets, too.
@@ -105,7 +105,7 @@ def values(kafka: str, topic: str) -> list[tuple[str, int]]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_clone_is_started_and_its_stateless_queries_go_on_where_they_stood(
+def test_a_clone_starts_and_its_stateless_queries_continue_from_their_offsets(
     cli: Cli, source: str, kafka: str, tmp_path: Path
 ) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t") + STATELESS)
@@ -118,7 +118,7 @@ def test_a_clone_is_started_and_its_stateless_queries_go_on_where_they_stood(
     cli.json("run", source, "--until-end")
     assert [("x", 3), ("y", 2), ("y", 10), ("z", 5)] == values(kafka, f"{source}-large")
 
-    # The newest version: nothing is left for it but what comes now. And that of then, which reads on from there.
+    # A clone of the newest version reads only new records. A clone of an earlier time continues from there.
     newest, earlier = f"{source}_newest", f"{source}_then"
     made = cli.json("clone", source, "--as", newest, "--stopped", "--json")
     assert {"t": 3, "large": 0} == {query["query"]: query["keys"] for query in made["queries"]}

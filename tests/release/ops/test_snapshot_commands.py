@@ -1,7 +1,8 @@
-"""Snapshots, verification and recovery at the command line, as people run it, against one real pipeline of two tasks.
+"""The snapshot, verify and recover commands against one real pipeline of two tasks.
 
-It ran with a snapshot asked for behind its first batch, was given more, and was stopped. Tests leave it as they found it.
-What starts a driver is a process of its own; other commands run in this one, since each would import for seconds.
+The pipeline took a requested snapshot after its first batch, processed more input, and was stopped. Tests leave it as
+they found it. Commands that start a driver run as separate processes. The others run in this one, which saves seconds
+of imports each.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ FIRST = [(f"k{number:02}", number) for number in range(40)]
 MORE = [(f"k{number:02}", 100) for number in range(30, 50)]
 THEN = dict(FIRST)
 NOW = THEN | {key: THEN.get(key, 0) + n for key, n in MORE}
-# So slow that a snapshot is always the cheaper way.
+# Replay rates so low that restoring a snapshot is always cheaper.
 SLOW = '{"replay_records_per_s": 0.1, "rebuild_records_per_s": 0.1}'
 
 
 @dataclass
 class Ran:
-    """The pipeline, what its snapshot and metrics said, and when between its two batches was."""
+    """The pipeline, the recorded output of its commands and metrics, and a time between its two batches."""
 
     cli: Cli
     name: str
@@ -65,14 +66,14 @@ class Ran:
         await_("all batches", lambda: self.registry.records(self.name) == count)
 
     def snapshot_age(self) -> Finding:
-        """Dagster's check of the table, where a snapshot may lack nothing that is committed."""
+        """Dagster's snapshot-age check, with a limit of 0: the snapshot must include every commit."""
         strict = self.settings.model_copy(update={"check_snapshot_age_s_max": 0.0})
         [deployed] = deployed_queries(self.registry.pipeline(self.name))
         found = table_findings(strict, self.registry, Admin(strict.kafka_config()), self.name, deployed.query)
         return next(finding for finding in found if finding.check == "snapshot_age")
 
     def figures(self) -> dict[str, dict[str, float]]:
-        """What the driver gives Prometheus of snapshots, by name and task."""
+        """The driver's snapshot metrics, by name and task."""
         port = self.registry.driver(self.name).metrics_port  # type: ignore[union-attr]
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as answer:
             families = list(text_string_to_metric_families(answer.read().decode()))
@@ -154,7 +155,7 @@ def _tasks(ran: Ran) -> list[dict[str, Any]]:
 
 @contextmanager
 def changed(ran: Ran, key: str) -> Iterator[bytes]:
-    """One bit of a key's state is another; gives the stored key."""
+    """Flip one bit of a key's state for the duration of the block. Yields the stored key."""
     for spec in ran.specs():
         database = TaskDatabase(spec.folder, [spec.store.name], RocksConfig())
         found = [(k, v) for k, v in database.database.scan(spec.store.name) if key.encode() in k]
@@ -178,10 +179,10 @@ def lose_stores(ran: Ran) -> None:
         (folder / "rates.json").write_text(SLOW)
 
 
-# Taken by hand, by a stop; listed.
+# Taking and listing snapshots.
 
 
-def test_a_snapshot_is_taken_when_asked_for_and_told(ran: Ran) -> None:
+def test_a_requested_snapshot_is_taken_and_reported(ran: Ran) -> None:
     taken = ran.told["snapshot"]["tasks"]
     assert ["t-0", "t-1"] == [task["task"] for task in taken]
     assert all(task["written"] and task["uploaded_bytes"] == task["referenced_bytes"] > 0 for task in taken)
@@ -203,15 +204,15 @@ def test_a_real_snapshot_is_in_the_metrics(ran: Ran) -> None:
     assert all(0 < seconds < 60 for seconds in figures["snapshot_copy_seconds"].values())
 
 
-def test_a_snapshot_ages_from_when_it_lacks_something(ran: Ran) -> None:
-    """A quiet table's is as old as the table is quiet, and of one that rests none is taken."""
+def test_a_snapshot_only_ages_once_it_misses_a_commit(ran: Ran) -> None:
+    """Otherwise an idle table, of which no new snapshot is taken, would fail the check."""
     whole, part = ran.told["age of all"], ran.told["age of a part"]
     assert (True, 0.0) == (whole.passed, whole.figure)
     assert not part.passed and part.figure > 0
     assert ran.snapshot_age().passed
 
 
-def test_a_planned_stop_takes_one_of_what_is_committed(ran: Ran) -> None:
+def test_a_graceful_stop_snapshots_the_committed_state(ran: Ran) -> None:
     first = {task["task"]: task["batch"] for task in ran.told["snapshot"]["tasks"]}
     listed = ran.list()
     assert {task: [first[task], batch] for task, batch in ran.told["batches"].items()} == listed
@@ -219,7 +220,7 @@ def test_a_planned_stop_takes_one_of_what_is_committed(ran: Ran) -> None:
     assert 4 == sum(line.startswith("t-") for line in shown.splitlines())
 
 
-# The past and the present.
+# Point-in-time reads.
 
 
 def test_a_store_is_read_as_it_was_at_a_time(ran: Ran) -> None:
@@ -235,7 +236,7 @@ def test_a_store_is_read_as_it_was_at_a_time(ran: Ran) -> None:
 @pytest.mark.parametrize(
     "words", [(), ("--full",), ("--sample", "50"), ("--snapshot",), ("--changelog",)], ids=" ".join
 )
-def test_stores_that_are_what_was_committed_are_told_equal(ran: Ran, words: tuple[str, ...]) -> None:
+def test_verify_reports_intact_stores_as_equal(ran: Ran, words: tuple[str, ...]) -> None:
     told = ran.json("verify", ran.name, *words)
     assert told["equal"]
     assert ["t-0", "t-1"] == [task["task"] for task in told["tasks"]]
@@ -253,7 +254,7 @@ def test_a_key_that_differs_is_named(ran: Ran, words: tuple[str, ...]) -> None:
     assert [key.hex()] == [m["key"] for task in told["tasks"] for m in task["mismatches"]]
 
 
-def test_a_key_that_differs_is_named_for_people(ran: Ran) -> None:
+def test_a_key_that_differs_is_named_in_the_text_output(ran: Ran) -> None:
     with changed(ran, "k35") as key:
         done = ran("verify", ran.name)
     assert 1 == done.exit_code
@@ -264,7 +265,7 @@ def test_a_key_that_differs_is_named_for_people(ran: Ran) -> None:
 # Recovering.
 
 
-def test_plans_are_shown_with_every_way(ran: Ran) -> None:
+def test_a_dry_run_lists_every_recovery_strategy(ran: Ran) -> None:
     planned = ran.json("recover", ran.name, "--dry-run")
     assert (True, False) == (planned["dry_run"], planned["running"])
     assert ran.told["batches"] == {task["task"]: task["local_batch"] for task in planned["tasks"]}
@@ -274,7 +275,7 @@ def test_plans_are_shown_with_every_way(ran: Ran) -> None:
         assert [True, False, False, False, False] == [way["chosen"] for way in task["ways"]]
 
 
-def test_a_store_of_another_format_is_planned_around(ran: Ran) -> None:
+def test_a_store_with_an_unknown_format_is_restored_instead_of_used(ran: Ran) -> None:
     spec = ran.specs()[0]
     database = TaskDatabase(spec.folder, [spec.store.name], RocksConfig())
     said = database.database.get("checkpoint", b"checkpoint")
@@ -301,7 +302,7 @@ def test_lost_stores_come_back_from_the_snapshots_of_the_stop(ran: Ran) -> None:
         assert {"t-0": "snapshot", "t-1": "snapshot"} == {task: plan["way"] for task, plan in opened.items()}
         assert {0} == {plan["records"] for plan in opened.values()}, "it was taken of the newest batch"
         assert NOW == ran.totals()
-        # The ways were told before anything started.
+        # The strategies were printed before the driver started.
         ways, runs = done.stdout.index("All strategies"), done.stdout.index("is running again")
         assert ways < runs
         assert "chosen: snapshot of batch" in done.stdout[ways:runs]
@@ -314,10 +315,10 @@ def test_lost_stores_come_back_from_the_snapshots_of_the_stop(ran: Ran) -> None:
     assert ran.json("verify", ran.name, "--snapshot")["equal"]
 
 
-# Collecting; the last ones, since they take away.
+# Garbage collection. These tests come last because they delete data.
 
 
-def test_collecting_is_tried_and_done(ran: Ran) -> None:
+def test_gc_has_a_dry_run_and_deletes_old_snapshots(ran: Ran) -> None:
     before = ran.list()
     kept = ran.json("snapshots", "gc", ran.name)
     assert ([], 0) == (
@@ -345,7 +346,7 @@ def test_collecting_is_tried_and_done(ran: Ran) -> None:
     assert ran.json("verify", ran.name, "--snapshot")["equal"], "what is left can be restored"
 
 
-def test_without_a_way_all_refusals_are_shown_and_nothing_is_started(ran: Ran) -> None:
+def test_without_a_usable_strategy_all_reasons_are_shown_and_nothing_is_started(ran: Ran) -> None:
     spec = ran.specs()[0]
     admin = Admin(ran.settings.kafka_config())
     admin.delete([spec.store.changelog_topic])

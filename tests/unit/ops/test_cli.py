@@ -1,4 +1,4 @@
-"""The command line without a broker: help, usage, errors, what it says where nothing runs."""
+"""The CLI without a broker: help, usage, errors, and its output when nothing is running."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_help_loads_neither_spark_nor_kafka_nor_sql() -> None:
     assert "[]\n" == loaded
 
 
-def test_version_is_the_package_s() -> None:
+def test_version_matches_the_package() -> None:
     result = call("--version")
     assert_clean(result, 0)
     assert f"rollforward {version('rollforward')}\n" == result.stdout
@@ -223,7 +223,7 @@ def test_a_metastore_that_does_not_answer_is_an_error_line(home: Path, monkeypat
     assert_clean(result, 1)
 
 
-def test_ctrl_c_ends_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted() -> None:
         raise KeyboardInterrupt
 
@@ -233,7 +233,7 @@ def test_ctrl_c_ends_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert "interrupted\n" == result.stderr
 
 
-def test_ctrl_c_at_a_question_ends_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_at_a_prompt_exits_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -243,7 +243,7 @@ def test_ctrl_c_at_a_question_ends_with_130(home: Path, monkeypatch: pytest.Monk
     assert "interrupted\n" == result.stderr
 
 
-def test_a_no_to_a_question_ends_with_1(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_declining_a_prompt_exits_with_1(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     result = ask(home, monkeypatch, "n\n")
     assert_clean(result, 1)
     assert "Aborted" in result.stderr
@@ -323,7 +323,7 @@ CREATE TABLE t AS SELECT a, COUNT(*) AS n FROM s GROUP BY a EMIT CHANGES;
     ],
     ids=" ".join,
 )
-def test_query_takes_exactly_one_way_of_choosing(home: Path, words: list[str]) -> None:
+def test_query_needs_exactly_one_key_selector(home: Path, words: list[str]) -> None:
     assert_clean(call("query", "store", *words), 2)
 
 
@@ -347,7 +347,7 @@ def test_wrong_usage_with_json_is_one_object_on_stdout(home: Path, words: list[s
     assert "" == result.stderr
 
 
-def test_wrong_usage_without_json_is_told_on_stderr(home: Path) -> None:
+def test_wrong_usage_without_json_goes_to_stderr(home: Path) -> None:
     result = call("query", "--key", "--json")
     assert_clean(result, 2)
     assert "" == result.stdout
@@ -387,7 +387,7 @@ def test_deploy_shows_where_the_sql_is_wrong(home: Path) -> None:
 # Nothing runs.
 
 
-def test_status_without_a_stack_shows_it_and_makes_nothing(home: Path) -> None:
+def test_status_without_a_stack_says_so_and_creates_nothing(home: Path) -> None:
     result = call("status")
     assert_clean(result, 0)
     assert 4 == result.stdout.count("stopped")
@@ -445,11 +445,11 @@ def test_control_sequences_in_a_log_are_shown_as_text(home: Path) -> None:
     assert "bad value \\x1b[2J\n" == call("logs", "p").stdout
 
 
-def test_following_a_log_goes_on_when_it_was_cut(
+def test_following_a_log_continues_after_truncation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = tmp_path / "p-driver.log"
-    # Half a letter at the end: the log is not read again for it.
+    # The log ends in half a UTF-8 character, which must not cause it to be read again.
     log.write_bytes("one\ntwo\nthré".encode()[:-1])
     meanwhile = iter([lambda: None, lambda: log.write_text(""), lambda: log.write_text("four\n"), lambda: None])
 

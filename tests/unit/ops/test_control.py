@@ -1,4 +1,4 @@
-"""Drivers as the registry tells of them: another machine's, an earlier deployment's, and what is left alone."""
+"""Controlling drivers through the database, including those of other machines and earlier deployments."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ ELSEWHERE = "machine-b"
 
 
 def ended_pid() -> int:
-    """A number that no process has."""
+    """A pid that no process has."""
     child = subprocess.Popen([sys.executable, "-c", ""])
     child.wait()
     return child.pid
 
 
 def unused(world: World) -> int:
-    """The fresh row of a driver on another machine whose number nothing has here; gives the number."""
+    """Record a live driver on another machine, with a pid that is unused here. Returns the pid."""
     pid = ended_pid()
     world.registry.driver_started("sales", pid=pid, process_started=0.0, host=ELSEWHERE)
     beats(world, pid)
@@ -66,18 +66,18 @@ def unused(world: World) -> int:
 
 
 def beats(world: World, pid: int, *, state: str = "running") -> bool:
-    """That driver is heard of."""
+    """Record a heartbeat of the remote driver."""
     return world.registry.driver_seen("sales", pid=pid, process_started=0.0, host=ELSEWHERE, state=state)
 
 
 def change(world: World, **fields: float) -> None:
-    """Put these into the driver's row."""
+    """Update these fields of the driver's row."""
     with world.registry.engine.begin() as connection:
         connection.execute(update(DriverRow).values(**fields))
 
 
 def deploy_again(world: World) -> None:
-    """What dropping it and deploying it under the same name leaves: the old driver is none of its."""
+    """Simulate a drop and a new deploy under the same name, so the old driver belongs to an earlier deployment."""
     row = world.registry.pipeline("sales")
     body = {"sql": row.sql, "sources": row.sources, "queries": row.queries, "deployed_at": time.time()}
     world.log.change(put(PIPELINE, "sales", body))
@@ -85,7 +85,7 @@ def deploy_again(world: World) -> None:
 
 @contextmanager
 def launching(world: World) -> Iterator[None]:
-    """Somebody is starting the pipeline's driver."""
+    """Hold the launch lock, as a concurrent start does."""
     lock = world.home / "locks" / "sales.launch"
     lock.parent.mkdir(parents=True, exist_ok=True)
     with lock.open("w") as file:
@@ -95,7 +95,7 @@ def launching(world: World) -> Iterator[None]:
 
 @pytest.fixture
 def launches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever would start a driver raises."""
+    """Make any attempt to start a driver raise."""
 
     def refuse(*_: object) -> None:
         raise Unavailable("a driver would be started")
@@ -114,7 +114,7 @@ def raises(work: Callable[[], object], error: type[RollforwardError], match: str
 
 
 @pytest.mark.usefixtures("launches")
-def test_a_driver_of_another_machine_lives_while_its_heart_beats(world: World) -> None:
+def test_a_remote_driver_is_alive_while_its_heartbeat_is_fresh(world: World) -> None:
     world.deploy("sales", desired=RUNNING)
     pid = unused(world)
     status = control.status(world.registry, "sales")
@@ -135,9 +135,7 @@ def test_a_driver_of_another_machine_lives_while_its_heart_beats(world: World) -
 
 
 @pytest.mark.usefixtures("launches")
-def test_nobody_kills_a_process_here_for_a_driver_of_another_machine(
-    world: World, living_driver: psutil.Process
-) -> None:
+def test_no_local_process_is_killed_for_a_remote_driver(world: World, living_driver: psutil.Process) -> None:
     world.deploy("sales")
     world.driver_row("sales", living_driver, host=ELSEWHERE)
     change(world, process_started=0.0)
@@ -152,7 +150,7 @@ def test_nobody_kills_a_process_here_for_a_driver_of_another_machine(
     assert living_driver.status() != psutil.STATUS_ZOMBIE
 
 
-def test_the_end_of_a_driver_on_another_machine_is_waited_for(world: World) -> None:
+def test_a_stop_waits_for_a_remote_driver_to_exit(world: World) -> None:
     world.deploy("sales", desired=STOPPED)
     pid = unused(world)
     ends = threading.Timer(0.3, lambda: beats(world, pid, state="stopped"))
@@ -174,7 +172,7 @@ def test_down_leaves_a_driver_of_another_machine_alone(world: World) -> None:
 @pytest.mark.full
 # The drivers of earlier releases ran as `pipelines.driver`.
 @pytest.mark.parametrize(("wipe", "module"), [(False, "driver_process"), (True, "driver_process"), (False, "driver")])
-def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
+def test_down_stops_this_data_directorys_drivers_even_with_a_damaged_database(
     world: World, tmp_path: Path, wipe: bool, module: str
 ) -> None:
     stub = tmp_path / "stub" / "pipelines" / f"{module}.py"
@@ -195,7 +193,7 @@ def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
     told: list[tuple[str, str]] = []
     try:
         if wipe:
-            # What was wrong went with it.
+            # The wipe removes the damaged database, so no error is raised.
             stopped = stop_everything(settings_now(), lambda *step: told.append(step), wipe=True)
             assert ["sales"] == stopped["stopped_pipelines"]
         else:
@@ -212,9 +210,7 @@ def test_down_ends_what_runs_of_this_home_also_where_its_registry_is_damaged(
     assert wipe != (world.home / "metastore.db").exists()
 
 
-def test_what_destroys_something_does_not_go_by_what_was_seen_last(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_destructive_commands_do_not_rely_on_cached_state(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def away(_: object) -> None:
         raise Unavailable("kafka does not answer")
 
@@ -227,7 +223,7 @@ def test_what_destroys_something_does_not_go_by_what_was_seen_last(
     raises(lambda: embedded.want("sales", STOPPED, settings, world.registry), Unavailable, "does not answer")
 
 
-def test_whoever_stops_waits_for_a_slow_broker_and_down_and_a_start_of_what_runs_do_not(
+def test_stop_waits_for_a_slow_broker_but_down_and_a_redundant_start_use_a_short_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waited: list[float] = []
@@ -246,13 +242,13 @@ def test_whoever_stops_waits_for_a_slow_broker_and_down_and_a_start_of_what_runs
         raises(stop, Unavailable, "does not answer")
     world.log.desire("sales", RUNNING)
     assert not embedded.want("sales", RUNNING, settings, world.registry)
-    # What is to be stopped is a statement, which `down` also waits for.
+    # Stopping a running pipeline writes a statement, which `down` waits for too.
     raises(stop, Unavailable, "does not answer")
     assert [whole_s, look_s, look_s, look_s, whole_s] == waited
 
 
 @pytest.mark.parametrize(("is_up", "told"), [(False, []), (True, ["is stopped, but the metastore may still mark"])])
-def test_down_tells_what_may_be_started_again_of_what_ran_alone(
+def test_down_warns_of_a_possible_restart_only_for_pipelines_that_were_running(
     world: World, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch, is_up: bool, told: list[str]
 ) -> None:
     def away(_: object) -> None:
@@ -270,7 +266,7 @@ def test_down_tells_what_may_be_started_again_of_what_ran_alone(
 
 
 @pytest.mark.parametrize("first", ["lock", "mark", "log", "backup", "past", "registry", "doctor"])
-def test_the_home_is_its_users_alone_whatever_makes_it(world: World, tmp_path: Path, first: str) -> None:
+def test_the_data_directory_is_private_whichever_command_creates_it(world: World, tmp_path: Path, first: str) -> None:
     settings = Settings(home=world.home / "below", metastore_url=f"sqlite:///{tmp_path / 'elsewhere.db'}")
     with ExitStack() as stack:
         umask = os.umask(0o022)
@@ -298,7 +294,7 @@ def test_the_home_is_its_users_alone_whatever_makes_it(world: World, tmp_path: P
         assert {0o700} == {folder.stat().st_mode & 0o777 for folder in made}
 
 
-def test_a_driver_is_alive_when_the_clock_has_been_set(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_driver_is_still_alive_after_a_clock_change(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.deploy("sales")
     heart = Heartbeat("sales", world.registry, lambda: ("running", []), lambda: None)
     heart.start(metrics_port=None)
@@ -312,7 +308,7 @@ def test_a_driver_is_alive_when_the_clock_has_been_set(world: World, monkeypatch
         heart.end("stopped", "")
 
 
-def test_down_of_a_copied_home_leaves_the_drivers_of_the_original_alone(
+def test_down_in_a_copied_data_directory_leaves_the_originals_drivers_alone(
     world: World, tmp_path: Path, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")
@@ -330,7 +326,7 @@ def test_down_of_a_copied_home_leaves_the_drivers_of_the_original_alone(
     assert (tmp_path / "copy" / "metastore.db").exists()
 
 
-def test_a_wipe_tells_of_a_damaged_database_that_lies_elsewhere(
+def test_a_wipe_reports_a_damaged_database_outside_the_data_directory(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = tmp_path / "elsewhere.db"
@@ -343,7 +339,7 @@ def test_a_wipe_tells_of_a_damaged_database_that_lies_elsewhere(
     assert not (world.home / "kafka").exists()
 
 
-def test_a_wipe_tells_of_a_driver_that_cannot_be_ended(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wipe_reports_a_driver_that_cannot_be_stopped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise psutil.AccessDenied(1)
 
@@ -356,9 +352,7 @@ def test_a_wipe_tells_of_a_driver_that_cannot_be_ended(world: World, monkeypatch
 
 
 @pytest.mark.usefixtures("launches")
-def test_a_driver_of_an_earlier_deployment_is_not_taken_for_one_of_this(
-    world: World, living_driver: psutil.Process
-) -> None:
+def test_a_launch_replaces_the_driver_of_an_earlier_deployment(world: World, living_driver: psutil.Process) -> None:
     world.deploy("sales")
     world.driver_row("sales", living_driver)
     assert living_driver.pid == launch(world)
@@ -369,9 +363,7 @@ def test_a_driver_of_an_earlier_deployment_is_not_taken_for_one_of_this(
 
 
 @pytest.mark.usefixtures("launches")
-def test_a_driver_that_is_stopping_is_waited_for_and_not_taken_for_one_that_runs(
-    world: World, living_driver: psutil.Process
-) -> None:
+def test_a_launch_waits_for_a_stopping_driver_and_starts_a_new_one(world: World, living_driver: psutil.Process) -> None:
     world.deploy("sales", desired=RUNNING)
     world.driver_row("sales", living_driver, state=control.STOPPING)
     status = control.status(world.registry, "sales")
@@ -393,14 +385,14 @@ def test_a_driver_that_is_stopping_is_waited_for_and_not_taken_for_one_that_runs
     assert f"waiting for driver {living_driver.pid} to stop" == told[0]
 
 
-def test_a_driver_that_died_while_stopping_is_to_be_recovered(world: World) -> None:
+def test_a_driver_that_died_while_stopping_needs_recovery(world: World) -> None:
     world.deploy("sales", desired=RUNNING)
     world.dead_driver("sales", state=control.STOPPING)
     status = control.status(world.registry, "sales")
     assert ("dead", True) == (status.state, "died" in status.needs_recovery)
 
 
-def test_a_driver_that_began_behind_the_deployment_is_of_it(world: World, living_driver: psutil.Process) -> None:
+def test_a_driver_started_after_the_deployment_belongs_to_it(world: World, living_driver: psutil.Process) -> None:
     world.deploy("sales")
     deploy_again(world)
     world.driver_row("sales", living_driver)
@@ -408,7 +400,9 @@ def test_a_driver_that_began_behind_the_deployment_is_of_it(world: World, living
 
 
 @pytest.mark.full
-def test_a_driver_that_is_being_started_is_waited_for_and_ended(world: World, living_driver: psutil.Process) -> None:
+def test_a_stop_waits_for_a_launch_in_progress_and_stops_its_driver(
+    world: World, living_driver: psutil.Process
+) -> None:
     world.deploy("sales", desired=STOPPED)
 
     def comes_up() -> None:
@@ -434,7 +428,7 @@ def test_a_driver_that_is_being_started_is_waited_for_and_ended(world: World, li
     starts.join()
 
 
-def test_a_driver_that_does_not_come_up_is_told_and_one_that_is_to_run_by_now_is_left_alone(
+def test_a_stop_reports_a_stuck_launch_unless_the_pipeline_should_run_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales", desired=STOPPED)
@@ -449,7 +443,7 @@ def test_a_driver_that_does_not_come_up_is_told_and_one_that_is_to_run_by_now_is
         assert not end()
 
 
-def test_the_time_that_a_driver_took_to_end_is_none_of_its_launch(
+def test_the_time_to_stop_a_driver_does_not_count_against_the_launch_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales", desired=STOPPED)
@@ -460,14 +454,14 @@ def test_the_time_that_a_driver_took_to_end_is_none_of_its_launch(
         time.sleep(0.5)
         return next(ended, False)
 
-    # Whoever has started it sees its end a moment later.
+    # The launcher notices the exit a moment later.
     looks = iter([True, False])
     monkeypatch.setattr(control, "end_driver", end_driver)
     monkeypatch.setattr(control, "is_launching", lambda *_: next(looks))
     assert control.end_running(settings_now(), world.registry, "sales")
 
 
-def test_two_that_look_for_a_launch_see_none(world: World) -> None:
+def test_concurrent_checks_of_the_launch_lock_do_not_look_like_a_launch(world: World) -> None:
     lock = world.home / "locks" / "sales.launch"
     lock.parent.mkdir(parents=True)
     lock.touch()
@@ -476,7 +470,7 @@ def test_two_that_look_for_a_launch_see_none(world: World) -> None:
         assert not control.is_launching(settings_now(), "sales")
 
 
-def test_what_is_found_of_a_pipeline_is_not_of_a_dropped_one_but_for_what_that_left(
+def test_findings_ignore_a_dropped_pipeline_except_for_its_leftover_processes(
     world: World, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")
@@ -490,7 +484,7 @@ def test_what_is_found_of_a_pipeline_is_not_of_a_dropped_one_but_for_what_that_l
     assert f"left by a dead driver: pid {living_driver.pid}" in found.text()
 
 
-def test_nothing_is_changed_under_a_driver_that_is_being_started(world: World) -> None:
+def test_a_pipeline_with_a_launch_in_progress_does_not_count_as_stopped(world: World) -> None:
     world.deploy("sales", desired=STOPPED)
     with launching(world):
         raises(
@@ -510,7 +504,7 @@ def test_down_ends_a_driver_whose_pipeline_was_dropped(world: World, living_driv
 
 
 @pytest.mark.parametrize("state", ["failed", "fenced", "running"])
-def test_what_a_dead_driver_of_an_earlier_deployment_ended_of_says_nothing_of_this(world: World, state: str) -> None:
+def test_the_failure_of_an_earlier_deployments_driver_is_not_shown(world: World, state: str) -> None:
     world.deploy("sales")
     world.dead_driver("sales", state=state, error="batch failed query=`cities` batch=`7`")
     change(world, started_at=time.time() - 3600)
@@ -531,7 +525,7 @@ def test_a_living_driver_of_an_earlier_deployment_is_seen(world: World, living_d
     assert living_driver.pid == control.status(world.registry, "sales").pid
 
 
-def test_a_heartbeat_is_that_of_the_process_that_began_the_row(world: World) -> None:
+def test_only_the_process_that_created_the_row_can_update_it(world: World) -> None:
     world.deploy("sales")
     pid = unused(world)
     assert beats(world, pid)
@@ -544,7 +538,7 @@ def test_a_heartbeat_is_that_of_the_process_that_began_the_row(world: World) -> 
     assert ("running", None) == (row.state, row.spark_url)
 
 
-def test_the_row_of_an_earlier_driver_of_the_same_number_is_not_taken_for_the_new_one(
+def test_the_row_of_an_earlier_driver_with_the_same_pid_is_not_mistaken_for_the_new_one(
     world: World, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")

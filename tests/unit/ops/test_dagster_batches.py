@@ -44,7 +44,7 @@ def test_each_batch_is_observed_once_and_the_cursor_resumes(world: World, instan
     assert observed(instance, TABLE) == observed(instance, STORE) == [0, 1, 2, 3, 4]
 
 
-def test_figures_are_numbers(world: World, instance: dg.DagsterInstance) -> None:
+def test_observation_metadata_is_numeric(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     world.add_batches("sales", 1)
     tick(instance, None)
@@ -103,18 +103,14 @@ def test_recoveries_among_the_observations_do_not_hide_the_newest_batch(
     assert list(result.asset_events) == []
 
 
-def test_a_registry_that_was_made_anew_is_observed_from_its_beginning(
-    world: World, instance: dg.DagsterInstance
-) -> None:
+def test_a_recreated_database_is_observed_from_its_beginning(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     world.add_batches("sales", 2)
     tick(instance, "500")
     assert observed(instance, TABLE) == [0, 1]
 
 
-def test_a_pipeline_that_does_not_read_takes_nothing_from_the_others(
-    world: World, instance: dg.DagsterInstance
-) -> None:
+def test_an_unreadable_pipeline_does_not_affect_the_others(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("bad")
     world.deploy("sales")
     world.spoil("bad", "not json")
@@ -125,7 +121,7 @@ def test_a_pipeline_that_does_not_read_takes_nothing_from_the_others(
     assert observed(instance, AssetKey(["bad", "cities"])) == [0]
 
 
-def test_of_many_batches_one_in_a_period_is_observed_whatever_is_killed(
+def test_one_batch_per_interval_is_observed_even_across_killed_ticks(
     world: World, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ROLLFORWARD_OBSERVE_EVERY_S", "10")

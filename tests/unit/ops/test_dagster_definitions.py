@@ -1,4 +1,4 @@
-"""What Dagster shows of what is deployed, and that nothing deployed keeps it from showing the rest."""
+"""The assets that Dagster shows for deployed pipelines. One broken pipeline does not hide the others."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_a_loop_of_three_keeps_all_dependencies_but_one(world: World) -> None:
 
 
 @pytest.mark.parametrize("queries", ["not json", "[]x", '[{"plan": "{}"}]', '[{"plan": "{\\"version\\": 99}"}]', "7"])
-def test_a_broken_row_is_shown_with_its_error_beside_the_others(world: World, queries: str) -> None:
+def test_a_broken_definition_is_shown_with_its_error_next_to_the_others(world: World, queries: str) -> None:
     world.deploy("bad")
     world.deploy("good")
     world.spoil("bad", queries)
@@ -161,7 +161,7 @@ def test_a_broken_row_is_shown_with_its_error_beside_the_others(world: World, qu
     assert broken.metadata["error"] and broken.metadata["error"] in (broken.description or "")
 
 
-def test_a_metastore_that_is_no_database_is_shown_as_such(world: World) -> None:
+def test_a_corrupt_database_is_shown_as_unreachable(world: World) -> None:
     world.home.mkdir(parents=True)
     (world.home / "metastore.db").write_text("this is no database, and is long enough to be taken for one" * 50)
     assert list(assets()) == ["metastore_unreachable"]

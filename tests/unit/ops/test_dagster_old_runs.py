@@ -1,4 +1,4 @@
-"""Old runs of our own schedules go with all that Dagster keeps of them; what is young, at work or somebody's stays."""
+"""Old runs of our schedules are deleted with all their data. Recent, active and other runs are kept."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SOON = datetime.now(UTC) + timedelta(hours=1)
 
 @pytest.fixture
 def instance(tmp_path: Path) -> Iterator[dg.DagsterInstance]:
-    """A Dagster that keeps what it has where `rollforward up` lets it: in SQLite files."""
+    """A Dagster instance with SQLite storage, as `rollforward up` configures it."""
     with dg.instance_for_test(
         temp_dir=str(tmp_path), overrides={"storage": {"sqlite": {"base_dir": str(tmp_path)}}}
     ) as made:
@@ -66,7 +66,7 @@ def test_an_old_run_leaves_nothing(world: World, instance: dg.DagsterInstance, t
     assert not instance.get_runs()
 
 
-def test_what_is_at_work_or_somebodys_stays(instance: dg.DagsterInstance) -> None:
+def test_active_manual_and_foreign_runs_are_kept(instance: dg.DagsterInstance) -> None:
     def made(job: dg.JobDefinition, status: dg.DagsterRunStatus, tags: dict[str, str], **config: Any) -> str:
         return instance.create_run_for_job(job, run_config=config, status=status, tags=tags).run_id
 

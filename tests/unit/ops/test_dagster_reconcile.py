@@ -1,4 +1,4 @@
-"""At most one run per incident, none where none is due, and patience where runs do not help."""
+"""The reconcile sensor requests at most one run per incident, none without one, and backs off when runs do not help."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ __all__ = ["instance", "living_driver", "world"]
 
 
 def tick(instance: dg.DagsterInstance, cursor: str | None = None) -> dg.SensorResult:
-    """One tick."""
     result = reconcile(dg.build_sensor_context(instance=instance, cursor=cursor))
     assert isinstance(result, dg.SensorResult)
     return result
@@ -49,14 +48,14 @@ def long_ago(cursor: str | None) -> str:
 
 
 def started_run(instance: dg.DagsterInstance, tags: dict[str, str]) -> dg.DagsterRun:
-    """A recovery run as Dagster knows it while it works."""
+    """Create a recovery run in status STARTED."""
     config = {"ops": {"recover": {"config": {"pipeline": "sales"}}}}
     return instance.create_run_for_job(
         recover_pipeline, run_config=config, tags=tags, status=dg.DagsterRunStatus.STARTED
     )
 
 
-def test_nothing_deployed_is_said(world: World, instance: dg.DagsterInstance) -> None:
+def test_a_tick_without_pipelines_says_so(world: World, instance: dg.DagsterInstance) -> None:
     assert tick(instance).skip_reason == dg.SkipReason("no pipeline is deployed")
 
 
@@ -67,7 +66,7 @@ def test_a_stopped_pipeline_needs_nothing(world: World, instance: dg.DagsterInst
     assert tick(instance).skip_reason == dg.SkipReason("sales is stopped, as desired")
 
 
-def test_a_healthy_pipeline_is_said_to_run(
+def test_a_healthy_pipeline_is_reported_as_running(
     world: World, instance: dg.DagsterInstance, living_driver: psutil.Process
 ) -> None:
     world.deploy("sales")
@@ -129,7 +128,7 @@ def test_an_incident_that_outlives_its_run_gets_another_one(world: World, instan
     assert two.run_key == f"{one.run_key}-try-2"
 
 
-def test_a_run_at_work_keeps_others_away(world: World, instance: dg.DagsterInstance) -> None:
+def test_an_active_run_blocks_further_runs_of_its_pipeline(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     world.deploy("other")
     world.dead_driver("sales")
@@ -139,7 +138,7 @@ def test_a_run_at_work_keeps_others_away(world: World, instance: dg.DagsterInsta
     assert [request.tags[PIPELINE_TAG] for request in requests] == ["other"]
 
 
-def test_a_run_whose_worker_died_is_ended_and_keeps_nobody_away(world: World, instance: dg.DagsterInstance) -> None:
+def test_a_run_whose_worker_died_is_failed_and_blocks_nothing(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     pid = world.dead_driver("sales")
     tags = {PIPELINE_TAG: "sales", WORKER_TAG: f"{socket.gethostname()}/{pid}/1.00"}
@@ -160,7 +159,7 @@ def test_a_pipeline_that_is_being_started_elsewhere_is_left_alone(world: World, 
     assert "sales is being started" in str(result.skip_reason)
 
 
-def test_a_broken_definition_is_named_and_the_others_are_looked_after(
+def test_a_broken_definition_is_named_and_the_others_are_still_reconciled(
     world: World, instance: dg.DagsterInstance
 ) -> None:
     world.deploy("bad", desired=RUNNING)
@@ -171,7 +170,7 @@ def test_a_broken_definition_is_named_and_the_others_are_looked_after(
     assert request.tags[PIPELINE_TAG] == "sales"
 
 
-def test_a_pipeline_that_was_given_up_is_started_when_another_is_deployed_under_its_name(
+def test_a_new_deployment_starts_even_if_recovery_of_the_old_one_was_abandoned(
     world: World, instance: dg.DagsterInstance
 ) -> None:
     world.deploy("sales")
@@ -189,13 +188,13 @@ def test_a_pipeline_that_was_given_up_is_started_when_another_is_deployed_under_
     assert request.run_key == f"launch-sales-{body['deployed_at']}"
 
 
-def test_a_cursor_that_does_not_read_is_forgotten(world: World, instance: dg.DagsterInstance) -> None:
+def test_an_unreadable_cursor_is_discarded(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales", desired=RUNNING)
     for cursor in ("nonsense", "7", '{"sales": {"unknown": 1}}'):
         assert len(tick(instance, cursor).run_requests or []) == 1
 
 
-# The decision alone, with a clock.
+# The decision function alone, with a fake clock.
 
 NOW = 1_800_000_000.0
 
@@ -212,7 +211,7 @@ def driver(state: str = "running", *, started_at: float = NOW - 3600) -> DriverR
     return DriverRow(pipeline="sales", pid=7, state=state, started_at=started_at, heartbeat_at=NOW, error="")
 
 
-def test_runs_that_do_not_help_come_ever_more_rarely() -> None:
+def test_unsuccessful_runs_back_off_exponentially() -> None:
     memory, now, gaps = Memory(), NOW, []
     for _ in range(10):
         before = now
@@ -224,7 +223,7 @@ def test_runs_that_do_not_help_come_ever_more_rarely() -> None:
 
 
 def recovered_again(error: str, count: int, *, now: float = NOW) -> Decision:
-    """The decision after so many drivers of one pipeline failed of this, each in a process of its own."""
+    """The decision after `count` successive drivers of one pipeline have failed with this error."""
     memory = Memory()
     for number in range(count):
         now += BACKOFF_MAX_S
@@ -236,7 +235,7 @@ def recovered_again(error: str, count: int, *, now: float = NOW) -> Decision:
     return decision
 
 
-def test_after_many_runs_without_rest_a_pipeline_is_given_up_and_says_so() -> None:
+def test_recovery_is_abandoned_after_many_failed_runs_and_says_so() -> None:
     last = recovered_again("disk is broken", RUNS_MAX)
     assert last.incident is not None
     over = recovered_again("disk is broken", RUNS_MAX + 5)
@@ -246,11 +245,11 @@ def test_after_many_runs_without_rest_a_pipeline_is_given_up_and_says_so() -> No
     assert 0 == rested.memory.runs
 
 
-def test_kafka_that_is_away_is_waited_for_without_end() -> None:
+def test_a_kafka_outage_is_retried_without_limit() -> None:
     assert recovered_again("kafka does not answer: metadata", RUNS_MAX + 5).incident is not None
 
 
-def test_a_batch_that_every_driver_fails_of_is_called_poisoned() -> None:
+def test_a_batch_that_fails_every_driver_is_reported_as_poisoned() -> None:
     error = "batch failed query=`cities` batch=`7` attempts=`5` error=`division by zero`"
     second, third = recovered_again(error, POISONED - 1), recovered_again(error, POISONED)
     assert second.incident is not None and "poisoned" not in second.incident.reason
@@ -274,17 +273,17 @@ def test_a_steady_driver_ends_the_back_off_and_a_young_one_does_not() -> None:
     assert (young.memory.runs, steady.memory.runs) == (4, 0)
 
 
-def test_a_memory_is_of_one_deployment() -> None:
+def test_the_back_off_state_belongs_to_one_deployment() -> None:
     over = Memory(runs=RUNS_MAX, run_seen_at=NOW, deployed_at=1.0)
     assert decide(status(), driver(), 1.0, over, now=NOW).incident is None
     anew = decide(status(), driver(), 2.0, over, now=NOW)
     assert anew.incident is not None
     assert (1, 2.0) == (anew.memory.runs, anew.memory.deployed_at)
-    # A cursor of a program that did not note it is taken for this deployment's.
+    # A cursor from a release that did not record the deployment counts as the current one's.
     assert RUNS_MAX == decide(status(), driver(), 2.0, Memory(runs=RUNS_MAX), now=NOW).memory.runs
 
 
-def test_a_fenced_driver_is_not_set_against_its_successor() -> None:
+def test_a_fenced_driver_is_not_restarted_against_its_successor() -> None:
     decision = decide(status(state="fenced", recover=""), driver("fenced"), 0.0, Memory(), now=NOW)
     assert decision.incident is None
     assert "another driver owns it" in decision.text

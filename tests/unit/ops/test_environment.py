@@ -1,4 +1,4 @@
-"""Every process of a service sees the same world, whoever starts it and wherever it runs."""
+"""All processes of a service get the same configuration, whoever starts them and wherever they run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pipelines.config.settings import Settings, load_settings
 from statestore.errors import InvalidConfig
 
 
-def test_dagster_has_the_credentials_and_proxies_of_who_starts_it(
+def test_dagster_inherits_credentials_and_proxies_from_its_launcher(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     theirs = {
@@ -34,7 +34,9 @@ def test_dagster_has_the_credentials_and_proxies_of_who_starts_it(
         assert "SOMETHING_ELSE" not in environment
 
 
-def test_relative_files_are_the_same_in_every_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_paths_resolve_the_same_in_every_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
@@ -46,7 +48,7 @@ def test_relative_files_are_the_same_in_every_folder(tmp_path: Path, monkeypatch
     for name, value in stack_environment(settings).items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
-    # Dagster has all that the file says, and does not miss it.
+    # Dagster's environment has all of the file's settings, so it does not need the file.
     (here / "mine.toml").unlink()
     dagster = load_settings()
     assert "mine" == dagster.service
@@ -64,7 +66,7 @@ def test_a_database_that_is_no_relative_file_is_left_as_it_is(url: str) -> None:
     assert url == Settings(metastore_url=url).metastore_url
 
 
-def test_the_local_bucket_is_the_local_stacks_also_while_its_server_is_away(tmp_path: Path) -> None:
+def test_the_local_bucket_uses_the_local_stacks_endpoint_even_while_it_is_down(tmp_path: Path) -> None:
     settings = Settings(home=tmp_path, snapshot_url="s3://rollforward/snapshots")
     assert settings == on_local_stack(settings)
     ports.keep(tmp_path / "s3", {"s3": 20_001})
@@ -75,13 +77,13 @@ def test_the_local_bucket_is_the_local_stacks_also_while_its_server_is_away(tmp_
     assert elsewhere == on_local_stack(elsewhere)
 
 
-def test_a_secret_in_the_wrong_place_is_not_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_misplaced_secret_is_not_shown_in_the_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "rollforward.toml"
     file.write_text('"sasl.password" = "hunter2"\n[kafka]\n')
     monkeypatch.setenv("ROLLFORWARD_CONFIG", str(file))
     monkeypatch.setenv("ROLLFORWARD_KAFKA", '{"sasl.password": 12345678}')
     with pytest.raises(InvalidConfig, match=r"sasl\.password: unknown setting") as raised:
         load_settings()
-    # With all causes, as Dagster keeps what its ticks have met.
+    # Include all chained causes, because Dagster stores them for failed ticks.
     told = "".join(traceback.format_exception(raised.value))
     assert not [secret for secret in ("hunter2", "12345678") if secret in told]

@@ -187,6 +187,6 @@ def test_a_file_arrives_as_it_was_written(tmp_path_factory, rest, with_mark):
 @pytest.mark.parametrize(
     ("data", "said"), [(b"a\nb\ncaf\xe9", "line=`3`"), ("SHOW STREAMS;".encode("utf-16"), "it is UTF-16")]
 )
-def test_another_encoding_is_rejected_with_its_place(data, said):
+def test_another_encoding_is_rejected_with_its_position(data, said):
     with pytest.raises(InvalidInput, match=said):
         decode_text(data, "a.sql")

@@ -1,4 +1,4 @@
-"""What a dry run says of a task that nobody owns, over logs in memory."""
+"""The recovery plan that a dry run shows for an unowned task, over in-memory logs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def planned(folder: Path, logs: MemoryLogs, *, transactions: bool = True) -> dic
 
 
 def logs_of(batches: int, *, with_position: int) -> MemoryLogs:
-    """So many batches that are done, of one record each, and of them the first positions."""
+    """Logs with `batches` finished batches of one record each. Only the first `with_position` have a commit record."""
     logs = MemoryLogs({"changes": "c", "batches": "b"}, time.time, retention_s=3_600)
     for batch in range(batches):
         logs.transaction({("changes", 0): [(b"k", b"%d" % batch)]})
@@ -33,7 +33,7 @@ def logs_of(batches: int, *, with_position: int) -> MemoryLogs:
     return logs
 
 
-def test_records_behind_the_position_of_a_task_are_told(tmp_path: Path) -> None:
+def test_changelog_records_after_the_last_commit_record_are_reported_as_data_loss(tmp_path: Path) -> None:
     logs = logs_of(3, with_position=1)
     plan = planned(tmp_path, logs)
     assert (UNRECOVERABLE, 0) == (plan["way"], plan["batch"])
@@ -42,6 +42,6 @@ def test_records_behind_the_position_of_a_task_are_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("batches", "transactions"), [(1, True), (3, False)])
-def test_nothing_behind_it_is_told_where_nothing_was_lost(tmp_path: Path, batches: int, transactions: bool) -> None:
+def test_no_loss_is_reported_where_nothing_was_lost(tmp_path: Path, batches: int, transactions: bool) -> None:
     plan = planned(tmp_path, logs_of(batches, with_position=1), transactions=transactions)
     assert ("full replay", 0) == (plan["way"], plan["batch"])

@@ -1,4 +1,4 @@
-"""What whoever starts or recovers a pipeline reads while its tasks are restored."""
+"""The progress that `start` and `recover` show while tasks are being restored."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ops.drivers.control import driver_text
 from pipelines.metastore.registry import DriverRow
 
 
-def test_restores_are_told_by_task_with_rate_and_time_left() -> None:
+def test_restore_progress_is_shown_per_task_with_rate_and_time_left() -> None:
     begun = {"task": "q-0", "unit": "records", "amount": 0, "percent": 0, "per_second": None, "left_s": None}
     going = {"task": "q-1", "unit": "bytes", "amount": 12000, "percent": 40, "per_second": 3000, "left_s": 6.0}
 

@@ -20,7 +20,7 @@ from tests.support.pipeline import PipelineUnderTest
 
 
 class Receiver:
-    """Takes spans on loopback."""
+    """An OTLP/HTTP receiver on loopback."""
 
     def __init__(self) -> None:
         self.spans: list[Span] = []
@@ -38,7 +38,7 @@ class Receiver:
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                """Suppress request logging."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self._server.server_port}/v1/traces"
@@ -97,7 +97,7 @@ def test_a_batch_is_one_trace_of_its_steps(settings: Settings, kafka: str, uniqu
                     assert above.span_id == span.parent_span_id
                     assert span.end_time_unix_nano <= above.end_time_unix_nano
 
-    # Where nobody takes them they are dropped.
+    # Without a receiver, spans are dropped.
     received = len(receiver.spans)
     receiver.close()
     feed.send(2_000)

@@ -1,4 +1,4 @@
-"""`rollforward serve` as people run it: processes that answer over HTTP."""
+"""The HTTP API of real `rollforward serve` processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.served import TOKEN, Server
 from tests.support.waiting import await_
 
 
-def test_a_statement_over_http_and_what_is_told_of_it(serve: Serve, unique: str) -> None:
+def test_statements_are_accepted_looked_up_and_rejected_over_http(serve: Serve, unique: str) -> None:
     server = serve()
     server.await_ready()
     text = script(unique).text
@@ -45,7 +45,7 @@ def test_a_statement_over_http_and_what_is_told_of_it(serve: Serve, unique: str)
     assert server.process.wait(30) in (0, -signal.SIGTERM)
 
 
-def test_nothing_is_told_without_the_token(serve: Serve, unique: str) -> None:
+def test_requests_without_the_token_are_rejected(serve: Serve, unique: str) -> None:
     server = serve()
     for headers in (
         {},
@@ -67,7 +67,7 @@ def test_nothing_is_told_without_the_token(serve: Serve, unique: str) -> None:
 
 
 def head_of(server: Server, **headers: str) -> int:
-    """The answer to a request of which only the head has come."""
+    """The status code for a request of which only the headers were sent."""
     address = urlsplit(server.url)
     with closing(HTTPConnection(str(address.hostname), address.port, timeout=60)) as connection:
         connection.putrequest("POST", "/statements")
@@ -77,7 +77,7 @@ def head_of(server: Server, **headers: str) -> int:
         return connection.getresponse().status
 
 
-def test_what_is_dropped_over_http_leaves_nothing(serve: Serve, opened: Open, topic: str, unique: str) -> None:
+def test_a_drop_over_http_deletes_the_internal_topics(serve: Serve, opened: Open, topic: str, unique: str) -> None:
     server = serve()
     server.await_ready()
     name = unique.upper()
@@ -107,7 +107,7 @@ def test_the_documentation_comes_from_the_server_itself(serve: Serve) -> None:
     assert "/statements" in requests.get(server.url + "/openapi.json", timeout=60).json()["paths"]
 
 
-def test_a_degraded_server_lives_reads_and_refuses(serve: Serve, opened: Open, unique: str) -> None:
+def test_a_degraded_server_stays_live_serves_reads_and_rejects_writes(serve: Serve, opened: Open, unique: str) -> None:
     server = serve()
     server.await_ready()
     server.post(script(unique).text, unique)
@@ -126,7 +126,7 @@ def test_a_degraded_server_lives_reads_and_refuses(serve: Serve, opened: Open, u
     assert "rollforward metastore restore" in refused.json()["error"]["hint"]
 
 
-def test_a_server_lives_before_it_is_ready(serve: Serve) -> None:
+def test_a_server_is_live_before_it_is_ready(serve: Serve) -> None:
     server = serve(ROLLFORWARD_BOOTSTRAP_SERVERS="127.0.0.1:1", ROLLFORWARD_REQUEST_TIMEOUT_S="2")
     assert 200 == server.get("/live").status_code
     ready = server.get("/ready")
@@ -134,7 +134,7 @@ def test_a_server_lives_before_it_is_ready(serve: Serve) -> None:
     assert 503 == server.post("RESUME p;").status_code
 
 
-def test_a_made_token_is_the_owners_alone(service: Settings) -> None:
+def test_a_generated_token_is_readable_only_by_its_owner(service: Settings) -> None:
     from ops.cli.serve import api_token
 
     assert "ROLLFORWARD_API_TOKEN" not in os.environ

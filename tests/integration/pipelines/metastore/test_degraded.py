@@ -1,4 +1,4 @@
-"""A damaged or lost log: what was applied is shown, nothing is accepted, the way out is named and works."""
+"""With a damaged or lost command log, reads still work, writes are rejected, and the hinted repair succeeds."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_damaged_log_is_refused_until_it_is_restored(
     metastore = known(opened, unique)
     before = metastore.projection.rows()
     damage(metastore)
-    # What was written by hand is seen a moment behind its commit.
+    # A record written directly becomes visible shortly after its commit.
     assert reason == await_("a fault", metastore.refresh).reason
     fault = metastore.refresh()
     assert fault is not None and reason == fault.reason
@@ -110,7 +110,9 @@ def test_a_damaged_log_is_refused_until_it_is_restored(
     assert metastore.projection.rows() == later.projection.rows()
 
 
-def test_a_cut_log_is_no_empty_metastore_for_a_new_server(opened: Open, tmp_path: Path, unique: str) -> None:
+def test_a_new_server_does_not_mistake_a_truncated_log_for_an_empty_one(
+    opened: Open, tmp_path: Path, unique: str
+) -> None:
     metastore = known(opened, unique)
     cut_all(metastore)
     new = opened(f"sqlite:///{tmp_path / 'new.db'}")
@@ -120,7 +122,7 @@ def test_a_cut_log_is_no_empty_metastore_for_a_new_server(opened: Open, tmp_path
         new.execute(script(unique))
 
 
-def test_a_new_server_shows_the_part_before_a_break(opened: Open, tmp_path: Path, unique: str) -> None:
+def test_a_new_server_shows_the_commands_before_a_break_in_the_log(opened: Open, tmp_path: Path, unique: str) -> None:
     metastore = known(opened, unique)
     before = metastore.projection.rows()
     write_what_does_not_follow(metastore)
@@ -130,7 +132,7 @@ def test_a_new_server_shows_the_part_before_a_break(opened: Open, tmp_path: Path
     assert before == new.projection.rows()
 
 
-def test_commands_of_a_later_program_allow_reading_only(opened: Open, unique: str) -> None:
+def test_commands_of_a_newer_release_make_the_metastore_read_only(opened: Open, unique: str) -> None:
     metastore = known(opened, unique)
     write_of_a_later_program(metastore)
     fault = await_("a fault", metastore.refresh)
@@ -167,7 +169,7 @@ def test_other_servers_follow_a_checkpoint_and_a_restore(opened: Open, tmp_path:
     assert here.projection.rows() == behind.projection.rows()
 
 
-def test_a_machine_that_had_applied_more_takes_a_restored_log_when_it_is_told_to(
+def test_a_server_ahead_of_a_restored_log_needs_accept_loss_to_follow_it(
     opened: Open, tmp_path: Path, unique: str
 ) -> None:
     here = known(opened, unique)
@@ -189,7 +191,7 @@ def test_a_machine_that_had_applied_more_takes_a_restored_log_when_it_is_told_to
     assert here.refresh() is None
 
 
-def test_what_destroys_something_does_not_begin_on_a_damaged_log(opened: Open, service: Settings, unique: str) -> None:
+def test_destructive_commands_do_not_start_on_a_damaged_log(opened: Open, service: Settings, unique: str) -> None:
     known(opened, unique)
     registry = Registry(service.metastore)
     assert STOPPED == registry.pipeline(unique).desired
@@ -204,7 +206,9 @@ def test_what_destroys_something_does_not_begin_on_a_damaged_log(opened: Open, s
     registry.close()
 
 
-def test_what_runs_goes_on_and_is_started_again_on_a_damaged_log(opened: Open, service: Settings, unique: str) -> None:
+def test_with_a_damaged_log_a_running_pipeline_can_be_restarted_but_not_stopped(
+    opened: Open, service: Settings, unique: str
+) -> None:
     here = known(opened, unique)
     here.execute(start_pipeline(unique))
     registry = Registry(service.metastore)
@@ -215,7 +219,9 @@ def test_what_runs_goes_on_and_is_started_again_on_a_damaged_log(opened: Open, s
     registry.close()
 
 
-def test_a_restored_log_is_taken_by_whoever_saw_it_empty(opened: Open, tmp_path: Path, unique: str) -> None:
+def test_a_server_that_saw_an_empty_log_follows_it_once_it_is_restored(
+    opened: Open, tmp_path: Path, unique: str
+) -> None:
     here = known(opened, unique)
     make_again(here)
     new = opened(f"sqlite:///{tmp_path / 'new.db'}")
@@ -225,7 +231,7 @@ def test_a_restored_log_is_taken_by_whoever_saw_it_empty(opened: Open, tmp_path:
     assert here.projection.rows().definitions == new.projection.rows().definitions
 
 
-def test_a_database_that_was_lost_is_made_again(opened: Open, tmp_path: Path, unique: str) -> None:
+def test_a_lost_database_is_rebuilt_from_the_log(opened: Open, tmp_path: Path, unique: str) -> None:
     database = tmp_path / "lost" / "projection.db"
     metastore = opened(f"sqlite:///{database}")
     metastore.execute(script(unique))
@@ -237,10 +243,10 @@ def test_a_database_that_was_lost_is_made_again(opened: Open, tmp_path: Path, un
 
 
 @pytest.mark.full
-def test_a_broker_that_is_away_is_named_and_found_again(
+def test_a_broker_outage_is_reported_and_the_statement_can_be_retried(
     tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Other tests need theirs.
+    # A private broker, since other tests need the shared one.
     stack = Stack(tmp_path_factory.mktemp("broker"))
     settings = settings_for(tmp_path, stack.up(components=["kafka"]).bootstrap_servers or "", tasks=1)
     monkeypatch.setenv("TEST_TOPIC", unique)
@@ -260,7 +266,7 @@ def test_a_broker_that_is_away_is_named_and_found_again(
 
 
 @pytest.mark.parametrize("spoil", [lambda b: b[:-10], lambda b: b.replace(b"offset", b"Offset"), lambda b: b""])
-def test_a_damaged_backup_is_refused_and_the_log_left(
+def test_a_damaged_backup_is_rejected_and_the_log_is_untouched(
     opened: Open, tmp_path: Path, unique: str, spoil: Callable[[bytes], bytes]
 ) -> None:
     metastore = known(opened, unique)
@@ -281,7 +287,9 @@ def test_a_backup_of_another_service_is_refused(opened: Open, tmp_path: Path, un
     assert other.log.topic() is None
 
 
-def test_settings_that_would_delete_commands_are_found_and_set(opened: Open, service: Settings, unique: str) -> None:
+def test_retention_settings_that_would_delete_commands_are_found_and_repaired(
+    opened: Open, service: Settings, unique: str
+) -> None:
     from pipelines.metastore.drift import find_drift, repair
 
     metastore = known(opened, unique)

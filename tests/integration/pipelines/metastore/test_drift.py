@@ -64,7 +64,7 @@ def drop_without_cleaning(metastore: Metastore, unique: str) -> None:
     ],
     ids=["source", "changelog", "result", "dead letters", "again", "policy", "times", "leftover"],
 )
-def test_a_difference_in_kafka(
+def test_drift_in_kafka_is_found_and_repaired_if_possible(
     metastore: Metastore,
     service: Settings,
     unique: str,
@@ -83,17 +83,17 @@ def test_a_difference_in_kafka(
     assert repairable or finding.hint
 
 
-def test_stores_of_no_pipeline_are_deleted_and_others_left(
+def test_orphaned_stores_are_deleted_and_other_directories_are_kept(
     metastore: Metastore, service: Settings, unique: str
 ) -> None:
     for name in (unique, "gone"):
         (service.states / name / "totals" / "0").mkdir(parents=True)
         (service.states / name / "totals" / "0.owner").touch()
         (service.states / name / "totals" / "rates.json").touch()
-    # As a store server has it that serves a driver on another machine.
+    # The layout of a store server that serves a driver on another machine.
     (service.states / "elsewhere" / "totals-0").mkdir(parents=True)
     (service.states / "elsewhere" / "totals-0.owner").touch()
-    # Of somebody else, beside ours.
+    # Unrelated files in the same directory.
     for others in ("photos/2024/01/1.jpg", "database/base/1/112", "lost+found/x/y"):
         (service.states / others).parent.mkdir(parents=True, exist_ok=True)
         (service.states / others).touch()
@@ -105,7 +105,7 @@ def test_stores_of_no_pipeline_are_deleted_and_others_left(
     assert {unique, "empty", "photos", "database", "lost+found"} == {folder.name for folder in service.states.iterdir()}
 
 
-def test_nothing_is_left_over_of_a_metastore_that_is_not_whole(
+def test_no_store_counts_as_orphaned_while_the_log_is_damaged(
     metastore: Metastore, service: Settings, unique: str
 ) -> None:
     (service.states / "other" / "totals").mkdir(parents=True)
@@ -118,7 +118,9 @@ def test_nothing_is_left_over_of_a_metastore_that_is_not_whole(
     assert (service.states / "other").exists()
 
 
-def test_a_pipeline_that_is_to_run_and_does_not(metastore: Metastore, service: Settings, unique: str) -> None:
+def test_a_pipeline_that_should_run_but_has_no_driver_is_drift(
+    metastore: Metastore, service: Settings, unique: str
+) -> None:
     metastore.execute(start_pipeline(unique))
     [finding] = find(service)
     assert (unique, "job", "the pipeline should be running, but its driver is never started") == (

@@ -1,7 +1,7 @@
-"""SIGKILL at every step of the protocol and at random moments: a statement is in the log once, or it is absent.
+"""SIGKILL at every step of the protocol and at random moments: a statement is in the log once or not at all.
 
-Whoever asks afterwards learns which; sending it again with its key puts it there exactly once; and every projection
-equals a replay into an empty database.
+A later lookup tells which. Resending it with its key puts it there exactly once, and every projection equals a replay
+into an empty database.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.support.command_log.fixtures import Open, script
 from tests.support.waiting import await_
 
 Writer = Callable[..., "subprocess.Popen[str]"]
-# From here on the statement is in the log, whatever becomes of its writer.
+# From this failpoint on the statement is committed, even if its writer dies.
 IN_FROM = METASTORE_POINTS.index("statement.committed")
 
 
 def equals_a_replay(opened: Open, metastore: Metastore, tmp_path: Path) -> bool:
-    """Whether the projection equals one that is made anew from the log."""
+    """Whether the projection equals one rebuilt from the log."""
     empty = opened(f"sqlite:///{tmp_path / f'{time.monotonic_ns()}.db'}")
     assert metastore.refresh() is None
     assert empty.restore() is None
@@ -40,13 +40,13 @@ def equals_a_replay(opened: Open, metastore: Metastore, tmp_path: Path) -> bool:
 
 @pytest.mark.full
 @pytest.mark.parametrize("point", METASTORE_POINTS)
-def test_a_statement_killed_at_a_step_is_in_or_absent(
+def test_a_statement_killed_at_a_step_is_committed_once_or_absent(
     opened: Open, writer: Writer, points: Path, tmp_path: Path, unique: str, point: str
 ) -> None:
     metastore = opened()
     metastore.execute(script(f"{unique}_0"))
-    # The second statement meets the points of the projection with its own record only if nothing is left to apply, not
-    # even the end of the first one's transaction: asking fences, which waits for it.
+    # The projection's failpoints must fire on the second statement's own record, so nothing else may be left to apply,
+    # not even the first one's transaction marker. A lookup fences, which waits for that marker.
     assert metastore.outcome("key") is None
     arm(points, point)
     killed = writer("once", "deploy", unique, "key")
@@ -103,7 +103,7 @@ def test_a_restore_killed_at_a_step_is_noticed_and_run_again(
 
 
 def run_killed(service: Settings, points: Path, call: str) -> int:
-    """Run one call on the opened metastore in a process of its own; gives how it ended."""
+    """Run one metastore call in a child process. Returns its exit code."""
     import sys
 
     from ops.machine.environment import driver_environment
@@ -116,7 +116,7 @@ def run_killed(service: Settings, points: Path, call: str) -> int:
     return subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=False).returncode
 
 
-def test_a_writer_stopped_past_its_transactions_time_out_writes_nothing(
+def test_a_writer_paused_past_its_transaction_timeout_writes_nothing(
     opened: Open, writer: Writer, points: Path, tmp_path: Path, unique: str
 ) -> None:
     metastore = opened()
@@ -125,7 +125,7 @@ def test_a_writer_stopped_past_its_transactions_time_out_writes_nothing(
     stopped = writer("once", "deploy", unique, "slow", request_timeout_s=2.0)
     await_("the writer stops", lambda: not is_armed(points, "statement.validated"))
     await_("it is stopped", lambda: psutil.Process(stopped.pid).status() == psutil.STATUS_STOPPED)
-    # Another definition of that name comes in while the writer has accepted its own and not yet written it.
+    # A different definition of that name commits after the writer has validated its own but before it has written it.
     assert 1 == metastore.execute(script(unique, "SUM(price)"), "rival").sequence
     time.sleep(3)
     stopped.send_signal(signal.SIGCONT)
@@ -147,7 +147,7 @@ def test_two_writers_killed_at_random_moments(
     databases = {name: f"sqlite:///{tmp_path / f'{name}.db'}" for name in ("a", "b")}
     files = {name: tmp_path / f"{name}.txt" for name in databases}
     for file in files.values():
-        # A writer that is killed early has told nothing yet.
+        # A writer that is killed early may not have created its file.
         file.touch()
 
     def start(name: str, count: int) -> subprocess.Popen[str]:
@@ -158,7 +158,7 @@ def test_two_writers_killed_at_random_moments(
         name = choose.choice("ab")
         before = length(files[name])
         await_("an answer", lambda name=name, n=before: length(files[name]) > n or running[name].poll() is not None)  # type: ignore[misc]
-        # The moment is what is random here.
+        # The sleep randomizes the moment of the kill.
         time.sleep(choose.uniform(0, 1))
         assert running[name].poll() is None, running[name].communicate()
         running[name].kill()
@@ -168,7 +168,7 @@ def test_two_writers_killed_at_random_moments(
         process.kill()
         process.wait()
     for name in databases:
-        # The statement that had no answer is sent again, and then no more.
+        # Resend the unanswered statement, and send no new ones.
         ended = start(name, sum(line.startswith("sent") for line in files[name].read_text().splitlines()))
         assert 0 == ended.wait(60), ended.communicate()
     metastores = [opened(url) for url in databases.values()]
@@ -177,12 +177,12 @@ def test_two_writers_killed_at_random_moments(
 
 
 def length(file: Path) -> int:
-    """Bytes of a file, 0 before it is there."""
+    """The size of a file, or 0 if it does not exist yet."""
     return file.stat().st_size if file.exists() else 0
 
 
 def differences(metastore: Metastore, told: list[list[str]]) -> list[str]:
-    """What is wrong with the log against what the writers were told and against a model of the definitions."""
+    """Differences of the log from the writers' responses and from a model of the definitions."""
     commands = [decode(record.value) for record in metastore.log.read(*metastore.log.bounds())]
     at = {command.key: command.sequence for command in commands}
     problems = [] if len(at) == len(commands) else ["a key is in the log twice"]

@@ -1,4 +1,4 @@
-"""Statements through the log: accepted or refused against everything before them, once, and seen by everybody."""
+"""Each statement is validated against all earlier ones, applied once, and seen by every server."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_statement_is_validated_against_what_other_servers_wrote(opened: Open,
         there.execute(start_pipeline(unique))
 
 
-def test_of_two_conflicting_definitions_at_once_one_is_refused(opened: Open, tmp_path: Path, unique: str) -> None:
+def test_one_of_two_concurrent_conflicting_definitions_is_rejected(opened: Open, tmp_path: Path, unique: str) -> None:
     servers = [opened(), opened(f"sqlite:///{tmp_path / 'other.db'}")]
     aggregates = ("COUNT(*)", "SUM(price)")
     answers: dict[str, Outcome | Exception] = {}
@@ -95,7 +95,7 @@ def _desires(metastore: Metastore) -> list[Change]:
     return [change for command in commands for change in command.changes if change.kind == DESIRED]
 
 
-def test_the_same_key_again_changes_nothing_and_tells_what_the_first_did(opened: Open, unique: str) -> None:
+def test_a_repeated_idempotency_key_changes_nothing_and_returns_the_first_outcome(opened: Open, unique: str) -> None:
     metastore = opened()
     first = metastore.execute(script(unique), key="k1")
     assert Outcome("k1", 0, changed=True, repeated=True) == metastore.execute(script(unique), key="k1")
@@ -163,7 +163,7 @@ def test_a_pipeline_deployed_after_a_drop_begins_with_empty_state(opened: Open, 
     before = topic_ids(metastore, unique)
     write_state(metastore, unique)
     with pytest.MonkeyPatch.context() as killed:
-        # Killed behind its commit: nothing was cleaned.
+        # Simulate a kill after the commit, before the cleanup.
         killed.setattr(metastore, "clean", lambda _: None)
         metastore.execute(drop_pipeline(unique))
     assert before == topic_ids(metastore, unique)
@@ -174,12 +174,10 @@ def test_a_pipeline_deployed_after_a_drop_begins_with_empty_state(opened: Open, 
 
 
 @pytest.mark.parametrize("over_http", [False, True])
-def test_a_drop_that_is_sent_again_cleans_what_the_first_sending_left(
-    opened: Open, unique: str, over_http: bool
-) -> None:
+def test_a_repeated_drop_finishes_the_cleanup_of_the_first(opened: Open, unique: str, over_http: bool) -> None:
     metastore = opened()
     metastore.execute(script(unique))
-    # What is sent to the server names no pipeline beside the statement.
+    # Over HTTP the pipeline is named only inside the statement.
     statement = read_statement(f"TERMINATE {unique};") if over_http else drop_pipeline(unique)
     assert ("" if over_http else unique) == statement.pipeline
     with pytest.MonkeyPatch.context() as killed:
@@ -190,7 +188,7 @@ def test_a_drop_that_is_sent_again_cleans_what_the_first_sending_left(
     assert {} == topic_ids(metastore, unique)
     assert metastore.execute(statement, "k").repeated
     metastore.execute(script(unique))
-    # The same name has been deployed anew: that is not what was dropped.
+    # The name was deployed again, and the repeated drop must not touch the new pipeline.
     assert metastore.execute(statement, "k").repeated
     assert 2 == len(topic_ids(metastore, unique))
 
@@ -205,7 +203,7 @@ def test_a_new_pipeline_does_not_take_the_state_of_an_unknown_one(opened: Open, 
 
 
 def write_state(metastore: Metastore, pipeline: str) -> None:
-    """A record as a driver of the pipeline writes."""
+    """Write a record to the batches topic, as the pipeline's driver would."""
     producer = TransactionalProducer(metastore.log.config, f"{pipeline}-test")
     producer.init()
     producer.begin()
@@ -213,7 +211,7 @@ def write_state(metastore: Metastore, pipeline: str) -> None:
     producer.commit()
 
 
-def test_a_topic_that_several_queries_write_is_given_back_once(opened: Open, topic: str, unique: str) -> None:
+def test_a_topic_that_several_queries_write_is_released_once_on_drop(opened: Open, topic: str, unique: str) -> None:
     text = f"""CREATE STREAM bids (auction BIGINT) WITH (kafka_topic='{topic}', value_format='json');
 CREATE STREAM some AS SELECT auction FROM bids WHERE auction > 5 EMIT CHANGES;
 INSERT INTO some SELECT auction FROM bids WHERE auction < 0 EMIT CHANGES;"""
@@ -238,7 +236,7 @@ def test_a_command_that_could_not_be_applied_is_not_written(
     assert 1 == len(metastore.log.read(*metastore.log.bounds()))
 
 
-def test_the_newest_command_is_found_behind_any_number_of_transactions_that_failed(
+def test_the_newest_command_is_found_after_any_number_of_aborted_transactions(
     opened: Open, tmp_path: Path, unique: str
 ) -> None:
     here, there = opened(), opened(f"sqlite:///{tmp_path / 'other.db'}")
@@ -250,10 +248,10 @@ def test_the_newest_command_is_found_behind_any_number_of_transactions_that_fail
         here.log.produce(producer, b"never committed", "k", lambda _: None)
         producer.flush()
         producer.abort()
-    # Fences, so all of them have ended; nothing is read but their ends.
+    # The lookup fences, so all transactions have ended. It reads only their markers.
     assert here.outcome("none") is None
     assert 1 == there.execute(start_pipeline(unique)).sequence
-    # One new command, and the newest applied one far before it.
+    # There is one new command, and the last applied one is many offsets before it.
     assert 2 == here.execute(stop_pipeline(unique)).sequence
     assert 3 == here.execute(start_pipeline(unique)).sequence
     assert 4 == there.execute(stop_pipeline(unique)).sequence

@@ -1,4 +1,4 @@
-"""What a real driver gives Prometheus: every figure of the catalogue, right, until it is stopped."""
+"""A real driver exports every documented metric, with correct values, until it is stopped."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def target(pipeline: PipelineUnderTest) -> Path:
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_driver_is_scraped_as_long_as_it_is_to_run(
+def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
     deploy: Start, feed: Feed, record_property: Callable[[str, object], None]
 ) -> None:
     pipeline = deploy(**DRIVERS, tasks=2, store_servers=2)
@@ -67,14 +67,14 @@ def test_a_driver_is_scraped_as_long_as_it_is_to_run(
     found: dict[str, dict[tuple[str, ...], float]] = {}
 
     def gathered() -> bool:
-        """A look of the driver's behind the batch, at which both servers have answered in time."""
+        """Whether the driver has gathered metrics after the batch, with both servers responding in time."""
         found.clear()
         found.update(scrape(pipeline))
         lags = {partition: lag for (partition, *_), lag in found.get("rollforward_source_lag_records", {}).items()}
         return (
             lags == {"0": 0.0, "1": 0.0, "2": 0.0, "3": 0.0}
             and {1.0} == set(found.get("rollforward_store_server_up", {}).values())
-            # There is no lag as soon as the batch is planned; keys there are when it is committed.
+            # Lag drops to 0 when the batch is planned, but keys only appear when it is committed.
             and [True, True] == [keys > 0 for keys in found.get("rollforward_store_keys", {}).values()]
             and found["rollforward_driver_state"][("running",)] == 1
         )
@@ -100,13 +100,13 @@ def test_a_driver_is_scraped_as_long_as_it_is_to_run(
     memory = found["rollforward_store_memory_bytes"]
     parts = {"memtables", "block_cache", "table_readers", "entry_cache"}
     assert {(part, "totals", f"totals-{task}") for task in (0, 1) for part in parts} == memory.keys()
-    # What a thousand keys take is written, and kept in front of RocksDB.
+    # The thousand keys are in the memtables and in the entry cache in front of RocksDB.
     assert all(
         memory[part, "totals", f"totals-{task}"] > 10_000 for task in (0, 1) for part in ("memtables", "entry_cache")
     )
     assert found["rollforward_state_disk_free_bytes"][()] > 0 and found["rollforward_driver_memory_bytes"][()] > 1e8
 
-    # What people see of it: `top`, and the checks.
+    # What users see: `top` and the checks.
     [line] = look(pipeline.registry, [pipeline.name])
     assert ("running", 2, "") == (line.state, line.servers, line.trouble)
     [shown] = line.queries
@@ -120,7 +120,7 @@ def test_a_driver_is_scraped_as_long_as_it_is_to_run(
     assert {"fresh", "lag", "driver", "snapshot_age"} == {name for name, passed in checks.items() if passed}
     assert {"dead_letters"} == {name for name, passed in checks.items() if not passed}
 
-    # A driver that dies is missed; its successor is found in the same place; a planned stop is no alarm.
+    # A dead driver stays a target, its successor has the same address, and a graceful stop raises no alert.
     address = json.loads(target(pipeline).read_text())
     pipeline.kill_driver()
     feed.send(2_000)

@@ -1,4 +1,4 @@
-"""A figure, a real Prometheus, a real Alertmanager, our webhook and our sensor: one trouble is one run."""
+"""From a metric through real Prometheus and Alertmanager to our webhook and sensor: one problem starts one run."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def silence(url: str, pipeline: str) -> None:
         assert response.status == 200
 
 
-def test_one_trouble_is_one_run_whatever_restarts(
+def test_one_problem_starts_one_run_despite_restarts(
     world: World,
     instance: dg.DagsterInstance,
     monitoring: Monitoring,
@@ -123,7 +123,7 @@ def test_one_trouble_is_one_run_whatever_restarts(
     incidents = Incidents(world.registry.engine, ROUTES)
     assert "0 alerts fire" in str(tick(instance).skip_reason)
 
-    # Trouble begins: webhook and poll tell it, one run is asked for, again under the same key until it is there.
+    # The alert arrives by webhook and by poll. One run is requested, under the same key until it exists.
     began = time.monotonic()
     waiting.labels("sales").set(500)
     [told] = await_("the webhook's incident", incidents.newest)
@@ -142,7 +142,7 @@ def test_one_trouble_is_one_run_whatever_restarts(
     assert instance.get_runs(dg.RunsFilter(tags={ALERT_TAG: present(first.run_key)}))
     instance.report_run_failed(run)
 
-    # Alertmanager dies, forgets everything and is told anew.
+    # Alertmanager is killed, loses its state, and gets the alert again.
     record = process.read_record(monitoring.record(ALERTMANAGER))
     assert record is not None
     os.kill(record.pid, signal.SIGKILL)
@@ -162,7 +162,7 @@ def test_one_trouble_is_one_run_whatever_restarts(
     assert not tick(instance).run_requests
     assert 1 == len(incidents.newest())
 
-    # The end, as the webhook tells it; then the next trouble is another incident and another run.
+    # The webhook reports the resolution. The next problem is a new incident with a new run.
     waiting.labels("sales").set(0)
     await_("the end", lambda: incidents.newest()[0]["closed_at"])
     waiting.labels("sales").set(500)
@@ -172,7 +172,7 @@ def test_one_trouble_is_one_run_whatever_restarts(
     endpoint.close(forget=True)
 
 
-def test_several_alerts_of_one_trouble_are_one_run_at_a_time(world: World, instance: dg.DagsterInstance) -> None:
+def test_several_alerts_for_one_problem_start_one_run_at_a_time(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales", desired=RUNNING)
     Incidents(world.registry.engine, ROUTES).take_in([task_down(number) for number in range(2)], complete=False)
     [first] = tick(instance).run_requests or []
@@ -183,7 +183,7 @@ def test_several_alerts_of_one_trouble_are_one_run_at_a_time(world: World, insta
     assert first.run_key != second.run_key
 
 
-def test_what_is_over_starts_no_run_and_keeps_one_that_began(world: World, instance: dg.DagsterInstance) -> None:
+def test_a_resolved_alert_starts_no_run_and_keeps_one_that_began(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales", desired=RUNNING)
     incidents = Incidents(world.registry.engine, ROUTES)
     began, late = task_down(0), task_down(1)
@@ -202,7 +202,7 @@ def task_down(number: int) -> Alert:
     return Alert(f"f{number}", labels, {}, starts_at=time.time())
 
 
-def test_the_webhook_wants_the_token_and_alerts(world: World, webhook: str) -> None:
+def test_the_webhook_requires_the_token_and_a_list_of_alerts(world: World, webhook: str) -> None:
     assert 401 == requests.post(webhook, json={"alerts": []}, timeout=20).status_code
     wrong = {"Authorization": "Bearer another-token-of-somebody"}
     assert 401 == requests.post(webhook, json={"alerts": []}, headers=wrong, timeout=20).status_code
@@ -211,7 +211,7 @@ def test_the_webhook_wants_the_token_and_alerts(world: World, webhook: str) -> N
     assert {"alerts": 0} == requests.post(webhook, json={"alerts": []}, headers=right, timeout=20).json()
 
 
-def test_an_alertmanager_that_is_away_is_said_and_ends_nothing(
+def test_an_unreachable_alertmanager_is_reported_in_the_skip_reason(
     world: World, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.deploy("sales")

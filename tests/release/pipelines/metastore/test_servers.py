@@ -1,6 +1,6 @@
-"""Real `rollforward serve` processes of one service, killed and stopped: each statement is in the log once, or absent.
+"""Killed and paused `rollforward serve` processes of one service: each statement is in the log once or not at all.
 
-Its client learns which by its idempotency key, every server shows the same, and that is what a replay shows.
+Its client finds out which by its idempotency key. All servers show the same, which equals a replay of the log.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.waiting import await_
 
 pytestmark = pytest.mark.full
 
-# From here on the statement is in the log, whatever becomes of its server.
+# From this failpoint on the statement is committed, even if its server dies.
 IN_FROM = METASTORE_POINTS.index("statement.committed")
 
 
@@ -35,7 +35,7 @@ def shown(server: Server) -> list[str]:
 
 
 def await_same(servers: list[Server], count: int) -> None:
-    """All of them show so many statements, the same ones."""
+    """Wait until all servers show the same `count` statements."""
     await_(
         "all show the same",
         lambda: len(first := shown(servers[0])) == count and all(first == shown(s) for s in servers),
@@ -51,7 +51,7 @@ def test_a_server_killed_at_each_step_leaves_its_statement_in_the_log_once_or_no
     for number, point in enumerate(METASTORE_POINTS):
         key, text = f"{unique}-{number}", create(f"s{number}", topic)
         arm(points, point)
-        # The projection's points are met by whatever is applied next, it may be before this arrives.
+        # The projection's failpoints fire on whatever is applied next, possibly before this request arrives.
         answer = killed.sending(text, key=key)
         with pytest.raises(requests.ConnectionError):
             answer.result(ANSWER_S)
@@ -71,7 +71,7 @@ def test_a_server_killed_at_each_step_leaves_its_statement_in_the_log_once_or_no
 
 
 class Client:
-    """Sends one statement after the other to one server, each with its key until it is answered."""
+    """Sends statements to one server in sequence, retrying each with its key until it gets a response."""
 
     def __init__(self, server: Server, name: str, seed: int, topic: str) -> None:
         self.told: list[Told] = []
@@ -83,14 +83,14 @@ class Client:
         self._running: Future[None] = self._thread.submit(self._run)
 
     def await_more(self) -> None:
-        """Another statement is answered. Raises what has ended the client, if something has."""
+        """Wait for one more response. Raises the client's error if it has failed."""
         before = len(self.told)
         await_("an answer", lambda: len(self.told) > before or self._running.done(), ANSWER_S, tail=self._server.tail)
         if self._running.done():
             self._running.result()
 
     def end(self) -> list[Told]:
-        """Let the open statement be answered; gives what was told of each."""
+        """Wait for the pending statement, and return all responses."""
         self._ended.set()
         self._running.result(ANSWER_S)
         self._thread.shutdown()
@@ -104,7 +104,7 @@ class Client:
             self.told.append(Told(key, answer.json()["sequence"] if answer.status_code == 200 else None))
 
     def _answered(self, text: str, key: str) -> requests.Response:
-        """The answer, from whichever process the server is by then."""
+        """Retry across server restarts until there is a response."""
 
         def answers() -> list[requests.Response]:
             try:
@@ -112,7 +112,7 @@ class Client:
             except requests.ConnectionError:
                 return []
             self.last = found.text
-            # In a list, since an answer that refuses is false.
+            # Wrapped in a list, because an error response is falsy.
             return [] if found.status_code == 503 else [found]
 
         return await_("an answer", answers, ANSWER_S, tail=lambda: f"{self.last}\n{self._server.tail()}")[0]
@@ -132,7 +132,7 @@ def test_two_servers_killed_at_random_moments_have_each_statement_once_or_not_at
         number = choose.randrange(2)
         server = servers[number]
         clients[number].await_more()
-        # The moment is what is random here.
+        # The sleep randomizes the moment of the kill.
         time.sleep(choose.uniform(0, 1))
         server.kill()
         server.start()
@@ -144,7 +144,7 @@ def test_two_servers_killed_at_random_moments_have_each_statement_once_or_not_at
         assert equals_a_replay(server.settings, tmp_path / f"replay-{number}")
 
 
-def test_of_conflicting_statements_to_two_and_three_servers_one_is_accepted(
+def test_one_of_conflicting_statements_sent_to_several_servers_is_accepted(
     serve: Serve, topic: str, tmp_path: Path
 ) -> None:
     servers = [serve() for _ in range(3)]
@@ -161,7 +161,7 @@ def test_of_conflicting_statements_to_two_and_three_servers_one_is_accepted(
 
 
 @pytest.mark.parametrize("rival", [True, False])
-def test_a_server_that_slept_past_its_transactions_time_out_is_fenced_and_validates_again(
+def test_a_server_paused_past_its_transaction_timeout_is_fenced_and_validates_again(
     serve: Serve, opened: Open, points: Path, topic: str, tmp_path: Path, rival: bool
 ) -> None:
     sleeper, other = serve(ROLLFORWARD_FAILPOINTS=str(points), ROLLFORWARD_REQUEST_TIMEOUT_S="10"), serve()
@@ -174,7 +174,7 @@ def test_a_server_that_slept_past_its_transactions_time_out_is_fenced_and_valida
     log = opened().log
     if rival:
         assert 200 == other.post(create("s1", topic, "yours"), key="rival").status_code
-    # Else the broker ends the transaction when its time is over.
+    # Without a rival, the broker aborts the transaction at its timeout.
     await_("the transaction has ended", lambda: log.stable_end() == log.bounds()[1])
     sleeper.send(signal.SIGCONT)
     told = answer.result(ANSWER_S)

@@ -1,4 +1,4 @@
-"""What the command line shows of incidents, rights and pipelines that do not run."""
+"""What the CLI shows of incidents, ACLs and pipelines that are not running."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_incidents_show_alert_run_and_outcome(world: World) -> None:
     assert [] == json.loads(shown("incidents", "--pipeline", "other", "--json"))
 
 
-def test_rights_are_those_of_the_deployed_pipelines_and_no_more(world: World) -> None:
+def test_acls_cover_exactly_the_deployed_pipelines(world: World) -> None:
     world.deploy("sales", topic="clicks")
     granted = json.loads(shown("acls", "--json"))
     topics = {entry["name"]: entry["prefixed"] for entry in granted if entry["resource"] == "topic"}
@@ -52,7 +52,7 @@ def test_rights_are_those_of_the_deployed_pipelines_and_no_more(world: World) ->
     )
 
 
-def test_a_pipeline_that_does_not_run_is_shown_by_what_is_known_of_it(world: World) -> None:
+def test_top_shows_the_last_known_state_of_a_dead_pipeline(world: World) -> None:
     world.deploy("sales")
     world.add_batches("sales", 3)
     pid = world.dead_driver("sales")

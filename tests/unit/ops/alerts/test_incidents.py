@@ -1,4 +1,4 @@
-"""An alert is one incident for as long as it is the same trouble, whatever Alertmanager forgets, repeats or delays."""
+"""One problem is one incident, however Alertmanager forgets, repeats or delays its alert."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_an_empty_answer_of_a_restarted_alertmanager_ends_nothing(incidents: Inc
     assert [(RECOVER, True)] == told(incidents)
 
 
-def test_what_is_not_heard_of_for_long_is_over_and_the_next_is_another(incidents: Incidents) -> None:
+def test_an_incident_closes_after_a_quiet_period_and_the_next_alert_opens_another(incidents: Incidents) -> None:
     incidents.take_in([STALLED], complete=True, now=1010)
     incidents.take_in([], complete=True, now=1010 + QUIET_S)
     assert [(RECOVER, True)] == told(incidents)
@@ -66,7 +66,7 @@ def test_what_is_not_heard_of_for_long_is_over_and_the_next_is_another(incidents
     assert [(RECOVER, False), (RECOVER, True)] == told(incidents)
 
 
-def test_an_alert_that_never_stopped_is_opened_again_and_asks_for_no_second_run(incidents: Incidents) -> None:
+def test_an_alert_that_never_stopped_reopens_its_incident_without_a_second_run(incidents: Incidents) -> None:
     incidents.take_in([STALLED], complete=True, now=1010)
     [row] = incidents.waiting()
     incidents.link(row["id"], run_id="r1", url="/runs/r1")
@@ -75,7 +75,7 @@ def test_an_alert_that_never_stopped_is_opened_again_and_asks_for_no_second_run(
     assert ([(RECOVER, True)], []) == (told(incidents), incidents.waiting())
 
 
-def test_a_resolved_webhook_ends_it_and_a_late_one_does_not(incidents: Incidents) -> None:
+def test_a_resolved_webhook_closes_its_incident_but_not_a_later_one(incidents: Incidents) -> None:
     incidents.take_in([STALLED], complete=False, now=1010)
     incidents.take_in([replace(STALLED, ended_at=1020.0)], complete=False, now=1021)
     assert [(RECOVER, False)] == told(incidents)
@@ -95,7 +95,7 @@ def test_a_late_delivery_of_an_ended_alert_starts_nothing(incidents: Incidents) 
     assert 1 == len(incidents.newest())
 
 
-def test_what_is_over_before_a_run_could_begin_waits_for_none_until_it_is_opened_again(incidents: Incidents) -> None:
+def test_an_incident_closed_before_its_run_began_waits_for_no_run_until_it_reopens(incidents: Incidents) -> None:
     incidents.take_in([STALLED], complete=True, now=1010)
     assert [] == incidents.over()
     incidents.take_in([], complete=True, now=1011 + QUIET_S)
@@ -107,12 +107,12 @@ def test_what_is_over_before_a_run_could_begin_waits_for_none_until_it_is_opened
     incidents.take_in([STALLED], complete=True, now=1300)
     [again] = incidents.waiting()
     assert (row["id"], "") == (again["id"], again["outcome"])
-    # Whoever looked before it was opened again.
+    # A caller that read the incident before it was reopened changes nothing.
     incidents.pass_over(row["id"])
     assert [again] == incidents.waiting()
 
 
-def test_an_incident_opened_again_keeps_how_its_run_went(incidents: Incidents) -> None:
+def test_a_reopened_incident_keeps_the_outcome_of_its_run(incidents: Incidents) -> None:
     incidents.take_in([STALLED], complete=True, now=1010)
     [row] = incidents.waiting()
     incidents.link(row["id"], run_id="r1", url="")
@@ -133,7 +133,7 @@ def test_a_silenced_alert_opens_nothing_and_keeps_what_is_open(incidents: Incide
     assert [(RECOVER, True)] == told(incidents)
 
 
-def test_an_alert_without_a_route_is_written_down_and_starts_nothing(incidents: Incidents) -> None:
+def test_an_alert_without_a_route_is_recorded_and_starts_nothing(incidents: Incidents) -> None:
     incidents.take_in([replace(STALLED, labels={"alertname": "Other"})], complete=True, now=1010)
     assert ([("", True)], []) == (told(incidents), incidents.waiting())
     assert "no route names this alert" == incidents.newest()[0]["outcome"]
@@ -170,7 +170,7 @@ def test_poll_and_webhook_at_the_same_moment_make_one_incident(tmp_path: Path) -
     assert 1 == len(Incidents(open_database(url), ROUTES).newest())
 
 
-def test_what_is_not_from_alertmanager_is_refused() -> None:
+def test_a_payload_not_in_alertmanagers_format_is_rejected() -> None:
     refused: list[Any] = [{}, [1], [{"labels": {}}], [{"fingerprint": "f", "labels": {}, "startsAt": "soon"}]]
     for wrong in refused:
         with pytest.raises(InvalidInput):
@@ -179,7 +179,7 @@ def test_what_is_not_from_alertmanager_is_refused() -> None:
         from_webhook({"version": "4"})
 
 
-def test_a_run_that_failed_before_its_process_began_took_as_long_as_it_existed(
+def test_a_run_that_failed_before_it_started_is_timed_from_its_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Each rule fires on the figures that it is about, as Prometheus itself evaluates it, and not on those of a good day."""
+"""Each alert rule, evaluated by Prometheus, fires on its own problem and not on healthy metrics."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests import ROOT
 FOLDER = Path(observability.__file__).parent
 RULES = FOLDER / "rules.yml"
 LABELS = 'pipeline="sales",query="cities"'
-# Values: one a minute.
+# One sample per minute.
 CALM = {
     f'rollforward_source_lag_records{{{LABELS},partition="0"}}': "10x60",
     f"rollforward_last_commit_timestamp_seconds{{{LABELS}}}": "0+60x60",
@@ -88,21 +88,21 @@ def firing_after(
 
 
 @pytest.mark.full
-def test_a_good_day_wakes_nobody(fetched: None) -> None:
+def test_healthy_metrics_fire_no_alert(fetched: None) -> None:
     done = firing_after(30, CALM, set())
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("alert", sorted(TROUBLE))
-def test_the_rule_fires_on_its_trouble_alone(fetched: None, alert: str) -> None:
+def test_each_problem_fires_only_its_own_rule(fetched: None, alert: str) -> None:
     done = firing_after(60, CALM | TROUBLE[alert], {alert})
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("alert", sorted(TROUBLE))
-def test_an_alert_names_the_service_in_trouble_and_not_its_namesake(fetched: None, alert: str) -> None:
+def test_an_alert_names_the_affected_service_and_not_another_with_the_same_pipeline(fetched: None, alert: str) -> None:
     def of(service: str, series: dict[str, str]) -> dict[str, str]:
         return {name.replace("{", f'{{service="{service}",'): values for name, values in series.items()}
 
@@ -118,9 +118,7 @@ def test_an_alert_names_the_service_in_trouble_and_not_its_namesake(fetched: Non
     [("1x60", set()), ("1x19 0x40", set()), ("1x10 0x49", {"RollforwardCommitStalled"})],
     ids=["under way", "just done", "done"],
 )
-def test_a_stream_that_waits_for_a_period_computed_again_is_no_stall(
-    fetched: None, recomputing: str, expected: set[str]
-) -> None:
+def test_a_stream_that_waits_for_a_backfill_is_not_stalled(fetched: None, recomputing: str, expected: set[str]) -> None:
     computing = {f"rollforward_recompute_running{{{LABELS}}}": recomputing}
     done = firing_after(20, CALM | TROUBLE["RollforwardCommitStalled"] | computing, expected)
     assert 0 == done.returncode, done.stdout + done.stderr
@@ -128,19 +126,19 @@ def test_a_stream_that_waits_for_a_period_computed_again_is_no_stall(
 
 @pytest.mark.full
 @pytest.mark.parametrize("computing", ["0x9 1x50", "1x29 0 1x29", "_x29 1x30"], ids=["begun", "another", "restarted"])
-def test_a_period_that_is_computed_for_less_than_an_hour_is_not_slow(fetched: None, computing: str) -> None:
+def test_a_backfill_of_less_than_an_hour_is_not_slow(fetched: None, computing: str) -> None:
     done = firing_after(60, CALM | {f"rollforward_recompute_running{{{LABELS}}}": computing}, set())
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
-def test_every_alert_is_tried_routed_and_has_its_page() -> None:
+def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
     assert set(TROUBLE) == set(rules()) == {route.match["alertname"] for route in ROUTES}
     for name, rule in rules().items():
         assert f"docs/runbooks/{name}.md" == rule["annotations"]["runbook_url"]
         assert rule["labels"]["severity"] in ("page", "ticket")
 
 
-def test_rules_and_dashboards_name_only_figures_that_exist() -> None:
+def test_rules_and_dashboards_use_only_metrics_that_exist() -> None:
     known = {metric.name for metric in METRICS}
     known |= {f"{m.name}_{part}" for m in METRICS if m.kind == "histogram" for part in ("bucket", "sum", "count")}
     texts = {path: path.read_text() for path in [RULES, *(FOLDER / "dashboards").glob("*.json")]}
@@ -150,11 +148,11 @@ def test_rules_and_dashboards_name_only_figures_that_exist() -> None:
         assert used and used <= known, (path, used - known)
 
 
-def test_the_document_of_the_figures_is_made_from_the_code() -> None:
+def test_the_metrics_reference_is_current() -> None:
     assert document() == (ROOT / "docs" / "reference" / "metrics.md").read_text()
 
 
-def test_every_error_class_alert_and_check_has_its_page() -> None:
+def test_every_error_class_alert_and_check_has_a_runbook() -> None:
     kinds = {name for name, kind in vars(errors).items() if isinstance(kind, type)} - {"RollforwardError"}
     wanted = kinds | set(rules()) | {page for _, page in CHECKS.values()} | {"GivenUp"}
     pages = {path.stem: path.read_text() for path in (ROOT / "docs" / "runbooks").glob("*.md")}
@@ -166,7 +164,7 @@ def test_every_error_class_alert_and_check_has_its_page() -> None:
         assert f"({name}.md)" in pages["README"], name
 
 
-def test_an_error_names_the_page_of_its_class_or_of_the_nearest_above() -> None:
+def test_an_error_names_the_runbook_of_its_class_or_nearest_base_class() -> None:
     assert "docs/runbooks/Fenced.md" == page_of(errors.Fenced("gone"))
     below = type("Below", (errors.Unavailable,), {})
     assert "docs/runbooks/Unavailable.md" == page_of(below("again"))

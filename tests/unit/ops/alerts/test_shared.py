@@ -36,7 +36,7 @@ def response(body: bytes, status: str = "200 OK", *headers: str) -> bytes:
 
 
 class Shared(HTTPServer):
-    """Sends `answer` as it is to whoever has the password, and notes the requests' paths and logins."""
+    """A fake Alertmanager that sends `answer` verbatim to clients with the password, and records paths and logins."""
 
     answer = response(b"[]")
 
@@ -117,7 +117,9 @@ CHECKOUT = {"alertname": "OrdersLate", "service": "checkout"}
         (CHECKOUT, {"alert_routes": [{"match": CHECKOUT, "job": "recover_pipeline"}]}, True),
     ],
 )
-def test_whose_an_alert_is(labels: dict[str, str], configured: dict[str, Any], own: bool) -> None:
+def test_labels_decide_which_service_owns_an_alert(
+    labels: dict[str, str], configured: dict[str, Any], own: bool
+) -> None:
     assert own == is_own(labels, Settings(service="prod", **configured))
 
 
@@ -158,7 +160,7 @@ def test_the_password_does_not_follow_a_redirect(instance: dg.DagsterInstance, s
     assert ("/elsewhere", None) == shared.requests[-1]
 
 
-def test_a_login_without_a_port_is_not_taken_for_one() -> None:
+def test_a_password_in_a_url_without_a_port_is_not_parsed_as_the_port() -> None:
     request = alertmanager._request("https://ops:pw@alerts.invalid?org=1")
     assert "https://alerts.invalid/api/v2/alerts?org=1" == request.full_url
 

@@ -24,7 +24,7 @@ def test_a_jvm_that_hangs_while_it_starts_ends_the_driver(settings: Settings, ka
     pipeline = PipelineUnderTest(changed, unique, SQL.format(topic=unique))
     try:
         process = pipeline.start()
-        # Spark's context begins with it.
+        # Spark creates this directory early in the startup of its context.
         await_("the jvm's first folder", lambda: list(settings.home.glob(f"spark/{unique}-*/tmp/blockmgr-*")), 60)
         (jvm,) = pipeline.jvms()
         jvm.suspend()
@@ -45,7 +45,7 @@ def test_a_signal_is_handled_whatever_it_interrupts(tmp_path: Path) -> None:
     driver = PipelineDriver(definition, settings, registry, until_end=False)
     try:
         driver.signals.listen()
-        # Its lock, which is held for a moment whenever the main thread waits for the stop, is not reentrant.
+        # The stop event's lock is not reentrant, and the main thread holds it briefly whenever it waits for the stop.
         with driver._stop._cond:  # type: ignore[attr-defined]
             signal.raise_signal(signal.SIGTERM)
         await_("the stop", driver._stop.is_set, 10)

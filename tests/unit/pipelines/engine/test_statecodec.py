@@ -118,7 +118,7 @@ print((peak() - before) / data.nbytes)
 """
 
 
-def test_coding_holds_the_states_and_the_columns_and_little_else() -> None:
+def test_encoding_and_decoding_use_little_extra_memory() -> None:
     done = subprocess.run([sys.executable, "-c", MEMORY], capture_output=True, text=True, check=True, timeout=60)
     assert float(done.stdout) < 3
 

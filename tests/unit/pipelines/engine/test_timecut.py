@@ -146,7 +146,7 @@ def test_every_record_is_in_one_batch_and_batches_are_full_while_records_remain(
         spans = [(r.start, r.end) for ranges in taken for r in ranges if r.partition == number and r.offsets]
         assert list(range(end)) == [offset for start, stop in spans for offset in range(start, stop)]
     for ranges in taken[:-1]:
-        # Shares are rounded, and of each partition one at the least.
+        # Shares are rounded, and each partition gets at least one record.
         assert FULL * most - len(ranges) <= sum(r.offsets for r in ranges) <= most + len(ranges)
 
 
@@ -199,10 +199,10 @@ def poisoned(log: Log, most: int) -> list[tuple[Range, ...]]:
     return taken
 
 
-def test_a_batch_that_is_cut_because_it_fails_ends_at_one_time_as_well() -> None:
+def test_a_batch_cut_after_a_failure_also_ends_at_one_time_in_all_partitions() -> None:
     log = uneven()
     assert 0 == dropped(log, poisoned(log, 150))
-    # Of two records, of which one may be taken at a time.
+    # Two records, when only one fits into a batch.
     assert 2 == len(poisoned(Log([1], [2]), 1))
 
 

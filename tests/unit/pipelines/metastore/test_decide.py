@@ -1,4 +1,4 @@
-"""What may be dropped and written, over definitions in memory: whose topic a statement touches decides."""
+"""Which topics a statement may write or delete, checked against definitions in memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.errors import InvalidInput
 
 
 class Log:
-    """Statements one after the other, each on the definitions that those before it made."""
+    """Applies statements in sequence to definitions in memory."""
 
     def __init__(self) -> None:
         self.definitions = Memory()
@@ -39,7 +39,7 @@ def log() -> Log:
     return log
 
 
-def test_a_topic_of_two_streams_is_not_deleted_with_one(log: Log) -> None:
+def test_a_topic_shared_by_two_streams_is_not_deleted_with_one_of_them(log: Log) -> None:
     log.stream("orders2", "orders")
     log(COUNTED)
     with pytest.raises(InvalidInput, match=r"SOURCE_IN_USE.*topic=`orders` users=`ORDERS, CTAS_TOTALS"):
@@ -70,7 +70,7 @@ def test_a_topic_that_another_pipeline_writes_is_not_deleted(log: Log) -> None:
         "_rollforward_default_commands",
     ],
 )
-def test_what_a_pipeline_or_the_metastore_keeps_is_read_and_neither_written_nor_deleted(log: Log, topic: str) -> None:
+def test_internal_topics_can_be_read_but_not_written_or_deleted(log: Log, topic: str) -> None:
     log(deploy_script(FILE, "flights"))
     with pytest.raises((InvalidInput, SqlError), match=r"is reserved"):
         log(COUNTED.replace(" AS", f" WITH (kafka_topic='{topic}') AS", 1))
@@ -96,7 +96,7 @@ def test_a_deleted_topic_is_noted_until_it_is_used_again(log: Log) -> None:
     assert {} == log.definitions.all(DROPPED)
 
 
-def test_the_table_of_a_dropped_pipeline_stays_and_nothing_fills_it(log: Log) -> None:
+def test_the_table_of_a_dropped_pipeline_stays_without_a_query(log: Log) -> None:
     log(COUNTED)
     log(stop_pipeline("ctas_totals"))
     log(drop_pipeline("ctas_totals"))
@@ -106,10 +106,10 @@ def test_the_table_of_a_dropped_pipeline_stays_and_nothing_fills_it(log: Log) ->
     assert ["ctas_totals"] == log.definitions.names(PIPELINE)
 
 
-def test_a_table_goes_without_another_pipeline_of_its_querys_name(log: Log) -> None:
+def test_dropping_a_table_spares_an_unrelated_pipeline_with_its_querys_name(log: Log) -> None:
     log(COUNTED)
     log(stop_pipeline("ctas_totals"))
-    # As earlier builds dropped a pipeline: the table still names it.
+    # Drop the pipeline as earlier releases did, leaving the table's reference to it.
     log.definitions.apply(validate(drop_pipeline("ctas_totals"), log.definitions, EveryTopic()).changes)
     assert "CTAS_TOTALS" == log.definitions.get(RELATION, "TOTALS")["query"]
     log(deploy_script(FILE, "ctas_totals"))
@@ -121,7 +121,7 @@ def test_a_table_goes_without_another_pipeline_of_its_querys_name(log: Log) -> N
 def test_a_pipeline_does_not_write_what_an_insert_of_another_writes(log: Log) -> None:
     log.stream("kept", "kept")
     log("INSERT INTO kept SELECT * FROM orders EMIT CHANGES")
-    # As `clone` deploys it: each new record would be there twice.
+    # `clone` would deploy this script, and each new record would be written twice.
     script = log.definitions.get(PIPELINE, "insertquery_0")["sql"]
     with pytest.raises(InvalidInput, match=r"result topic belongs to another pipeline.*insertquery_0"):
         log(deploy_script(script, "copy"))
@@ -138,14 +138,14 @@ def test_a_topic_whose_first_writer_ended_is_still_written_by_an_insert(log: Log
         log(deploy_script(FILE.replace("TABLE totals", "TABLE totals WITH (kafka_topic='COPY')"), "flights"))
 
 
-def test_alter_adds_columns_to_what_was_created_if_it_did_not_exist(log: Log) -> None:
+def test_alter_adds_columns_to_a_stream_created_with_if_not_exists(log: Log) -> None:
     log("CREATE STREAM IF NOT EXISTS s (a INT) WITH (kafka_topic='s', value_format='json')")
     log("ALTER STREAM s ADD COLUMN b INT")
     assert ["A", "B"] == [column["name"] for column in log.definitions.get(RELATION, "S")["source"]["columns"]]
 
 
 @pytest.mark.parametrize("changed", ["key_format='json'", "value_delimiter='|'"])
-def test_the_format_of_a_stream_in_use_stays(log: Log, changed: str) -> None:
+def test_the_format_of_a_stream_in_use_cannot_change(log: Log, changed: str) -> None:
     given = {"key_format": "'kafka'", "value_format": "'delimited'", "value_delimiter": "','"}
 
     def create(properties: dict[str, str]) -> None:

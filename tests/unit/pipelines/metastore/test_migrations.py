@@ -1,4 +1,4 @@
-"""The database's tables: made from nothing, brought up from the first form, the same in the end, never downgraded."""
+"""Database migrations give the same tables from an empty or an old database, and never downgrade."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def test_the_migrations_make_the_tables_that_the_program_uses(url: str) -> None:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
 
 
-def test_tables_from_before_there_were_migrations_are_brought_up(url: str) -> None:
+def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
     engine = open_database(url)
     with engine.begin() as connection:
-        # What the first form made: the same tables of observations, and no version.
+        # Recreate the first schema: the same status tables, and no version.
         for table in (
             "alembic_version",
             "definitions",
@@ -104,7 +104,7 @@ def test_many_processes_may_open_a_new_database_at_once(url: str) -> None:
     assert [] == failed
 
 
-def test_tables_of_a_later_program_are_refused(url: str) -> None:
+def test_tables_of_a_newer_release_are_rejected(url: str) -> None:
     with open_database(url).begin() as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
     with pytest.raises(FormatUnsupported, match="upgrade Rollforward"):
@@ -114,7 +114,7 @@ def test_tables_of_a_later_program_are_refused(url: str) -> None:
 def test_the_database_of_another_program_is_refused(url: str) -> None:
     engine = create_engine(url)
     with engine.begin() as connection:
-        # As Dagster's storage has it.
+        # Dagster's storage has such a table too.
         connection.execute(text("CREATE TABLE alembic_version (version_num VARCHAR(32))"))
         connection.execute(text("INSERT INTO alembic_version VALUES ('29b539ebc72a')"))
     with pytest.raises(InvalidConfig, match="belongs to another program"):

@@ -1,4 +1,4 @@
-"""What is observed of pipelines does not grow for ever: the newest rows are kept."""
+"""Batch and recovery history is pruned to the newest rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.batches import batch_row
 
 @pytest.fixture
 def observed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Registry:
-    """One that keeps five rows, and looks at every second."""
+    """A registry that keeps five rows and prunes at every second insert."""
     monkeypatch.setattr(registry, "ROWS_KEPT", 5)
     monkeypatch.setattr(registry, "_ROWS_GO", 2)
     return Registry(f"sqlite:///{tmp_path / 'registry.db'}")

@@ -1,4 +1,4 @@
-"""What the log says, without a broker: order, gaps, edits, records that cannot be applied, checkpoints, rebuilding."""
+"""Replaying the command log without a broker: order, gaps, edits, bad records, checkpoints and rebuilds."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_later_commands_replace_and_drop_what_earlier_ones_put() -> None:
     ],
     ids=["gap", "wrong hash", "doubled", "edited"],
 )
-def test_a_command_that_does_not_follow_ends_the_replay_before_it(spoil: object, offset: int) -> None:
+def test_a_break_in_the_hash_chain_ends_the_replay(spoil: object, offset: int) -> None:
     records = log(*(putting("a", name) for name in "vwxyz"))
     replay = replayed(spoil(records))  # type: ignore[operator]
     assert replay.fault is not None
@@ -88,7 +88,7 @@ def test_a_command_that_does_not_follow_ends_the_replay_before_it(spoil: object,
     "junk",
     [b"", b"\xff\x00", b"[]", b'"text"', b"{}", b'{"reads": 1}', None, b'{"reads":1,"changes":[["burn","a","x"]]}'],
 )
-def test_what_is_no_command_is_set_aside_and_the_next_one_applied(junk: bytes | None) -> None:
+def test_a_record_that_is_not_a_command_is_set_aside_and_the_next_is_applied(junk: bytes | None) -> None:
     replay = replayed(log(putting("a", "x"), junk, putting("a", "y")))
     assert (["x", "y"], None, [1]) == (names(replay), replay.fault, sorted(replay.set_aside))
 
@@ -153,7 +153,7 @@ def test_commands_of_the_first_format_still_replay() -> None:
 # The projection.
 
 
-def test_a_projection_is_the_same_in_pieces_and_at_once(url: str, tmp_path: Path) -> None:
+def test_incremental_and_full_replay_give_the_same_projection(url: str, tmp_path: Path) -> None:
     records = log(
         putting("a", "x"), putting("b", "y", {"n": [1.5, "é"]}), b"junk", dropping("a", "x"), putting("a", "z")
     )
@@ -167,7 +167,7 @@ def test_a_projection_is_the_same_in_pieces_and_at_once(url: str, tmp_path: Path
     assert pieces.rows() == whole.rows()
 
 
-def test_a_checkpoint_gives_the_same_rows_live_and_as_a_logs_beginning(url: str, tmp_path: Path) -> None:
+def test_a_checkpoint_gives_the_same_rows_to_a_follower_and_to_a_new_server(url: str, tmp_path: Path) -> None:
     records = log(
         *(putting("a", f"d{number:04}", "x" * 900) for number in range(1500)), b"junk", dropping("a", "d0003")
     )
@@ -184,7 +184,7 @@ def test_a_checkpoint_gives_the_same_rows_live_and_as_a_logs_beginning(url: str,
     assert live.rows() == later.rows()
     assert definitions == live.rows().definitions
     assert 1 == len(live.set_aside())
-    # Without its first or its last part it is nothing.
+    # A checkpoint without its first or last part is rejected.
     for damaged, reason in ((parts[1:], Reason.TRUNCATED), (parts[:-1], Reason.BROKEN)):
         fault = Projection(open_database(f"sqlite:///{tmp_path / reason}.db"), "s").rebuild(
             damaged, topic_id="t", start=9, end=99
@@ -211,7 +211,7 @@ def test_a_log_that_lacks_applied_commands_replaces_nothing(url: str) -> None:
     assert ["x"] == [row.name for row in projection.rows().definitions]
 
 
-def test_a_refused_log_names_the_way_to_take_it_all_the_same() -> None:
+def test_the_hint_for_a_rejected_log_names_accept_loss() -> None:
     for reason in (Reason.SHORTER, Reason.REPLACED):
         assert "rollforward metastore rebuild --accept-loss" in Fault(reason).hint
 
@@ -226,7 +226,7 @@ def desiring(name: str, state: str) -> object:
     return putting("desired", name, {"state": state})
 
 
-def test_what_a_restore_ends_and_begins_is_known_before() -> None:
+def test_the_pipelines_that_a_restore_stops_and_starts_are_known_in_advance() -> None:
     saved = [
         deploying("stays", 1, "running"),
         deploying("idle", 1, "stopped"),
