@@ -1,4 +1,4 @@
-"""Reset, rewind and the commands that only look, on a script's query with two inputs and two stages."""
+"""Reset, rewind and the read-only commands, on a script's query with two inputs and two stages."""
 
 from contextlib import closing
 
@@ -127,7 +127,7 @@ def test_a_clone_has_one_batch_in_all_stages_though_it_was_interrupted(world, mo
     assert (["a=5", "b=3"], 8) == (world.results(), world.seen())
 
 
-def test_the_commands_that_look_know_every_stage_and_drop_deletes_the_internal_topic(world):
+def test_read_only_commands_cover_every_stage_and_drop_deletes_the_internal_topic(world):
     settings, registry, name = world.settings, world.registry, world.name
     registry.add_batch(BatchRow(pipeline=name, finished_at=1.0, **vars(world.done[-1])))
     world.send("c d e", source=1)

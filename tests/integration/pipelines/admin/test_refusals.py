@@ -1,4 +1,4 @@
-"""What the past cannot be used for, each with its reason."""
+"""When point-in-time reads, rewinds and clones are rejected, and with which reasons."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def why_no_travel(query: Query, settings: Settings) -> str:
     return str(refused.value.fields["reason"])
 
 
-def test_a_past_needs_a_store_and_transactions_and_may_have_windows() -> None:
+def test_point_in_time_reads_need_a_store_and_transactions_and_allow_windows() -> None:
     settings = Settings(bootstrap_servers="unused:1")
     stateless = planned("CREATE STREAM q AS SELECT a, n FROM s EMIT CHANGES")
     assert "a stateless query has no store" == why_no_travel(stateless, settings)
@@ -84,7 +84,7 @@ def test_a_past_needs_a_store_and_transactions_and_may_have_windows() -> None:
         (aggregate(EVERY, having=HAVING), 2, "changes the results that pass HAVING"),
     ],
 )
-def test_a_query_whose_results_might_not_come_again_is_not_brought_back(
+def test_a_query_whose_results_might_not_be_rewritten_cannot_be_rewound(
     query: Query, partitions: int, why: str
 ) -> None:
     with pytest.raises(InvalidInput, match="cannot be rewound") as refused:
@@ -104,7 +104,7 @@ def test_a_query_whose_results_might_not_come_again_is_not_brought_back(
         (planned(COLLECTING), 2),
     ],
 )
-def test_a_query_whose_results_are_sure_to_come_again_is_brought_back(query: Query, partitions: int) -> None:
+def test_a_query_whose_results_are_sure_to_be_rewritten_can_be_rewound(query: Query, partitions: int) -> None:
     require_rewritable(query, source_partitions=partitions)
 
 
@@ -116,7 +116,7 @@ def two(kafka: str, unique: str, tmp_path: Path) -> Iterator[Written]:
     written.registry.close()
 
 
-def test_queries_are_chosen_by_name_and_a_batch_is_one_query_s(two: Written) -> None:
+def test_queries_are_chosen_by_name_and_a_batch_number_needs_a_single_query(two: Written) -> None:
     assert ["q", "large", "r"] == [deployed.query.name for deployed in chosen(two.row, None, None)]
     assert ["r"] == [deployed.query.name for deployed in chosen(two.row, "r", 7)]
     with pytest.raises(InvalidInput, match="pipeline has no such query") as refused:
@@ -133,7 +133,7 @@ def test_queries_that_read_each_other_s_results_are_not_cloned(two: Written, uni
     assert two.registry.find(f"{unique}_copy") is None
 
 
-def test_only_a_pipeline_that_nobody_runs_or_will_start_is_brought_back(two: Written) -> None:
+def test_only_a_stopped_pipeline_without_a_driver_can_be_rewound(two: Written) -> None:
     name = two.deployed.pipeline
     require_stopped(two.settings, two.registry, name)
     want(name, RUNNING, two.settings, two.registry)
@@ -141,21 +141,21 @@ def test_only_a_pipeline_that_nobody_runs_or_will_start_is_brought_back(two: Wri
         require_stopped(two.settings, two.registry, name)
     assert f"run `rollforward stop {name}` first" == refused.value.hint
     want(name, STOPPED, two.settings, two.registry)
-    # It is to stop, and its driver has not ended yet: any living process is good enough for one.
+    # The pipeline is marked as stopped, but its driver is still alive. Any live process can play the driver.
     two.registry.driver_started(name, pid=os.getpid(), process_started=psutil.Process().create_time(), host="here")
     with pytest.raises(InvalidInput, match="pipeline is not stopped"):
         require_stopped(two.settings, two.registry, name)
 
 
 @pytest.mark.parametrize("field", ["window", "emission", "changelog"])
-def test_a_clone_whose_plan_came_out_otherwise_is_refused(
+def test_a_clone_whose_plan_differs_from_the_original_is_rejected(
     kafka: str, unique: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, field: str
 ) -> None:
     written = Written(kafka, unique, tmp_path / "home")
     others: dict[str, Any] = {"window": Window("tumbling", 1, 1, 0, 1), "emission": EVERY_RECORD, "changelog": True}
     other = replace(written.deployed.query, **{field: others[field]})
     written.row.queries[0]["plan"] = query_to_json(other)
-    # Nothing is committed that could be copied, and that is looked at first.
+    # Skip the earlier check for committed state, since nothing is committed.
     monkeypatch.setattr(clone_module, "_look", lambda *_: None)
     with pytest.raises(InvalidInput, match="the clone's plan differs from the original's") as refused:
         clone(written.row, f"{unique}_copy", written.settings, written.registry, batch=None, at_ms=None)
@@ -181,8 +181,8 @@ def test_an_error_of_a_later_query_names_those_that_are_done(two: Written) -> No
     assert {"nearest_before": 3} == first.value.fields
 
 
-def test_the_refusals_come_before_anything_is_done(two: Written) -> None:
-    """A stateless query is refused while it is only looked at, and a dry run refuses what the run would."""
+def test_validation_comes_before_any_change(two: Written) -> None:
+    """A dry run rejects what the real run would: here, a stateless query."""
     stateless = chosen(two.row, "large", None)[0]
     with pytest.raises(InvalidInput, match="query does not support point-in-time reads"):
         rewind(stateless, two.settings, two.registry, batch=0, at_ms=None, dry_run=True)

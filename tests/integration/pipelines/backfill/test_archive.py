@@ -1,4 +1,4 @@
-"""Archives of topics, and pipelines that begin elsewhere: reset, and bootstrap with records that Kafka has deleted."""
+"""Topic archives, resets, and bootstrapping from records that Kafka has deleted."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def pipeline(in_s3: Settings, visits: Visits, unique: str, points: Path) -> Iter
     deployed = PipelineUnderTest(in_s3, unique, SQL.format(topic=unique))
     want(unique, STOPPED, in_s3, deployed.registry)
     yield deployed
-    # A driver that a command has started is nobody's child here.
+    # A driver that a command started is detached, so it must be stopped explicitly.
     control.end_driver(deployed.registry, unique, timeout_s=0)
     deployed.close()
 
 
 def counted(settings: Settings, topic: str, begins: dict[str, int]) -> dict[Cell, tuple[int, ...]]:
-    """What table `daily` makes of a topic's records from these offsets on."""
+    """The expected contents of table `daily` for a topic's records from these offsets on."""
     found: dict[Cell, list[int]] = defaultdict(list)
     for partition, begin in begins.items():
         for chunk in Reader(settings.kafka_config()).read(topic, int(partition), start=begin):
@@ -63,7 +63,7 @@ def counted(settings: Settings, topic: str, begins: dict[str, int]) -> dict[Cell
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait for what a driver of the command line does."""
+    """Wait for a condition on a driver that the CLI started."""
     await_("what the driver does", condition, 400)
 
 
@@ -81,11 +81,11 @@ def test_every_record_is_archived_once_whatever_kills_the_archiver(
     assert [(0, 250), (0, 250)] == [(one["first"], one["end"]) for one in done]
     assert [(0, 250, 0), (0, 250, 0)] == archive(archiving, visits.topic)
 
-    # What lies in the files is what lies in Kafka, offset by offset.
+    # The files match Kafka, offset by offset.
     for partition in (0, 1):
         assert [(0, 100), (100, 200), (200, 250)] == require_kafka_s(archiving, visits.topic, partition)
 
-    # Dagster's asset does the same; what was deleted in between is told.
+    # Dagster's asset archives too, and reports records that were deleted in the meantime.
     pipelines, _ = read_deployed(archiving)
     assets, schedules = archive_assets(pipelines, archiving)
     assert (1, ["archive_topics_by_the_clock"]) == (len(assets), [schedule.name for schedule in schedules])
@@ -97,7 +97,7 @@ def test_every_record_is_archived_once_whatever_kills_the_archiver(
     pipeline.close()
 
 
-def test_what_one_partition_or_topic_fails_of_stops_no_other(
+def test_a_failure_in_one_partition_or_topic_does_not_stop_the_others(
     archiving: Settings, visits: Visits, unique: str, kafka: str
 ) -> None:
     visits.send(100)
@@ -106,7 +106,7 @@ def test_what_one_partition_or_topic_fails_of_stops_no_other(
     archive(archiving, visits.topic)
     visits.send(100)
     other.send(100)
-    # Of partition 0 records were deleted before they were archived, and there is no such topic as the first.
+    # Partition 0 lost records before they were archived, and the first topic does not exist.
     Admin(archiving.kafka_config()).trim(visits.topic, 0, before=60)
     with pytest.raises(InvalidConfig, match="does not exist"):
         archive_all([f"{unique}-none", visits.topic, other.topic], archiving)
@@ -121,7 +121,7 @@ def test_what_one_partition_or_topic_fails_of_stops_no_other(
 
 
 def transaction(kafka: str, topic: str, count: int, *, commit: bool) -> None:
-    """So many records in partition 0, and behind them the marker of their transaction's end."""
+    """Write one transaction of `count` records to partition 0. Its marker takes one more offset."""
     producer = ck.Producer({"bootstrap.servers": kafka, "transactional.id": f"{topic}-archive"})
     producer.init_transactions(60)
     producer.begin_transaction()
@@ -132,43 +132,41 @@ def transaction(kafka: str, topic: str, count: int, *, commit: bool) -> None:
     await_ended(kafka, topic, partitions=2)
 
 
-def test_what_only_aborted_transactions_have_written_is_archived_as_nothing(
-    archiving: Settings, visits: Visits, kafka: str
-) -> None:
+def test_a_range_of_only_aborted_records_is_archived_as_empty(archiving: Settings, visits: Visits, kafka: str) -> None:
     topic, admin = visits.topic, Admin(archiving.kafka_config())
     transaction(kafka, topic, 100, commit=True)
     assert [(0, 101, 100), (0, 0, 0)] == archive(archiving, topic)
     transaction(kafka, topic, 100, commit=False)
     assert (0, 202, 0) == archive(archiving, topic)[0]
-    # Retention takes them, and nothing is missing.
+    # Retention deletes them, which does not count as a loss.
     admin.trim(topic, 0, before=202)
     transaction(kafka, topic, 1, commit=True)
     assert (0, 204, 1) == archive(archiving, topic)[0]
     source = SourceTopic(topic, archiving.kafka_config(), accept_loss=False, archive=archiving.archive_config())
     source.look()
     assert () == source.deleted({0: 50, 1: 0}, source.begins())
-    # What Kafka has no more comes first in time, too.
+    # A lookup by time also finds records that only the archive has.
     assert (202, 50) == (source.at_time(0)[0], source.first_at(0, {0: 50, 1: 0}, 1_000)[0])
     [part] = source.parts((source.range(0, 50, 204),))
-    # The first file's rest, none of the second, and of the third what Kafka has as well.
+    # The parts are the rest of the first file, nothing of the second, and the third, which Kafka also has.
     assert isinstance(part, PartsInTurn)
     assert 50 == sum(len(block) for block in part.parts[0].records())
 
 
-def test_an_archive_does_not_go_on_behind_what_its_topic_has_lost(
+def test_archiving_stops_if_the_topic_was_truncated_below_the_archive(
     archiving: Settings, visits: Visits, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic, admin = visits.topic, Admin(archiving.kafka_config())
     transaction(kafka, topic, 10, commit=True)
     assert [(0, 11, 10), (0, 0, 0)] == archive(archiving, topic)
-    # As if five more had been archived that the log has lost since.
+    # Simulate five more archived offsets that the log has since lost.
     kept = open_archive(archiving.archive_config(), admin.describe([topic])[topic])
     assert kept.put(0, 11, 16, [])
     monkeypatch.setattr(archive_module, "_LOOK_AGAIN_S", 0.0)
     with pytest.raises(Unrecoverable, match=r"ends before the last archived offset.*archived_to=.16.*end=.11"):
         archive(archiving, topic)
 
-    # An old answer, or one before what a transaction hides, is none of a loss.
+    # A stale end offset, or one held back by an open transaction, is not a loss.
     with monkeypatch.context() as patch:
         patch.setattr(Admin, "ends", lambda *_, **__: {0: 16, 1: 0})
         assert [(0, 16, 0), (0, 0, 0)] == archive(archiving, topic)
@@ -176,14 +174,14 @@ def test_an_archive_does_not_go_on_behind_what_its_topic_has_lost(
 
 @pytest.mark.full
 @pytest.mark.parametrize("changed", ["offset", "timestamp_ms", "key", "value"])
-def test_an_archive_does_not_go_on_behind_what_others_have_the_offsets_of_now(
+def test_archiving_stops_if_archived_offsets_now_hold_other_records(
     archiving: Settings, visits: Visits, kafka: str, changed: str
 ) -> None:
     topic, admin = visits.topic, Admin(archiving.kafka_config())
     transaction(kafka, topic, 3, commit=True)
     kept = open_archive(archiving.archive_config(), admin.describe([topic])[topic])
     records = [r for chunk in Reader(archiving.kafka_config()).read(topic, 0, start=0) for r in chunk]
-    # As if the last record had been another: at offset 3 is the end of a transaction now, and at 2 what was written behind it.
+    # Archive a different last record. In Kafka, offset 3 is now a transaction marker and offset 2 holds a later record.
     other: dict[str, Any] = {
         "offset": 3,
         "timestamp_ms": records[-1].timestamp_ms + 1,
@@ -191,7 +189,7 @@ def test_an_archive_does_not_go_on_behind_what_others_have_the_offsets_of_now(
         "value": b"other",
     }
     assert kept.put(0, 0, 4, [*records[:-1], records[-1]._replace(**{changed: other[changed]})])
-    # Nothing was read behind it but what an aborted transaction has left.
+    # The archive's newest range holds only an aborted transaction.
     transaction(kafka, topic, 3, commit=False)
     assert kept.put(0, 4, 8, [])
     assert (0, 8, 0) == archive(archiving, topic)[0]
@@ -201,7 +199,7 @@ def test_an_archive_does_not_go_on_behind_what_others_have_the_offsets_of_now(
     ):
         archive(archiving, topic)
 
-    # Of what retention, or compaction, has taken nobody can tell.
+    # Records that retention or compaction may have removed cannot be checked.
     admin.configure(topic, {"cleanup.policy": "compact,delete"})
     assert (0, 12, 3) == archive(archiving, topic)[0]
     admin.configure(topic, {"cleanup.policy": "delete"})
@@ -221,14 +219,14 @@ def test_a_file_of_large_values_has_fewer_records(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_a_pipeline_begins_with_history_and_can_begin_again(
+def test_a_pipeline_bootstraps_from_the_archive_and_can_be_reset(
     pipeline: PipelineUnderTest, visits: Visits, points: Path, kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, settings = pipeline.name, pipeline.settings
     visits.send(500)
     archive(settings, visits.topic)
     admin = Admin(settings.kafka_config())
-    # Half of the history is in the archive alone, and what comes now in Kafka alone.
+    # Half of the history is only in the archive, and the new records are only in Kafka.
     for partition in (0, 1):
         admin.trim(visits.topic, partition, before=120)
     visits.send(100)
@@ -251,13 +249,13 @@ def test_a_pipeline_begins_with_history_and_can_begin_again(
     right = visits.daily()
     assert right == stored(pipeline, "daily")
 
-    # A day whose records are in the archive alone is computed again from there.
+    # A day whose records are only in the archive is backfilled from there.
     bounds = ["--from", "2026-03-01", "--to", "2026-03-02"]
     found = cli(settings, "backfill", name, "--query", "daily", *bounds, "--dry-run")["queries"][0]
     first = [cell for cell in right if cell[1] == "2026-03-01"]
     assert (len(first), len(first), 0) == (found["keys"], found["equal"], found["corrected"])
 
-    # Reset by Dagster to a time: what lies before is gone, from the store and from the results.
+    # A reset to a time, from Dagster, removes earlier data from the store and the results.
     assert cli(settings, "stop", name)
     for key, value in driver_environment(settings).items():
         if key.startswith("ROLLFORWARD_"):
@@ -270,13 +268,13 @@ def test_a_pipeline_begins_with_history_and_can_begin_again(
             (told,) = done.output_for_node("reset")
             assert deleted == told["keys_deleted"]
     await_shown(kafka, name, "daily", {})
-    # What is to be stopped would stop by itself.
+    # Otherwise the driver would stop itself, since the pipeline is marked as stopped.
     want(name, RUNNING, settings, pipeline.registry)
     pipeline.start()
-    # The batches before the reset have ended where the topic ends as well.
+    # The batches from before the reset also reached the end of the topic.
     pipeline.await_("the rest is processed", lambda: newest_batch("daily") > told["as_batch"] and caught_up())
     pipeline.await_running()
-    # The store is what the records from there on make, whatever their days are, and so are the results.
+    # Store and results reflect all records from those offsets on, whatever their day.
     again = counted(settings, visits.topic, told["offsets"])
     assert again == stored(pipeline, "daily")
     await_shown(kafka, name, "daily", {cell: value for cell, value in again.items() if value[0] > 1})

@@ -1,4 +1,4 @@
-"""An archive in S3, whose server dies as well: between puts and within them."""
+"""An archive in S3 whose server is killed between and during uploads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.pipeline import PipelineUnderTest
 from tests.support.s3 import S3ProxyServer
 from tests.support.waiting import await_
 
-# Of every partition.
+# Per partition.
 RECORDS, FILES = 800, 40
 
 
@@ -44,7 +44,7 @@ def test_every_record_is_archived_once_whatever_kills_archiver_and_server(
         assert not is_armed(points, point)
     assert 0 < files() < 2 * FILES
 
-    # The server is away before a put: the archiver ends and says so.
+    # The server is down before an upload, so the archiver fails and says so.
     arm(points, "archive.before-put", passes=1, with_signal="SIGSTOP")
     archiver = start_cli(settings, "archive", topic, points=points)
     await_("archiver stops", lambda: psutil.Process(archiver.pid).status() == psutil.STATUS_STOPPED)
@@ -55,7 +55,7 @@ def test_every_record_is_archived_once_whatever_kills_archiver_and_server(
     assert "object storage is not responding" in out + told
     s3.start()
 
-    # It dies while puts are at work and comes back, again and again: the archiver goes on, or the next one does.
+    # The server is repeatedly killed during uploads. The archiver continues, or the next one does.
     for _ in range(2):
         goal = min(files() + 8, 2 * FILES)
         archiver = start_cli(settings, "archive", topic)
@@ -68,18 +68,18 @@ def test_every_record_is_archived_once_whatever_kills_archiver_and_server(
     assert [(0, RECORDS, 0), (0, RECORDS, 0)] == archive(settings, topic)
     step = RECORDS // FILES
     for partition in (0, 1):
-        # Whoever was killed, files begin where one that lived would have put them.
+        # File boundaries are the same as without any kill.
         assert [(at, at + step) for at in range(0, RECORDS, step)] == require_kafka_s(settings, topic, partition)
 
 
-def test_what_is_half_written_is_no_file_of_the_archive(in_s3: Settings, visits: Visits) -> None:
+def test_a_partial_upload_is_not_part_of_the_archive(in_s3: Settings, visits: Visits) -> None:
     visits.send(300)
     archive(in_s3, visits.topic)
     config = in_s3.archive_config()
     assert config is not None
     kept = open_archive(config, Admin(in_s3.kafka_config()).describe([visits.topic])[visits.topic])
     pieces, objects = kept.pieces(0), open_objects(config)
-    # S3Proxy lists under such a name what it has of a put, also when it was killed in it.
+    # S3Proxy lists a partial upload under such a name, even after it was killed during it.
     objects.put(f"{pieces[-1].key}-5f1c7d1e-2b3a", b"PAR1")
     assert pieces == kept.pieces(0)
     assert [(0, 150, 0), (0, 150, 0)] == archive(in_s3, visits.topic)

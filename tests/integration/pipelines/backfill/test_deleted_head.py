@@ -1,4 +1,4 @@
-"""A period whose records may have been deleted at their log's head is computed where retention or the archive has them all."""
+"""A backfill of a source whose log start was deleted runs only if retention or the archive covers its whole range."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ DELETED = 10
 
 
 class Head:
-    """A topic whose first records, of one day, are deleted, behind which a late one stands at the head of partition 0."""
+    """A topic whose first records, all of one day, are deleted. The first remaining record of partition 0 is a late
+    one.
+    """
 
     def __init__(self, visits: Visits, settings: Settings, *, archived: bool) -> None:
         self.topic, self._settings, self.admin = visits.topic, settings, Admin(settings.kafka_config())
@@ -44,7 +46,7 @@ class Head:
         self.admin.trim(self.topic, 0, before=DELETED)
 
     def start(self, group: str, *, days: int = 0) -> int:
-        """Where reading of partition 0 begins for the period of the day, or of so many days later."""
+        """The offset in partition 0 at which a backfill of that day, or of `days` later, starts."""
         query = self._query(group)
         kafka, archive_config = self._settings.kafka_config(), self._settings.archive_config()
         source = SourceTopic(query.source.topic, kafka, accept_loss=False, archive=archive_config)
@@ -68,7 +70,7 @@ GROUPS = pytest.mark.parametrize("group", [WINDOW, BY_DAY])
 
 
 @GROUPS
-def test_a_late_record_at_the_head_does_not_pass_for_what_was_deleted_before_it(
+def test_a_late_first_record_does_not_hide_that_earlier_records_were_deleted(
     visits: Visits, settings: Settings, group: str
 ) -> None:
     head = Head(visits, settings, archived=False)
@@ -79,7 +81,7 @@ def test_a_late_record_at_the_head_does_not_pass_for_what_was_deleted_before_it(
 
 
 @GROUPS
-def test_what_retention_by_time_keeps_needs_no_archive(visits: Visits, settings: Settings, group: str) -> None:
+def test_a_range_within_time_based_retention_needs_no_archive(visits: Visits, settings: Settings, group: str) -> None:
     head = Head(visits, settings, archived=False)
     head.admin.configure(head.topic, {"retention.ms": str(RETENTION_MS)})
     assert 11 == head.start(group)
@@ -92,7 +94,7 @@ def test_what_retention_by_time_keeps_needs_no_archive(visits: Visits, settings:
 
 
 @GROUPS
-def test_what_the_archive_has_is_read_from_the_beginning(visits: Visits, archiving: Settings, group: str) -> None:
+def test_archived_records_are_read_from_the_beginning(visits: Visits, archiving: Settings, group: str) -> None:
     head = Head(visits, archiving, archived=True)
     assert 0 == head.start(group)
     head.admin.configure(head.topic, {"retention.ms": str(RETENTION_MS)})

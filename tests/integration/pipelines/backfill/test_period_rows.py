@@ -1,4 +1,4 @@
-"""The rows of a period by Spark are those whose stored keys are of it, whatever pattern the key's text was written with."""
+"""Spark's rows and the stored keys fall into the same backfill period, whatever date pattern formats the key."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from pipelines.sql import parse_pipeline
 from pipelines.sql.error import SqlError
 
 FIRST = datetime(2026, 3, 1, tzinfo=UTC)
-# Hours in which text that is cut at a wrong place would be of another hour, of another day, or none.
+# Hours at which splitting the text in the wrong place would give another hour, another day or an invalid time.
 TIMES_MS = [int((FIRST + timedelta(hours=hour)).timestamp()) * 1000 + 1 for hour in (0, 1, 9, 10, 12, 19, 23, 24, 34)]
-# Signs that Spark takes as no part of a pattern are left out.
+# Characters that Spark does not allow in a pattern are left out.
 SIGNS = ("", *(sign for sign in string.punctuation if sign not in "#{}]"), " ", "é", "·")
 PATTERNS = [
     *(f"yyyy-MM-dd{sign}HH{rest}" for sign in SIGNS for rest in ("", "mm", ":mm")),
@@ -23,7 +23,7 @@ PATTERNS = [
 
 
 def grouped_by(pattern: str) -> tuple[str, TimeGroup] | None:
-    """The text of the key in Spark SQL, and how it is grouped; None for what is refused as a pattern."""
+    """The key's Spark SQL expression and its time grouping, or None if the pattern is rejected."""
     key = f"TIMESTAMPTOSTRING(ROWTIME, '{pattern}')"
     sql = (
         "CREATE STREAM s (n INT) WITH (kafka_topic='x', value_format='json');"
@@ -37,7 +37,7 @@ def grouped_by(pattern: str) -> tuple[str, TimeGroup] | None:
     return None if found is None else (query.group_by[0].expression, found)
 
 
-def test_rows_and_stored_keys_are_of_the_same_period(spark: SparkSession) -> None:
+def test_rows_and_stored_keys_fall_into_the_same_period(spark: SparkSession) -> None:
     rows = spark.createDataFrame([(time_ms,) for time_ms in TIMES_MS], "`ROWTIME` bigint").coalesce(1)
     groups = {pattern: found for pattern in PATTERNS if (found := grouped_by(pattern)) is not None}
     columns = [text for key, group in groups.values() for text in (key, group.expression or "")]

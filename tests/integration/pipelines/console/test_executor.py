@@ -1,4 +1,4 @@
-"""Statements against a broker, as one person's session: definitions, queries, rows, and what is refused."""
+"""One user's SQL session against a broker: definitions, queries, rows and rejected statements."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def sql(settings: Settings, unique: str, spark: SparkSession) -> Iterator[Shell]
 
 @dataclass
 class Bare:
-    """A session without Spark and drivers; `ended` are the pipelines whose driver was to end."""
+    """A session without Spark or drivers. `ended` lists the pipelines whose driver it would have stopped."""
 
     sql: Shell
     settings: Settings
@@ -128,7 +128,7 @@ def test_a_session_from_definitions_to_rows(sql: Shell, settings: Settings, kafk
     with pytest.raises(SqlError, match="INCOMPATIBLE_REPLACEMENT"):
         sql("CREATE OR REPLACE STREAM @in (a INT) WITH (kafka_topic='@in', value_format='json');")
 
-    # Rows, with a variable, and as a driver that runs to the end makes results of them.
+    # Insert rows using a variable, and run a driver to the end to get results.
     for shop, n in (("s1", 1), ("s2", 5), ("s1", 7)):
         sql(f"DEFINE n = '{n}'; INSERT INTO @in (shop, item, price, n) VALUES ('{shop}', 'tea', 1.5, ${{n}});")
     assert {b"s1", b"s2"} == {message.key() for message in read_topic(kafka, f"{unique}in")}
@@ -170,7 +170,7 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
     described = sql("DESCRIBE @totals EXTENDED;")
     assert {"property": "column", "value": "SHOP STRING PRIMARY KEY"} in described
 
-    # Two writers of one topic: the second is a query of its own, and goes without taking the topic's owner with it.
+    # A second writer of a topic is a separate query, and terminating it leaves the topic's owner running.
     with pytest.raises(SqlError, match="column N is BIGINT"):
         sql("INSERT INTO @large SELECT shop, item, CAST(n AS BIGINT) AS n FROM @in EMIT CHANGES;")
     sql("INSERT INTO @large SELECT shop, item, n FROM @in WHERE n = 1 EMIT CHANGES;")
@@ -183,7 +183,7 @@ def test_pulling_explaining_and_dropping(sql: Shell, settings: Settings, unique:
     with pytest.raises(SqlError, match="TOPIC_CONFLICT"):
         sql("CREATE STREAM @other WITH (kafka_topic='@in') AS SELECT shop, n FROM @large EMIT CHANGES;")
 
-    # What is used is not dropped; a paused query keeps its place, a terminated one is gone.
+    # A stream in use cannot be dropped. A paused query keeps its offsets, and a terminated one is gone.
     with pytest.raises(InvalidInput, match="queries use it"):
         sql("DROP STREAM @in;")
     sql("PAUSE ctas_@totals;")
@@ -203,7 +203,7 @@ COUNTED = "CREATE TABLE {} AS SELECT shop, COUNT(*) AS n FROM @in GROUP BY shop 
 
 
 def deploy(bare: Bare, pipeline: str, *tables: str) -> None:
-    """As from a file, and wanted to run."""
+    """Deploy the tables as a file, and mark the pipeline as running."""
     text = STREAM.replace(", partitions=1", "") + "".join(COUNTED.format(table) for table in tables)
     execute(deploy_script(text.replace("@", bare.sql.unique), pipeline), bare.settings)
     execute(start_pipeline(pipeline), bare.settings)
@@ -213,7 +213,7 @@ def desired(bare: Bare) -> dict[str, str]:
     return {row["query"]: row["desired"] for row in bare.sql("SHOW QUERIES;")}
 
 
-def test_one_query_of_several_is_neither_paused_nor_ended_and_nothing_stops_for_it(bare: Bare, unique: str) -> None:
+def test_one_query_of_a_pipeline_cannot_be_paused_or_terminated_alone(bare: Bare, unique: str) -> None:
     bare.sql(STREAM)
     deploy(bare, unique, "one", "two")
     before = desired(bare)
@@ -229,7 +229,7 @@ def test_one_query_of_several_is_neither_paused_nor_ended_and_nothing_stops_for_
     assert {} == desired(bare)
 
 
-def test_what_may_not_be_dropped_goes_on(bare: Bare, unique: str) -> None:
+def test_a_rejected_drop_leaves_the_query_running(bare: Bare, unique: str) -> None:
     bare.sql(STREAM)
     bare.sql(
         f"{COUNTED.format('@totals')} CREATE TABLE @again (shop VARCHAR PRIMARY KEY, n BIGINT)"
@@ -252,7 +252,7 @@ def test_a_topic_whose_deletion_was_killed_is_deleted_by_a_repair(bare: Bare, un
         assert ([], {}) == (find_drift(opened, bare.settings), opened.log.admin.describe([f"{unique}in"]))
 
 
-def test_no_record_is_inserted_among_state(bare: Bare, unique: str) -> None:
+def test_an_insert_into_a_changelog_topic_is_rejected(bare: Bare, unique: str) -> None:
     bare.sql(STREAM)
     deploy(bare, unique, "totals")
     bare.sql(
@@ -282,7 +282,7 @@ def test_an_insert_that_is_interrupted_leaves_no_transaction_open(
     await_("no transaction is open", lambda: not is_open(), timeout_s=2)
 
 
-def test_a_record_of_time_0_is_not_of_now(bare: Bare, kafka: str, unique: str) -> None:
+def test_rowtime_0_is_not_replaced_by_the_current_time(bare: Bare, kafka: str, unique: str) -> None:
     bare.sql(STREAM)
     for time_ms in (0, 1, 5):
         bare.sql(f"INSERT INTO @in (ROWTIME, shop, n) VALUES ({time_ms}, 'a', 1);")

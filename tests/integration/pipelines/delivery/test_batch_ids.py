@@ -36,7 +36,7 @@ class Recorder:
         pass
 
 
-def test_an_identity_and_a_batch_id_never_name_other_rows(settings, unique, monkeypatch):
+def test_an_identity_and_a_batch_id_always_name_the_same_rows(settings, unique, monkeypatch):
     with closing(ChainWorld(settings, unique, monkeypatch)) as world, closing(Registry(settings.metastore)) as registry:
         (first, program), _ = two_stages(unique, world.sources, world.output)
         last, sink = delivery_stage(first, first_batch=100), Recorder()

@@ -55,7 +55,7 @@ def test_an_append_is_repeated_if_one_of_its_rows_has_changed(run, target, chang
     assert ([0, 0, 1, 1, 2, 2, 3], 1) == (target.current(), run.repeats)
 
 
-def test_stamps_do_not_make_an_append_another(run, target):
+def test_timestamps_and_random_columns_do_not_make_a_replayed_append_look_new(run, target):
     def function(frame, _batch_id, rows="n < 2"):
         stamped = frame.withColumn("loaded", F.current_timestamp()).where(rows)
         target.append(stamped.withColumn("tag", F.concat(F.expr("uuid()"), F.rand().cast("string"))))
@@ -66,7 +66,7 @@ def test_stamps_do_not_make_an_append_another(run, target):
     assert ([0, 1, 2, 3], 1) == (target.current(), run.repeats)
 
 
-def test_changed_rows_stay_so_if_the_write_says_so(run, target):
+def test_deleted_rows_stay_deleted_if_restore_deleted_is_off(run, target):
     options = {"rollforward.restoreDeleted": "false"}
     run(appending(target, "n < 2", **options), 0)
     target.delete(0)

@@ -220,13 +220,13 @@ OTHERS = [
     ("CAST('1E-999999999' AS DECIMAL(5, 1))", None),
     ("CAST('1e999999999' AS DECIMAL(5, 1))", None),
     ("CAST(NULL AS VARCHAR)", None),
-    # Names are text, whatever Spark would make of it.
+    # Names stay literal text, even if they are special to Spark.
     (r"CAST(STRUCT(`it's \ $x` := 1) AS STRING)", r"Struct{it's \ $x=1}"),
     ("CAST(STRUCT(`', version(), '` := 1) AS STRING)", "Struct{', version(), '=1}"),
     ("TO_JSON_STRING(STRUCT(`', version(), '` := CAST('2020-01-01' AS DATE)))", """{"', version(), '":"2020-01-01"}"""),
     ("CAST(STRUCT(`', version(), '` := 1) AS STRUCT<`', version(), '` BIGINT>)->`', version(), '`", 1),
     ("FORMAT_TIMESTAMP(FROM_UNIXTIME(0), 'EEE q yyyy''T''HH')", "Thu 1 1970T00"),
-    # One record must not keep, or end, a process.
+    # One record must not hang or crash a process.
     ("TRIM(CONCAT('a', LPAD('', 200000, ' '), 'b')) = CONCAT('a', LPAD('', 200000, ' '), 'b')", True),
     ("TRIM(CONCAT(CHR(0), ' x y', CHR(9), CHR(32), CHR(31)))", "x y"),
     ("LEN(CHR(REPLACE(LPAD('', 20000, 'u'), 'u', '\\u0041')))", 20000),
@@ -239,7 +239,7 @@ OTHERS = [
     ("GENERATE_SERIES(1, 5, 2)", [1, 3, 5]),
     ('JSON_CONCAT(\'{"a":1,"b":"x"}\', \'{"b":[2],"c":null}\')', '{"a":1,"b":[2],"c":null}'),
     ("JSON_CONCAT(NULL, '{}')", None),
-    # The clock's are no times.
+    # Words that depend on the current time are not valid times.
     *(
         (f"CAST(CAST('{word}' AS {type_}) AS STRING)", None)
         for word in ("today", " now", "12:30", "T12:30")
@@ -303,14 +303,14 @@ def test_an_expression_has_its_value_and_type(evaluated: tuple[Row, dict[str, st
 @pytest.mark.parametrize(
     "text", ["LPAD(t, b, ' ')", "RPAD(t, 100000000, ' ')", "GENERATE_SERIES(1, 500000000)", "GENERATE_SERIES(b, 0, -1)"]
 )
-def test_what_would_take_all_memory_is_an_error_of_the_record(spark: SparkSession, text: str) -> None:
+def test_an_expression_that_would_exhaust_memory_fails_its_record(spark: SparkSession, text: str) -> None:
     computed = rows_of_s().value(read_expression(read_statements(text)[0])).text
     frame = spark.createDataFrame([(ROW[0], 2_000_000_000, *ROW[2:])], SCHEMA)
     with pytest.raises(SparkRuntimeException, match="is limited to"):
         frame.selectExpr(computed).collect()
 
 
-def test_a_cube_of_many_items_is_an_error_of_the_record(spark: SparkSession) -> None:
+def test_a_cube_of_too_many_items_fails_its_record(spark: SparkSession) -> None:
     def rows(items: int) -> int:
         array = f"ARRAY[{', '.join(map(str, range(items)))}]"
         statement = f"CREATE STREAM q AS SELECT CUBE_EXPLODE({array}) AS x FROM s EMIT CHANGES;"
@@ -404,7 +404,8 @@ def of_digits(unscaled: int | None, scale: int) -> Decimal | None:
 
 class TestDecimalSums:
     MOST = 10**38 - 1
-    # By key the amounts, unscaled, and their sum: more than 38 digits on the way, none, the last digit, both ends.
+    # Unscaled amounts and their sum by key: an intermediate sum over 38 digits, no values, the last digit, both
+    # extremes.
     AMOUNTS: ClassVar[dict[str, tuple[list[int | None], int | None]]] = {
         "way": ([MOST, MOST, -MOST, -7, 6, None], MOST - 1),
         "none": ([None, None], None),
@@ -451,7 +452,7 @@ class TestDecimalSums:
 
 
 class TestStores:
-    """What is read from a store is what the engine has written: keys, and values of aggregates."""
+    """Reading a store returns the keys and aggregate values that the engine wrote."""
 
     STREAM = (
         "CREATE STREAM s (k VARCHAR KEY, i INT, b BIGINT, d DOUBLE, f BOOLEAN, t VARCHAR, m DECIMAL(22, 2),"
@@ -502,7 +503,7 @@ class TestStores:
         assert {*AGGREGATES} == {*self.CALLS, *self.NOT_PULLED}
 
     @pytest.mark.parametrize("name", CALLS)
-    def test_a_row_has_the_values_that_the_topic_says(
+    def test_a_pulled_row_has_the_values_of_the_result_topic(
         self, told_and_read: tuple[list[bytes], list[dict[str, Any]]], name: str
     ) -> None:
         told, read = told_and_read
@@ -550,7 +551,7 @@ def key_bytes(query: Query) -> str:
 
 
 def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
-    """As it is read, and as INSERT writes it."""
+    """The same encoding applies when reading and in INSERT."""
     stream = "CREATE STREAM s (b BYTES KEY, v BYTES) WITH (kafka_topic='in', format='delimited');"
     query = parse_pipeline(stream + "CREATE STREAM t AS SELECT b, v FROM s;", pipeline="p").queries[0]
     raws = [b"", b"\x00,\xff", bytes(range(256)), None]
@@ -562,7 +563,7 @@ def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
     assert [b'""', *texts[1:3], b""] == value_encoder(query).encode([columns]).to_pylist()
     assert [b'""', *texts[1:3], None] == key_encoder(query).stored([columns]).to_pylist()
     assert [{"B": raw} for raw in raws[:3]] == [decode_key(query, bytes(key)) for key in written[:3]]
-    # A plan of before goes on under the keys that it has written.
+    # An older plan keeps the key encoding that it has already written.
     before = replace(query, base64_keys=False)
     plain = pa.array([b"abc", b'a"'], pa.binary())
     (stored, quoted) = spark.createDataFrame(pa.table({"B": plain})).selectExpr(key_bytes(before)).collect()
@@ -572,7 +573,7 @@ def test_bytes_in_a_delimited_record_are_base64(spark: SparkSession) -> None:
 
 @pytest.fixture(scope="module")
 def told_and_read(spark: SparkSession) -> tuple[list[bytes], list[dict[str, Any]]]:
-    """By call, after each row: what the result topic says, and what a reader of the store that was written then."""
+    """After each row, by aggregate call: the value in the result topic and the value read from the store."""
     calls = [call for each in TestStores.CALLS.values() for call in each]
     selected = ", ".join(f"{call} AS `{call}`" for call in calls)
     stream = TestStores.STREAM.replace("'in'", "'s'")
@@ -588,7 +589,7 @@ def told_and_read(spark: SparkSession) -> tuple[list[bytes], list[dict[str, Any]
 
 @contextmanager
 def interpreted(spark: SparkSession) -> Iterator[None]:
-    """Rows are computed once each: compiling code for them takes longer than that."""
+    """Turn off code generation, which takes longer than evaluating each row once."""
     before = {name: spark.conf.get(name) or "" for name in SMALL if spark.conf.isModifiable(name)}
     for name in before:
         spark.conf.set(name, SMALL[name])
@@ -600,10 +601,10 @@ def interpreted(spark: SparkSession) -> Iterator[None]:
 
 
 def exact(text: str | bytes) -> Any:
-    """What JSON says, with every digit."""
+    """Parse JSON without losing digits."""
     return json.loads(text, parse_float=Decimal)
 
 
 def shortest(text: str | bytes) -> Any:
-    """The same, where Java has written doubles with more digits than are needed."""
+    """Like `exact`, but shortens the doubles that Java wrote with more digits than needed."""
     return json.loads(text, parse_float=lambda number: Decimal(repr(float(number))))

@@ -1,4 +1,4 @@
-"""Clones and going back of a deployed query of several tasks, its batches committed without Spark."""
+"""Clones and rewinds of a deployed query with several tasks, whose batches are committed without Spark."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ Model = dict[bytes, bytes]
 
 
 class Written:
-    """A deployed pipeline whose batches are committed by hand; `models` is its store after each."""
+    """A deployed pipeline whose batches the test commits directly. `models` has its expected store after each."""
 
     def __init__(self, kafka: str, name: str, home: Path, sql: str = SQL) -> None:
         self.settings: Settings = settings_for(home, kafka, tasks=2)
@@ -83,7 +83,7 @@ class Written:
         self.models: list[Model] = []
 
     def tell_of_a_lost_end(self, start: int) -> None:
-        """A batch without rows whose plan says that the source has lost what was read from `start` on."""
+        """Log an empty batch whose plan records that the source was truncated to offset `start`."""
         batch, before = len(self.models), present(self.log(self.deployed).planned)
         lost = tuple(replace(r, start=start, end=r.end) for r in before.ranges)
         ranges = tuple(replace(r, start=start, end=start) for r in before.ranges)
@@ -125,7 +125,7 @@ class Written:
         return self.drive(self.deployed, records)
 
     def drive(self, deployed: DeployedQuery, records: Mapping[bytes, bytes]) -> int:
-        """Write as the query's driver."""
+        """Write records to the batches topic as the query's driver."""
         query = deployed.query
         producer = TransactionalProducer(self.kafka, names.driver_id(deployed.pipeline, query.name))
         producer.init()
@@ -182,11 +182,11 @@ def send(config: KafkaConfig, topic: str, count: int) -> None:
     producer.close()
 
 
-def test_a_query_of_several_tasks_is_read_copied_and_brought_back(written: Written, unique: str) -> None:
+def test_a_query_with_several_tasks_is_read_cloned_and_rewound(written: Written, unique: str) -> None:
     original, models = written.deployed, written.models
     assert models == [written.content(original, batch) for batch in range(4)]
 
-    # A clone holds the version, goes on where its input stood, and takes nothing of the original's.
+    # A clone has that batch's state, continues from its offsets, and leaves the original untouched.
     before = written.log(original)
     cloned, copy = written.clone(f"{unique}_copy", batch=2)
     assert (2, len(models[2]), True) == (cloned.batch, cloned.keys, cloned.copied_now)
@@ -197,20 +197,20 @@ def test_a_query_of_several_tasks_is_read_copied_and_brought_back(written: Writt
     newest, copy_of_newest = written.clone(f"{unique}_newest")
     assert (3, models[3]) == (newest.batch, written.content(copy_of_newest))
 
-    # Back to the second batch, as the fifth; the ones before stay what they were.
+    # The rewind to the second batch is committed as the fifth. Earlier batches stay readable.
     went = rewind(original, written.settings, written.registry, batch=1, at_ms=None)
     assert (1, 4, 5, 0) == (went.batch, went.as_batch, went.puts, went.deletes)
     assert [*models, models[1]] == [written.content(original, batch) for batch in range(5)]
     assert (4, 2) == (written.log(original).done, written.group_offset(original))
 
 
-def test_a_table_s_aggregation_is_copied_with_what_its_rows_count_for(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_table_aggregation_is_cloned_with_its_rows_contributions(kafka: str, unique: str, tmp_path: Path) -> None:
     # As an earlier release deployed it, with one stage. Its clone has one too.
     with patch("pipelines.metastore.validate.in_stages", lambda plans, *_: list(plans)):
         written = Written(kafka, unique, tmp_path / "home", TABLE_SQL)
     row_of, order = PREFIX + b"row", Order(7, 0)
     group = next(key for key in (b"g%d" % n for n in range(9)) if task_of(key, 2) == 1)
-    # Every task keeps what a row counts for, and one of them the group.
+    # Every task stores the row's contribution, and one of them stores the group.
     written.commit({0: {row_of: b"elsewhere"}, 1: {group: b"1", row_of: group}}, {0: order, 1: order}, snapshot=True)
     written.models.append({})
     cloned, copy = written.clone(f"{unique}_copy")
@@ -225,11 +225,11 @@ def test_a_table_s_aggregation_is_copied_with_what_its_rows_count_for(kafka: str
 
 
 class Killed(BaseException):
-    """Ends the command as a kill does."""
+    """Raised in place of SIGKILL."""
 
 
 def killed_at(monkeypatch: pytest.MonkeyPatch, point: str, *, passes: int = 0) -> None:
-    """The next command ends at the point, after it has passed it so often."""
+    """Make the next command die at the failpoint, after passing it `passes` times."""
     left = iter(range(passes))
 
     def reach(reached: str) -> None:
@@ -239,7 +239,7 @@ def killed_at(monkeypatch: pytest.MonkeyPatch, point: str, *, passes: int = 0) -
     monkeypatch.setattr(clone_module, "reach", reach)
 
 
-def test_a_clone_that_is_not_whole_does_not_start_whatever_it_lacks(
+def test_an_incomplete_clone_never_starts(
     kafka: str, unique: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = Written(kafka, unique, tmp_path / "home", SQL + STATELESS_SQL)
@@ -265,20 +265,20 @@ def test_a_clone_that_is_not_whole_does_not_start_whatever_it_lacks(
                     found.append(False)
         return found
 
-    # Before any, behind one, and in the middle of the other.
+    # Killed before any query, after one, and in the middle of the other.
     for point, passes, whole in (("clone.deployed", 0, 0), ("clone.marked", 0, 0), ("clone.marked", 1, 1)):
         killed_at(monkeypatch, point, passes=passes)
         with pytest.raises(Killed):
             written.clone(name)
         assert [True] * whole + [False] * (2 - whole) == started()
     monkeypatch.undo()
-    # That somebody has tried to start it is no reason to refuse the command that goes on with it.
+    # A failed start does not prevent the clone command from resuming.
     assert written.clone(name)[0].keys == 20
     assert [True, True] == started()
     written.registry.close()
 
 
-def test_what_could_not_be_right_is_refused(written: Written, unique: str) -> None:
+def test_unsafe_clones_and_rewinds_are_rejected(written: Written, unique: str) -> None:
     original = written.deployed
     with pytest.raises(InvalidInput, match="different name"):
         written.clone(unique)
@@ -286,7 +286,7 @@ def test_what_could_not_be_right_is_refused(written: Written, unique: str) -> No
     written.drive(deployed_queries(other)[0], {DRIVER: encode_fields(started_at=0)})
     with pytest.raises(InvalidInput, match="another pipeline already has this name"):
         written.clone(f"{unique}_other", batch=1)
-    # Records behind the batch are gone: the query could not run forward.
+    # The source records after the batch are deleted, so the query could not reprocess them.
     send(written.kafka, written.source.name, 4)
     written.admin.trim(written.source.name, 0, before=3)
     with pytest.raises(InvalidInput, match="were deleted"):
@@ -299,7 +299,7 @@ def test_what_could_not_be_right_is_refused(written: Written, unique: str) -> No
     assert written.models[3] == written.content(original, 3)
 
 
-def test_what_refuses_one_query_changes_nothing_of_the_others(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_if_one_query_is_rejected_the_others_are_not_changed(kafka: str, unique: str, tmp_path: Path) -> None:
     settings = settings_for(tmp_path / "home", kafka, tasks=2)
     second_source = Admin(settings.kafka_config()).create(f"{unique}-in2", partitions=1, settings={})
     written = Written(kafka, unique, tmp_path / "home", PAIR_SQL)
@@ -327,13 +327,13 @@ def test_what_refuses_one_query_changes_nothing_of_the_others(kafka: str, unique
         target = Target(edge=EARLIEST)
         return reset_all(written.registry, written.settings, unique, None, target, dry_run=False)
 
-    # The second one's source has lost what it would read again.
+    # The second query's source has lost records that it would read again.
     send(written.kafka, second_source.name, 4)
     written.admin.trim(second_source.name, 0, before=3)
     require_refused(go_back, InvalidInput, "were deleted")
     require_refused(lambda: written.clone(f"{unique}_copy"), InvalidInput, "were deleted")
     assert written.registry.find(f"{unique}_copy") is None
-    # And now it is another topic.
+    # Now its source topic is recreated.
     written.admin.delete([second_source.name])
     written.admin.await_gone(second_source.name)
     written.admin.create(second_source.name, partitions=1, settings={})
@@ -342,18 +342,18 @@ def test_what_refuses_one_query_changes_nothing_of_the_others(kafka: str, unique
 
 
 def ignored(_step: str, _detail: str) -> None:
-    """Progress that nobody watches."""
+    """A progress callback that does nothing."""
 
 
-def test_a_reset_cannot_be_undone_by_going_back(written: Written) -> None:
-    # It has deleted results that no record behind the batch would write again.
+def test_a_reset_cannot_be_undone_by_a_rewind(written: Written) -> None:
+    # The reset deleted results that the records after the batch would not write again.
     original = written.deployed
     done = reset(original, written.settings, written.registry, Target(edge=EARLIEST), dry_run=False)
     assert (4, {}) == (done.as_batch, written.content(original))
     for dry_run in (True, False):
         with pytest.raises(InvalidInput, match=r"batch 4 was a reset or a backfill"):
             rewind(original, written.settings, written.registry, batch=3, at_ms=None, dry_run=dry_run)
-    # What came behind it can be gone back to, and takes along where the end of going back is.
+    # Batches after the reset are valid targets, and a rewind preserves the earliest allowed batch.
     written.models.append({})
     written.batch({b"k1": b"5"})
     written.batch({b"k1": b"6"})
@@ -362,9 +362,9 @@ def test_a_reset_cannot_be_undone_by_going_back(written: Written) -> None:
     assert (7, 4) == (present(written.log(original).planned).batch, present(written.log(original).planned).floor)
 
 
-def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: Written, unique: str) -> None:
+def test_no_rewind_or_clone_resumes_from_offsets_that_the_source_has_lost(written: Written, unique: str) -> None:
     original = written.deployed
-    # Batches 0 to 3 have read offsets 0 to 3; then the log is cut to 2, and others are written there.
+    # Batches 0 to 3 read offsets 0 to 3. The log is then truncated to 2, and new records reuse the offsets.
     written.tell_of_a_lost_end(2)
     send(written.kafka, written.source.name, 8)
 
@@ -374,7 +374,7 @@ def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: 
         with pytest.raises(InvalidInput, match=r"source topic was truncated.*first=.4."):
             written.clone(f"{unique}_copy", batch=batch)
 
-    # The batch that tells it has no rows: the newest position is still one before it.
+    # The batch that records the truncation has no rows, so the newest commit record is still from before it.
     for batch in (1, 3, 4):
         require_refused(batch)
     written.batch({b"k1": b"5"})
@@ -383,7 +383,7 @@ def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: 
     cloned, copy = written.clone(f"{unique}_copy", batch=5)
     assert (5, 6) == (cloned.batch, written.group_offset(copy))
     assert 7 == rewind(original, written.settings, written.registry, batch=5, at_ms=None).as_batch
-    # Neither going back nor a reset makes the offsets before mean again what they did.
+    # The old offsets stay invalid after a rewind or a reset.
     with pytest.raises(InvalidInput, match="source topic was truncated"):
         rewind(original, written.settings, written.registry, batch=3, at_ms=None)
     assert 8 == reset(original, written.settings, written.registry, Target(edge=EARLIEST), dry_run=False).as_batch
@@ -392,19 +392,19 @@ def test_nothing_reads_on_from_where_the_source_has_lost_what_was_read(written: 
         written.clone(f"{unique}_other", batch=3)
 
 
-def test_going_back_cannot_be_undone_before_its_records_are_read_again(written: Written) -> None:
+def test_a_rewind_cannot_be_undone_before_its_records_are_reprocessed(written: Written) -> None:
     original = written.deployed
     assert 4 == rewind(original, written.settings, written.registry, batch=1, at_ms=None).as_batch
     with pytest.raises(InvalidInput, match="has not caught up with that batch"):
         rewind(original, written.settings, written.registry, batch=3, at_ms=None)
-    # Further back it can go at any time.
+    # Rewinding further is always allowed.
     assert 5 == rewind(original, written.settings, written.registry, batch=0, at_ms=None).as_batch
 
 
-def test_what_has_lost_its_producer_ends_its_own_transaction_first(
+def test_a_rewind_whose_producer_fails_aborts_its_own_transaction(
     written: Written, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Nobody, itself included, can read the batches topic to its end before that.
+    # Until it is aborted nobody, including the rewind itself, can read the batches topic to its end.
     original, topic = written.deployed, written.deployed.batches_topic
 
     def lose(producer: TransactionalProducer, *_: object) -> None:

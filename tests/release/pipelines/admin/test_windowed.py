@@ -1,4 +1,4 @@
-"""A deployed windowed query of two tasks: its past as people read it, its clones, and going back."""
+"""Point-in-time reads, clones and rewinds of a deployed windowed query with two tasks."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ CREATE TABLE q AS SELECT k, COUNT(*) AS n, SUM(x) AS total FROM s
   WINDOW TUMBLING (SIZE 30 SECONDS, RETENTION 2 MINUTES, GRACE PERIOD 30 SECONDS) GROUP BY k EMIT CHANGES;
 """
 SECOND, MINUTE = 1_000, 60_000
-# Of today, at the beginning of a minute: records of long ago would be a segment of their own each, and be compacted.
+# A recent whole minute. Old timestamps would each get their own segment and be compacted.
 BEGIN = int(time.time()) // 60 * MINUTE - 60 * MINUTE
 Cells = dict[Cell, tuple[int, int]]
 Input = tuple[str, int, int]
 
 
 class Windows(Written):
-    """Batches of records (key, number, time); `cells` and `orders` are what the model of a table has after each."""
+    """Commits batches of (key, number, time). `cells` and `orders` hold the model's windows and stream times after
+    each.
+    """
 
     def __init__(self, kafka: str, name: str, home: Path) -> None:
         super().__init__(kafka, name, home, SQL)
@@ -72,7 +74,7 @@ class Windows(Written):
         self.note(self.table.stored(), {**had, **now})
 
     def note(self, cells: Cells, orders: dict[int, Order]) -> None:
-        """There is one batch more, with this version."""
+        """Record the expected state of one more batch."""
         self.cells.append(deepcopy(cells))
         self.orders.append(orders)
         self.models.append({})
@@ -83,7 +85,7 @@ class Windows(Written):
         return state[8:]
 
     def read(self, deployed: DeployedQuery, *, batch: int | None = None, at_ms: int | None = None) -> Cells:
-        """What a version of the past gives."""
+        """The windows that a point-in-time read returns."""
         with past_version(deployed, self.settings, batch=batch, at_ms=at_ms) as version:
             rows = list(PastReader(version, self.settings).scan(None, None, Isolation.READ_COMMITTED))
         found = {(row.key["K"], row.key["WINDOWSTART"]): tuple(row.value.values()) for row in rows}
@@ -91,7 +93,7 @@ class Windows(Written):
         return found
 
     def standing(self, deployed: DeployedQuery) -> dict[int, Order | None]:
-        """The orders that are committed now."""
+        """Each task's committed stream time and late count."""
         tasks = deployed.query.tasks
         log = BatchesLog(Reader(self.kafka), deployed.batches_topic, tasks=tasks)
         positions = {task: log.position(task) for task in range(tasks)}
@@ -100,13 +102,13 @@ class Windows(Written):
 
 @pytest.fixture
 def windows(kafka: str, unique: str, tmp_path: Path) -> Iterator[Windows]:
-    """Five batches, a snapshot at the second; the keys are of two tasks, whose times come on apart."""
+    """Five batches, with a snapshot at the second. The keys belong to two tasks whose stream times advance separately."""
     windows = Windows(kafka, unique, tmp_path / "home")
     at = [BEGIN + n * MINUTE for n in range(6)]
     assert [0, 1] == sorted(task_of(key, 2) for key in (b"k0", b"k1"))
     windows.take(("k0", 1, at[0]), ("k0", 2, at[0] + 40 * SECOND), ("k0", 3, at[1]))
     windows.take(("k1", 4, at[0]), ("k0", 5, at[2]), ("k0", 6, at[0]), snapshot=True)
-    # The task's time is in the middle of the oldest segment: of its two windows one can be read.
+    # Stream time is in the middle of the oldest segment, so only one of its two windows is within retention.
     windows.take(("k0", 7, at[2] + 10 * SECOND))
     windows.take(("k0", 8, at[4]), ("k1", 9, at[1] + 5 * SECOND))
     windows.take(("k1", 10, at[5]), ("k1", 11, at[3]))
@@ -114,7 +116,7 @@ def windows(kafka: str, unique: str, tmp_path: Path) -> Iterator[Windows]:
     windows.registry.close()
 
 
-def test_every_batch_of_a_windowed_query_is_what_people_could_read_then(windows: Windows, tmp_path: Path) -> None:
+def test_a_point_in_time_read_returns_the_windows_that_were_readable_then(windows: Windows, tmp_path: Path) -> None:
     assert [3, 4, 4, 3, 2] == [len(cells) for cells in windows.cells]
     assert windows.cells == [windows.read(windows.deployed, batch=batch) for batch in range(5)]
     with past_version(windows.deployed, windows.settings, batch=2) as version:
@@ -122,14 +124,14 @@ def test_every_batch_of_a_windowed_query_is_what_people_could_read_then(windows:
         assert [("k1", BEGIN, 1)] == [(row.key["K"], row.key["WINDOWSTART"], row.value["N"]) for row in rows]
 
 
-def test_a_windowed_query_is_copied_with_its_time_and_goes_back_with_it(windows: Windows, unique: str) -> None:
+def test_clone_and_rewind_of_a_windowed_query_restore_its_stream_time(windows: Windows, unique: str) -> None:
     original, before = windows.deployed, windows.log(windows.deployed)
     cloned, copy = windows.clone(f"{unique}_copy", batch=2)
     assert (2, windows.cells[2], windows.orders[2]) == (cloned.batch, windows.read(copy), windows.standing(copy))
     assert (2, 3) == (windows.log(copy).done, windows.group_offset(copy))
     assert len(windows.cells[2]) + 1 == cloned.keys, "a window out of retention is still there, as in the original"
     assert (before, windows.orders[4]) == (windows.log(original), windows.standing(original))
-    # The time of a task that had no record yet is that of its beginning.
+    # A task that has had no record yet keeps its initial stream time.
     _, copy = windows.clone(f"{unique}_first", batch=0)
     assert (windows.cells[0], windows.orders[0]) == (windows.read(copy), windows.standing(copy))
 
@@ -144,7 +146,7 @@ def test_a_windowed_query_is_copied_with_its_time_and_goes_back_with_it(windows:
     assert windows.cells == [windows.read(original, batch=batch) for batch in range(6)]
 
 
-def test_query_at_a_time_shows_the_windows_of_then(windows: Windows, kafka: str) -> None:
+def test_query_at_a_time_shows_the_windows_as_of_that_time(windows: Windows, kafka: str) -> None:
     name = windows.deployed.pipeline
     then, expected = time.time(), windows.cells[4]
     time.sleep(0.05)

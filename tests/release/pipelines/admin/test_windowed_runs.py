@@ -1,4 +1,4 @@
-"""Windows and results of every record, computed again by real drivers after going back, and by a clone."""
+"""Real drivers recompute windows and per-record results after a rewind, and in a clone."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def closes() -> Iterator[ExitStack]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_windows_and_every_record_s_results_come_again(
+def test_windows_and_per_record_results_are_recomputed(
     settings: Settings, kafka: str, unique: str, closes: ExitStack
 ) -> None:
     create_topic(kafka, unique, partitions=1)
@@ -61,7 +61,7 @@ def test_windows_and_every_record_s_results_come_again(
     deployed = deployed_queries(row)
     then = committed_at(deployed[0], settings, batch=4)
 
-    # Records are cut into other batches the second time.
+    # The second pass uses different batch boundaries.
     settings = settings.model_copy(update={"max_records_per_batch": 250})
     assert 3 == len(clone(row, f"{unique}_copy", settings, pipeline.registry, batch=None, at_ms=then))
     for one in deployed:

@@ -1,4 +1,4 @@
-"""Periods computed again beside the running stream: by command, by Dagster's partitions, across SIGKILL at every step."""
+"""Backfills of a running stream: from the CLI, from Dagster's partitions, and with SIGKILL at every step."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from tests.support.present import present
 
 COMMITTED = Isolation.READ_COMMITTED.value
 ALL = (FIRST_MS, FIRST_MS + DAYS * DAY_MS)
-# What a killed driver can leave: nothing, a plan, a part that is committed, all of it without its end.
+# A killed driver can leave nothing, a plan, a partial commit, or a full commit without "done".
 POINTS = ("driver.before-plan", "driver.recomputed", "driver.some-committed", "driver.before-done-commit")
 # Four starts of Spark on a busy machine.
 ANSWER_S = 900
-# Every one costs a start of Spark.
+# Each failpoint costs a Spark start.
 SHORT = ("driver.recomputed", "driver.some-committed")
 
 
@@ -63,7 +63,7 @@ def caught_up(pipeline: PipelineUnderTest, visits: Visits) -> None:
 def compute(
     pipeline: PipelineUnderTest, table: str, period: tuple[int, int] = ALL, *, dry_run: bool = False
 ) -> Backfilled:
-    """Ask and wait, restarting a driver that dies meanwhile as Dagster would."""
+    """Request a backfill and wait for it, restarting a dead driver as Dagster would."""
     (deployed,) = [d for d in deployed_queries(pipeline.registry.pipeline(pipeline.name)) if d.query.name == table]
     answers: list[Backfilled | BaseException] = []
 
@@ -92,7 +92,7 @@ def compute(
 
 
 def spoil(pipeline: PipelineUnderTest, table: str) -> int:
-    """Make a stopped query's store wrong, as a defect would: a key changed, one lost, one that no record has made."""
+    """Corrupt a stopped query's store as a bug would: one key changed, one lost and one spurious."""
     (deployed,) = [d for d in deployed_queries(pipeline.registry.pipeline(pipeline.name)) if d.query.name == table]
     rewrite = rewrite_of(deployed, pipeline.settings)
     rewrite.take()
@@ -114,7 +114,7 @@ def spoil(pipeline: PipelineUnderTest, table: str) -> int:
 
 
 def look(pipeline: PipelineUnderTest, table: str) -> Iterator[tuple[str, dict[bytes, bytes]]]:
-    """The committed content of every task of a table, of the store servers that answer."""
+    """The committed contents of each task of a table, from the store servers that respond."""
     row = pipeline.registry.driver(pipeline.name)
     for server in [] if row is None else row.servers:
         for task in server["tasks"]:
@@ -131,7 +131,7 @@ def look(pipeline: PipelineUnderTest, table: str) -> Iterator[tuple[str, dict[by
 
 @contextmanager
 def watching(pipeline: PipelineUnderTest, table: str) -> Iterator[dict[str, list[dict[bytes, bytes]]]]:
-    """The versions that each task shows one after the other, from before the block to its end."""
+    """Record each task's successive versions, from before the block to its end."""
     seen: dict[str, list[dict[bytes, bytes]]] = defaultdict(list)
     ended, errors = threading.Event(), []
 
@@ -156,7 +156,7 @@ def watching(pipeline: PipelineUnderTest, table: str) -> Iterator[dict[str, list
         ended.set()
         watcher.join()
     assert [] == errors
-    # After the end nobody dies any more: what stands now is seen as well.
+    # No more kills follow, so record the final state too.
     pipeline.await_running()
     note()
 
@@ -164,7 +164,7 @@ def watching(pipeline: PipelineUnderTest, table: str) -> Iterator[dict[str, list
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("killed_at", [SHORT, pytest.param(POINTS, marks=pytest.mark.slow)])
-def test_a_period_is_computed_again_between_live_batches(
+def test_a_backfill_runs_between_live_batches(
     pipeline: PipelineUnderTest,
     visits: Visits,
     kafka: str,
@@ -178,7 +178,7 @@ def test_a_period_is_computed_again_between_live_batches(
     visits.send(100, late=True)
     caught_up(pipeline, visits)
 
-    # What the stream has counted once, Spark counts the same: a dry run finds nothing, and changes nothing.
+    # The backfill computes what the stream did, so a dry run finds and changes nothing.
     right = visits.daily()
     found = compute(pipeline, "daily", dry_run=True)
     assert (len(right), len(right), 0, None) == (
@@ -188,7 +188,7 @@ def test_a_period_is_computed_again_between_live_batches(
         found.batch,
     )
 
-    # Windows have dropped late records: the second day gets them, the others stay as they were.
+    # The windows dropped late records. The backfill adds them to the second day and leaves the other days alone.
     second = (FIRST_MS + DAY_MS, FIRST_MS + 2 * DAY_MS)
     before, wanted = stored(pipeline, "hourly"), visits.hourly()
     mixed = {cell: wanted[cell] if second[0] <= int(cell[1]) < second[1] else before.get(cell) for cell in wanted}
@@ -199,13 +199,13 @@ def test_a_period_is_computed_again_between_live_batches(
     assert differing == found.corrected > 0
     assert mixed == stored(pipeline, "hourly")
     await_shown(kafka, pipeline.name, "hourly", mixed)
-    # What was before it cannot be gone back to: no record behind that would write these results again.
+    # A rewind to before the backfill is not allowed, since later records would not rewrite these results.
     (deployed,) = (d for d in deployed_queries(pipeline.registry.pipeline(pipeline.name)) if d.query.name == "hourly")
     log = BatchesLog(Reader(pipeline.settings.kafka_config()), deployed.batches_topic, tasks=deployed.query.tasks)
     assert found.batch == present(log.driver_log().planned).floor_behind
     assert 0 == compute(pipeline, "hourly", second).corrected
 
-    # Dagster's partitions: a range of hours in one run, on the same driver, with the check that says what it found.
+    # Dagster's partitions: a range of hours in one run on the same driver, with a check that reports the findings.
     for name, value in driver_environment(pipeline.settings).items():
         if name.startswith("ROLLFORWARD_"):
             monkeypatch.setenv(name, value)
@@ -231,14 +231,14 @@ def test_a_period_is_computed_again_between_live_batches(
         if FIRST_MS <= int(cell[1]) < FIRST_MS + 6 * HOUR_MS:
             assert row == stored(pipeline, "hourly")[cell]
 
-    # A period of half an hour, and days of a time before the first record of all and behind the newest.
+    # A partial day is rejected. Days before the first record and after the newest are accepted.
     with pytest.raises(InvalidInput, match="whole days"):
         compute(pipeline, "daily", (FIRST_MS, FIRST_MS + HOUR_MS))
     for day in (-2, 1_000):
         nothing = (FIRST_MS + day * DAY_MS, FIRST_MS + (day + 1) * DAY_MS)
         assert 0 == compute(pipeline, "daily", nothing).figures["keys"]
 
-    # A store that is wrong is put right, whatever is killed meanwhile, and the stream goes on.
+    # A corrupt store is corrected despite kills, and the stream continues.
     assert 0 == pipeline.stop()
     tasks = spoil(pipeline, "daily")
     pipeline.start()
@@ -253,7 +253,7 @@ def test_a_period_is_computed_again_between_live_batches(
     assert [] == [point for point in killed_at if is_armed(points, point)]
     pipeline.await_running()
     assert right == stored(pipeline, "daily")
-    # Whoever looked at a task, at whatever moment, saw all of the old or all of the new, and never the old again.
+    # Every read of a task saw either the whole old state or the whole new one, and never the old one again.
     assert {f"daily-{task}": 2 for task in range(tasks)} == {task: len(versions) for task, versions in seen.items()}
     visits.send(60, late=True)
     caught_up(pipeline, visits)
@@ -264,7 +264,7 @@ def test_a_period_is_computed_again_between_live_batches(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_period_that_kills_every_driver_is_given_up_and_the_stream_goes_on(
+def test_a_backfill_that_kills_every_driver_is_aborted_and_the_stream_continues(
     pipeline: PipelineUnderTest, visits: Visits, points: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start = pipeline.start

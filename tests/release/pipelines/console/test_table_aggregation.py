@@ -12,7 +12,7 @@ SIZES = "CREATE TABLE sizes AS SELECT size, COUNT(*) AS n FROM shops GROUP BY si
 
 
 @pytest.mark.full
-def test_it_is_read_from_its_store_and_takes_corrections(desk, tmp_path):
+def test_a_table_aggregation_is_read_from_its_store_and_takes_corrections(desk, tmp_path):
     send(desk, {"size": "x"}, topic="shops", key=b"a")
     send(desk, {"size": "x"}, {"size": 3}, {"size": 2}, topic="shops", key=b"b")
     desk.deploy(SHOPS + SIZES)

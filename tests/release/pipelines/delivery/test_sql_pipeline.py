@@ -103,7 +103,7 @@ def test_a_table_stays_equal_to_its_postgres_copy(sales, postgres):
 
 
 @pytest.mark.full
-def test_a_run_to_the_end_gives_up_in_an_outage_and_the_next_one_catches_up(sales, postgres):
+def test_a_run_to_the_end_fails_in_a_long_outage_and_the_next_one_catches_up(sales, postgres):
     sales.deploy()
     sales.sell(a=1, b=3)
     postgres.stop()

@@ -20,7 +20,7 @@ BY_TIME = "CREATE TABLE q WITH (key_format='json') AS SELECT at, COUNT_DISTINCT(
 
 
 def backfill(run, records, period):
-    """How the period compares, and the results that correct it."""
+    """Run a backfill. Returns the comparison and the correcting results."""
     reports = {}
     query = MemoryQuery([(run.stage, backfill_program(run.stage, period, reports.__setitem__))])
     query.stages[0].tasks, query.stages[0].results = run.tasks, run.memory.stages[0].results

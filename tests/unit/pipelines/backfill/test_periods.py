@@ -1,4 +1,4 @@
-"""How queries are grouped by time, and what turns one version of a period into another. Without Spark and Kafka."""
+"""How queries are grouped by time, and which backfill ranges they allow. Needs neither Spark nor Kafka."""
 
 from __future__ import annotations
 
@@ -42,18 +42,20 @@ def query(group: str, window: str = "") -> Query:
         ("year, month, day", {"YEAR": 2026, "MONTH": 3, "DAY": 1}, DAY_MS, False),
     ],
 )
-def test_a_date_in_group_by_is_a_time(group: str, key: dict[str, object], step_ms: int, of_record: bool) -> None:
+def test_a_date_in_group_by_defines_backfill_periods(
+    group: str, key: dict[str, object], step_ms: int, of_record: bool
+) -> None:
     found = time_group(query(group))
     assert found is not None
     assert (step_ms, of_record, MARCH) == (found.step_ms, found.of_record, found.of_key({"A": "x", **key}))
 
 
-def test_a_window_is_a_time_and_other_groups_are_none() -> None:
+def test_a_window_defines_backfill_periods_and_other_groups_do_not() -> None:
     found = time_group(query("n", "WINDOW TUMBLING (SIZE 1 HOUR, GRACE PERIOD 5 MINUTES)"))
     assert found is not None
     assert (True, 0, 7) == (found.of_record, found.slack_ms, found.of_key({"WINDOWSTART": 7}))
     assert [None, None] == [time_group(query(group)) for group in ("n", "year, month")]
-    # No month 13, and no such year: a group of no time is in no period.
+    # A group with an invalid month or year is in no period.
     parts = time_group(query("year, month, day"))
     assert parts is not None
     for year, month in ((2026, 13), (2**33, 1), (2**70, 1), (0, 1), (None, 1)):
@@ -62,7 +64,7 @@ def test_a_window_is_a_time_and_other_groups_are_none() -> None:
 
 @dataclass
 class Offsets:
-    """A source whose partition begins at 0 and has a record of each ms from 1970 on; it remembers what times were asked."""
+    """A fake source with one record per ms since 1970. It records the timestamps that were looked up."""
 
     asked: list[int] = field(default_factory=list)
 
@@ -81,7 +83,7 @@ class Offsets:
 
 
 @pytest.mark.parametrize(("from_ms", "start"), [(0, 0), (13 * HOUR_MS, 0), (15 * HOUR_MS, HOUR_MS)])
-def test_a_period_that_begins_with_1970_begins_with_the_topic(from_ms: int, start: int) -> None:
+def test_a_backfill_from_1970_starts_at_the_beginning_of_the_topic(from_ms: int, start: int) -> None:
     source: Any = Offsets()
     row = RecomputeRow(id="r", pipeline="p", query="q", from_ms=from_ms, to_ms=DAY_MS, dry_run=True)
     by_day = query("TIMESTAMPTOSTRING(ROWTIME, 'yyyy-MM-dd')")
@@ -90,7 +92,7 @@ def test_a_period_that_begins_with_1970_begins_with_the_topic(from_ms: int, star
     assert min(source.asked) >= 0
 
 
-def test_an_aggregation_of_a_table_has_no_periods_to_compute_and_says_why() -> None:
+def test_a_table_aggregation_cannot_be_backfilled_and_says_why() -> None:
     sql = (
         "CREATE TABLE t (id INT PRIMARY KEY, d DATE, n INT) WITH (kafka_topic='x', value_format='json');"
         "CREATE TABLE q WITH (key_format='json') AS SELECT d, SUM(n) AS total FROM t GROUP BY d EMIT CHANGES;"
@@ -102,7 +104,7 @@ def test_an_aggregation_of_a_table_has_no_periods_to_compute_and_says_why() -> N
     assert [] == backfill_assets([Deployed("p", sql, 0.0, (), (of_table,))])
 
 
-def test_what_is_asked_for_are_whole_days_or_hours() -> None:
+def test_a_backfill_range_must_be_whole_days_or_hours() -> None:
     require_whole(query("t"), HOUR_MS, 2 * HOUR_MS)
     for group, bounds in (("d", (0, HOUR_MS)), ("t", (0, 1)), ("t", (HOUR_MS, HOUR_MS))):
         with pytest.raises(InvalidInput, match="time range"):

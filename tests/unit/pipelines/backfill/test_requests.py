@@ -1,4 +1,4 @@
-"""Requests to compute a period again: who takes them how often, who withdraws them, and what is seen meanwhile."""
+"""Backfill requests: how often drivers retry them, when they can be withdrawn, and how they show in metrics."""
 
 from __future__ import annotations
 
@@ -51,9 +51,7 @@ def state(rows: Recomputes, request: str) -> str:
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_a_request_that_two_drivers_ended_with_fails_and_leaves_the_stream_to_the_third(
-    rows: Recomputes, dry_run: bool
-) -> None:
+def test_a_request_that_crashed_two_drivers_is_failed_by_the_third(rows: Recomputes, dry_run: bool) -> None:
     request, behind = ask(rows, dry_run=dry_run), ask(rows)
     for _driver in range(2):
         assert request == present(requests_of(rows).next()).id
@@ -64,7 +62,7 @@ def test_a_request_that_two_drivers_ended_with_fails_and_leaves_the_stream_to_th
     assert behind == present(requests_of(rows).next()).id
 
 
-def test_what_was_asked_of_an_earlier_pipeline_of_the_name_is_refused(rows: Recomputes) -> None:
+def test_a_request_to_an_earlier_pipeline_of_the_same_name_is_rejected(rows: Recomputes) -> None:
     request, begun = ask(rows, dry_run=False), ask(rows, dry_run=False)
     row = present(requests_of(rows).next())
     assert request == row.id
@@ -76,14 +74,16 @@ def test_what_was_asked_of_an_earlier_pipeline_of_the_name_is_refused(rows: Reco
         assert (FAILED, True) == (refused.state, "earlier pipeline of this name" in refused.error)
 
 
-def test_what_is_asked_where_the_clock_is_behind_that_of_the_deployment_is_taken(rows: Recomputes) -> None:
+def test_a_request_from_a_clock_behind_the_deployments_is_accepted(rows: Recomputes) -> None:
     deployed_at = time.time() + 120
     asked = rows.ask("sales", "cities", from_ms=0, to_ms=3_600_000, dry_run=True, deployed_at=deployed_at)
     requests = Requests(rows, "sales", "cities", lambda: True, since=deployed_at)
     assert asked == present(requests.next()).id
 
 
-def test_a_backfill_is_asked_of_the_deployment_of_now(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backfill_request_is_dated_no_earlier_than_the_current_deployment(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world.deploy("sales")
     row = world.registry.pipeline("sales")
     deployed_at = time.time() + 120
@@ -115,14 +115,14 @@ def test_a_dry_run_can_be_withdrawn_at_any_time_and_a_correction_before_it_begin
 
 
 def driver_of(rows: Recomputes, tmp_path: Path) -> tuple[Chain, DriverMetrics]:
-    """A driver that is not started, and its figures."""
+    """A driver that is not started, and its metrics."""
     settings = Settings(home=tmp_path, bootstrap_servers=refusing_address(), metrics=False)
     chain = idle_chain(settings, SQL.format(topic="events", table="cities"), requests=requests_of(rows))
     return chain, DriverMetrics("sales", settings, chain.stages[0].services.servers, [chain], lambda: "running")
 
 
 @pytest.mark.parametrize("stopped", [BatchAborted(), SparkNotStarted("the driver ends")])
-def test_drivers_that_stop_in_order_do_not_count_among_those_that_ended_with_a_request(
+def test_a_graceful_stop_does_not_count_as_a_failed_attempt_of_a_request(
     rows: Recomputes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped: Exception
 ) -> None:
     request, answered = ask(rows), []
@@ -137,7 +137,7 @@ def test_drivers_that_stop_in_order_do_not_count_among_those_that_ended_with_a_r
         driver._work(partial(driver._follow, {}))
         assert (RUNNING, 0) == (state(rows, request), present(rows.get(request)).taken)
     assert [request] * 3 == answered
-    # One that crashed is still one.
+    # A crash still counts.
     assert request == present(requests_of(rows).next()).id
     driver, _ = driver_of(rows, tmp_path)
     monkeypatch.setattr(driver._backfills, "_answer", answer)
@@ -145,7 +145,7 @@ def test_drivers_that_stop_in_order_do_not_count_among_those_that_ended_with_a_r
     assert 1 == present(rows.get(request)).taken
 
 
-def test_what_was_withdrawn_is_not_put_back(rows: Recomputes) -> None:
+def test_a_withdrawn_request_is_not_requeued(rows: Recomputes) -> None:
     request, requests = ask(rows), requests_of(rows)
     taken = present(requests.next())
     assert rows.withdraw(request)
@@ -153,7 +153,7 @@ def test_what_was_withdrawn_is_not_put_back(rows: Recomputes) -> None:
     assert (WITHDRAWN, 1) == (state(rows, request), present(rows.get(request)).taken)
 
 
-def test_a_driver_shows_that_it_computes_a_period_again(
+def test_a_running_backfill_shows_in_the_drivers_metrics(
     rows: Recomputes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver, metrics = driver_of(rows, tmp_path)

@@ -1,4 +1,4 @@
-"""The session's own statements, the shell typed into as a person would, and what machines get."""
+"""The interactive SQL shell, its session statements, and its JSON output."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ class TestShell:
         assert "expected a statement, found NOPE" in shown
         assert "hint: terminate its queries" in shown
 
-    def test_a_dropped_line_and_the_end_of_input(self, session: Session, tmp_path: Path) -> None:
+    def test_ctrl_c_discards_the_line_and_ctrl_d_exits(self, session: Session, tmp_path: Path) -> None:
         typed(session, tmp_path, "drop table\r\x03show streams;\r\x04")
         assert ["SHOW STREAMS"] == executed(session)
 
-    def test_history_is_kept_for_its_owner_alone(self, session: Session, tmp_path: Path) -> None:
+    def test_the_history_file_is_private(self, session: Session, tmp_path: Path) -> None:
         typed(session, tmp_path, "show streams;\rexit\r")
         history = tmp_path / "home" / "history"
         assert "show streams;" in history.read_text()
@@ -132,7 +132,7 @@ class TestSession:
         ] == [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_values_of_all_types_are_json_as_the_results_in_kafka_have_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_values_of_all_types_have_the_same_json_as_in_result_topics(capsys: pytest.CaptureFixture[str]) -> None:
     row = {
         "sum": Decimal("12345678901234567890.10"),
         "small": Decimal("0.00"),
@@ -151,7 +151,7 @@ def test_values_of_all_types_are_json_as_the_results_in_kafka_have_it(capsys: py
     assert [f'{{"statement":"SHOW STREAMS","rows":[{expected}]}}', expected] == shown
 
 
-def test_lists_and_maps_stand_in_a_table_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lists_and_maps_are_shown_as_json_in_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     show(Result(columns=("xs", "m"), rows=[([Decimal("1.10"), None], {"a": "é"})]))
     assert ["[1.10,null]", '{"a":"é"}'] == capsys.readouterr().out.splitlines()[2].split()
 

@@ -107,7 +107,7 @@ class TestTimes:
     def test_every_text_of_debeziums_zoned_types_is_read(self, type_, text, expected):
         assert [{"A": expected}] == read(source("json", f"a {type_}"), [json.dumps({"a": text}).encode()])
 
-    def test_an_incomplete_protobuf_date_spoils_only_a_date_column(self):
+    def test_an_incomplete_protobuf_date_fails_only_a_date_column(self):
         text = (
             'syntax = "proto3"; import "google/type/date.proto"; message M { int32 id = 1; google.type.Date day = 2; }'
         )
@@ -142,7 +142,7 @@ class TestDecimals:
         )
         assert [{"PRICE": 1234}, {"PRICE": None}] == found
 
-    def test_digits_in_a_test_file_are_no_base64(self):
+    def test_digits_in_a_test_file_are_not_read_as_base64(self):
         codec = value_codec(source("json_sr", "price DECIMAL(6, 2)"))
         assert [1234] == codec.read(codec.from_json('{"price":"1234"}'))
 
@@ -195,7 +195,7 @@ class TestUnions:
         expected = [{"A_EVENT": {"N": 1}, "B_EVENT": None}, {"A_EVENT": None, "B_EVENT": {"N": 2}}]
         assert expected == read(source("avro"), raws, compiled=True)
 
-    def test_a_field_named_like_its_record_is_no_branch(self):
+    def test_a_field_named_like_its_record_is_not_a_union_branch(self):
         raws = written(record("Home", home=record("Place", city="string")), {"home": {"city": "Ulm"}})
         assert [{"HOME": {"CITY": "Ulm"}}] == read(source("avro"), raws)
 

@@ -75,7 +75,7 @@ def test_records_that_are_still_bad_keep_their_reason(form, type_, raw, reason, 
     assert reason == str(caught.value)
 
 
-def test_a_byte_order_mark_is_no_part_of_the_first_csv_field():
+def test_a_byte_order_mark_is_not_part_of_the_first_csv_field():
     assert ["a,b", 1] == codec("delimited", "string", "int").read('\ufeff"a,b",1'.encode())
     assert [7] == codec("delimited", "int", key=True).read("\ufeff7".encode())
     text = codec("delimited", "string")

@@ -125,7 +125,7 @@ PIECES = [
 
 
 def read(text: str) -> Pipeline | None:
-    """The pipeline, None for a SqlError whose place is in the text. Anything else fails the test."""
+    """The pipeline, or None for a SqlError with a valid position. Any other error fails the test."""
     try:
         pipeline = parse_pipeline(text, pipeline="p")
     except SqlError as error:
@@ -164,7 +164,7 @@ def test_junk_is_a_sql_error(text: str) -> None:
 
 @given(st.lists(st.sampled_from(PIECES), max_size=30).map(" ".join))
 @settings(deadline=None, max_examples=300)
-def test_junk_of_our_words_is_a_sql_error_or_a_pipeline(text: str) -> None:
+def test_random_sql_tokens_give_a_sql_error_or_a_pipeline(text: str) -> None:
     read(text)
     read(STREAM + "CREATE TABLE q AS SELECT " + text)
     read(STREAM + "CREATE TABLE q AS SELECT a, COUNT(*) FROM s WHERE " + text + " GROUP BY a EMIT CHANGES;")

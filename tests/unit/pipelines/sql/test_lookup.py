@@ -1,4 +1,4 @@
-"""Keys that a person types: their values, the bytes under which the engine keeps them, and what is no key."""
+"""Parsing the keys that users type, and mapping them to the bytes that the engine stores."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def grouped(form: str, *types: str, delimiter: str = ",") -> Query:
         ("delimited", ["int"], "-5", (-5,)),
     ],
 )
-def test_a_text_is_a_key_of_the_types_of_group_by(
+def test_a_typed_key_is_parsed_with_the_types_of_group_by(
     form: str, types: list[str], text: str, expected: tuple[Any, ...]
 ) -> None:
     found = typed_key(grouped(form, *types), text)
@@ -87,7 +87,7 @@ def test_a_text_is_a_key_of_the_types_of_group_by(
         ("json", ["string", "int"], "[1, 7]", "write it as a JSON string"),
     ],
 )
-def test_what_is_no_key_is_refused(form: str, types: list[str], text: str, fragment: str) -> None:
+def test_an_invalid_key_is_rejected(form: str, types: list[str], text: str, fragment: str) -> None:
     with pytest.raises(InvalidInput, match=fragment):
         typed_key(grouped(form, *types), text)
 
@@ -115,7 +115,7 @@ def test_the_bytes_of_a_key_are_read_as_its_values(
     assert keys == [tuple(decode_key(query, raw).values()) for raw in found]
 
 
-def test_numbers_with_several_spellings_have_all_of_their_bytes_or_none() -> None:
+def test_a_number_with_several_encodings_is_looked_up_under_all_or_scanned() -> None:
     assert [bytes(8), b"\x80" + bytes(7)] == stored_keys(grouped("kafka", "double"), [(0.0,)])
     nan = [b"\x7f\xf8" + bytes(6)]
     assert (nan, nan) == tuple(stored_keys(grouped("kafka", "double"), [(n,)]) for n in (math.nan, -math.nan))
@@ -124,18 +124,18 @@ def test_numbers_with_several_spellings_have_all_of_their_bytes_or_none() -> Non
     assert stored_keys(grouped("json", "array<int>"), [([1],)]) is None
 
 
-def test_keys_of_one_group_are_the_same() -> None:
+def test_keys_of_one_group_compare_equal() -> None:
     assert same_key(("a", math.nan, 0.0), ("a", math.nan, -0.0))
     assert not same_key(("a", 1), ("a", 2))
 
 
-def test_an_end_of_a_range_is_the_bytes_of_a_key() -> None:
+def test_a_range_bound_is_encoded_like_a_key() -> None:
     assert b'"-5"' == range_bound(grouped("delimited", "int"), "-5")
     with pytest.raises(InvalidInput, match="cannot be read by range"):
         range_bound(grouped("json", "double"), "1.5")
 
 
-# Of a key that was seen 7 times.
+# The state of a key with a count of 7.
 STATE = StateCodec([pa.int64()]).encode(pa.array([1]), [pa.array([7])])[0].as_py()
 
 
@@ -151,7 +151,9 @@ STATE = StateCodec([pa.int64()]).encode(pa.array([1]), [pa.array([7])])[0].as_py
         ("kafka", "double", "0", b"\x80" + bytes(7), False),
     ],
 )
-def test_an_entry_is_found_by_its_keys_values(form: str, type_: str, text: str, stored: bytes, scanned: bool) -> None:
+def test_an_entry_is_found_by_the_values_of_its_key(
+    form: str, type_: str, text: str, stored: bytes, scanned: bool
+) -> None:
     query = grouped(form, type_)
     reader = GivenReader(query, {stored: STATE})
     assert [{"N": 7}] == [row.value for row in reader.find(typed_key(query, text), Isolation.READ_COMMITTED)]

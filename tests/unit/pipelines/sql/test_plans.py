@@ -1,4 +1,4 @@
-"""What plans the statements make."""
+"""The plans that statements compile to."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ class TestNames:
         assert replace(plain, sql="") == replace(one("x.a, SUM(b)", "FROM s AS x GROUP BY x.a EMIT CHANGES;"), sql="")
 
     @pytest.mark.parametrize("name", ["checkpoint", "`Checkpoint`", "default", "`DEFAULT`"])
-    def test_a_table_may_be_called_as_no_store_may(self, name: str) -> None:
+    def test_a_table_with_a_reserved_store_name_gets_a_hashed_store_name(self, name: str) -> None:
         text = f"{STREAM} CREATE TABLE {name} AS SELECT a, COUNT(*) FROM s GROUP BY a EMIT CHANGES;"
         (query,) = parse_pipeline(text, pipeline="p").queries
         word = name.strip("`").lower()
@@ -171,7 +171,7 @@ class TestNames:
         assert f"p-{query.store}" == query.output_topic
 
     @pytest.mark.parametrize("name", sorted(OWN_SPACES))
-    def test_an_insert_may_not_be_called_so(self, name: str) -> None:
+    def test_an_insert_with_a_reserved_query_id_is_rejected(self, name: str) -> None:
         text = f"{STREAM} CREATE STREAM o AS SELECT k, a FROM s; INSERT INTO o WITH (query_id='{name}') SELECT k, a FROM s;"
         with pytest.raises(SqlError, match=f"RESERVED_NAME.*{name}"):
             parse_pipeline(text, pipeline="p")

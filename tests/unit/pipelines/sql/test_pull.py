@@ -1,4 +1,4 @@
-"""Pull queries: what is read from the store, and that rows are those whose conditions hold, against a dict."""
+"""Pull queries over a dict store: which reads they make, and that they return exactly the matching rows."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def no_spark():
 
 
 class DictStore:
-    """Entries by key bytes, and what was asked of them."""
+    """A fake store of entries by key bytes, which records its reads."""
 
     def __init__(self, query: Any, entries: dict[bytes, int]) -> None:
         self.query, self.entries = query, entries
@@ -168,13 +168,13 @@ class TestWindows:
     def made(self) -> tuple[Relation, Any]:
         return table("k", window="WINDOW TUMBLING (SIZE 5 MILLISECONDS)")
 
-    def test_bounds_are_columns_behind_the_key(self, made: tuple[Relation, Any]) -> None:
+    def test_window_bounds_are_columns_after_the_key(self, made: tuple[Relation, Any]) -> None:
         pull = plan("SELECT * FROM t WHERE k >= 'x' AND WINDOWSTART = 5", made)
         assert ("K", "WINDOWSTART", "WINDOWEND", "N", "MEAN", "TWICE") == pull.names
         rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark))
         assert [("x", 5, 10, 1, None, 2), ("xy", 5, 10, 4, None, 8)] == rows
 
-    def test_conditions_on_them(self, made: tuple[Relation, Any]) -> None:
+    def test_conditions_on_window_bounds_filter_rows(self, made: tuple[Relation, Any]) -> None:
         pull = plan("SELECT k, windowend AS until FROM t WHERE windowstart > 0 AND windowend BETWEEN 3 AND 10", made)
         rows = list(pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark))
         assert [("x", 10), ("xy", 10)] == rows
@@ -188,11 +188,11 @@ class TestWindows:
             pull.rows(DictStore(pull.query, STORED_WINDOWS), Isolation.READ_COMMITTED, no_spark)
         )
 
-    def test_what_is_no_time_is_refused(self, made: tuple[Relation, Any]) -> None:
+    def test_an_invalid_time_is_rejected(self, made: tuple[Relation, Any]) -> None:
         with pytest.raises(SqlError, match="'noon' is not a date or time"):
             plan("SELECT k FROM t WHERE windowstart > 'noon'", made)
 
-    def test_without_windows_there_are_none(self) -> None:
+    def test_a_table_without_windows_has_no_bounds(self) -> None:
         with pytest.raises(SqlError, match="WINDOWSTART"):
             plan("SELECT k FROM t WHERE windowstart > 0", STRINGS)
 
@@ -212,13 +212,13 @@ class TestWhatIsRead:
             ("k IS NOT NULL", ["all"]),
         ],
     )
-    def test_conditions_narrow_it(self, where: str, asked: list[str]) -> None:
+    def test_conditions_on_the_key_narrow_the_read(self, where: str, asked: list[str]) -> None:
         pull = plan(f"SELECT * FROM t WHERE {where}", STRINGS)
         store = DictStore(pull.query, {b"x": 2, b"y": 1})
         list(pull.rows(store, Isolation.READ_COMMITTED, no_spark))
         assert asked == store.asked
 
-    def test_all_of_several_keys_are_looked_up_and_one_of_them_is_searched(self) -> None:
+    def test_a_full_composite_key_is_looked_up_and_a_partial_one_is_scanned(self) -> None:
         made = table("a, k", properties="WITH (key_format='json')")
         store = DictStore(made[1], {b'{"A":1,"K":"true"}': 5, b'{"A":2,"K":"y"}': 6})
         assert [(1, "true", 5)] == list(
@@ -267,13 +267,13 @@ class TestWhatIsRead:
             assert asked == store.asked
 
     @pytest.mark.parametrize("where", ["a = 1.5", "a = 2147483648", "m = 1.001", "m = 100", "b = 1e300"])
-    def test_what_no_key_can_equal_is_not_looked_for(self, where: str) -> None:
+    def test_a_value_that_no_key_can_equal_causes_no_read(self, where: str) -> None:
         made = table(where[0], properties="WITH (key_format='json')")
         store = DictStore(made[1], {b"1": 1})
         assert [] == list(plan(f"SELECT n FROM t WHERE {where}", made).rows(store, Isolation.READ_COMMITTED, no_spark))
         assert [] == store.asked
 
-    def test_more_keys_than_a_scan_takes_are_scanned(self) -> None:
+    def test_too_many_key_combinations_fall_back_to_a_scan(self) -> None:
         made = table("a, b", properties="WITH (key_format='json')")
         store = DictStore(made[1], {b'{"A":5,"B":7}': 1})
         many = ", ".join(map(str, range(50)))
@@ -318,14 +318,14 @@ class TestWhatIsRead:
         ("SELECT y.n FROM t", "Y is not a source"),
     ],
 )
-def test_what_cannot_be_pulled_is_refused(text: str, fragment: str) -> None:
+def test_an_unsupported_pull_query_is_rejected(text: str, fragment: str) -> None:
     with pytest.raises(SqlError) as raised:
         plan(text, STRINGS)
     assert fragment in str(raised.value)
 
 
 @pytest.mark.parametrize("where", ["xs > 1", "xs <> 1", "xs IN (1)", "bb < 1", "bb BETWEEN 1 AND 2", "1 = bb"])
-def test_what_has_no_order_with_a_literal_is_refused_and_may_be_looked_for(where: str) -> None:
+def test_arrays_and_bytes_cannot_be_ordered_but_can_be_tested_for_null(where: str) -> None:
     made = table("k", select="COLLECT_LIST(a) AS xs, LATEST_BY_OFFSET(y) AS bb")
     with pytest.raises(SqlError, match=r"ARRAY|BYTES"):
         plan(f"SELECT * FROM t WHERE {where}", made)

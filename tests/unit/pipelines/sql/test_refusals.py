@@ -1,7 +1,7 @@
-"""Every rule of the dialect, as a text that breaks it.
+"""One invalid statement for each rule of the dialect.
 
-`▼` marks the place that the error must name; it is taken out before the text is read. Each row expects
-`CODE` or `CODE: words of the message or hint`.
+`▼` marks the position that the error must report, and is removed before parsing. Each row expects `CODE` or `CODE:
+words of the message or hint`.
 """
 
 from __future__ import annotations
@@ -479,7 +479,7 @@ ALL = [
 
 
 @pytest.mark.parametrize(("marked", "fragment"), ALL)
-def test_a_broken_rule_is_named_with_its_place(marked: str, fragment: str) -> None:
+def test_a_broken_rule_is_reported_with_its_position(marked: str, fragment: str) -> None:
     before, _, after = marked.partition("▼")
     line, column = before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
     with pytest.raises(SqlError) as raised:
@@ -504,7 +504,7 @@ def test_the_error_shows_the_line_with_a_caret_and_the_nearest_name() -> None:
     ) == str(raised.value)
 
 
-def test_a_long_line_is_shown_around_the_place() -> None:
+def test_a_long_line_is_shown_around_the_error() -> None:
     with pytest.raises(SqlError) as raised:
         parse_pipeline(" " * 500 + "CRATE" + "x" * 500, pipeline="p")
     _, shown, caret = str(raised.value).split("\n")[:3]

@@ -1,4 +1,4 @@
-"""Every statement of the dialect as a tree: what it holds, that its print reads back as the same, what is refused."""
+"""Every statement of the dialect: its syntax tree, its round trip through printing, and its syntax errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pipelines.sql.parser import tree as t
 from pipelines.sql.parser.nodes import Number, Text, TypeName
 from tests.unit.pipelines.sql.test_any_text import PIECES
 
-# As written, and as printed: words in upper case, one space, names as they are meant.
+# Each statement as written and as printed: upper-case keywords, single spaces, normalized names.
 PRINTED = [
     ("create  stream s", None),
     (
@@ -86,7 +86,7 @@ PRINTED = [
 
 
 @pytest.mark.parametrize(("text", "printed"), [case for case in PRINTED if case[1]])
-def test_a_statement_prints_as_it_is_meant_and_reads_back(text: str, printed: str) -> None:
+def test_a_statement_prints_in_canonical_form_and_parses_back(text: str, printed: str) -> None:
     statement = parse_statement(text).statement
     assert printed == print_tree(statement)
     assert statement == parse_statement(printed).statement
@@ -141,7 +141,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("marked", "fragment"), REFUSED)
-def test_a_wrong_statement_is_named_with_its_place(marked: str, fragment: str) -> None:
+def test_an_invalid_statement_is_reported_with_its_position(marked: str, fragment: str) -> None:
     before, _, after = marked.partition("▼")
     line, column = before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
     with pytest.raises(SqlError) as raised:
@@ -223,7 +223,7 @@ WORDS = [
 
 
 def read(text: str) -> Iterator[t.Statement]:
-    """The statements of the text; a SqlError whose place is in the text ends them. Anything else fails the test."""
+    """The text's statements, up to a SqlError with a valid position. Any other error fails the test."""
     try:
         for parsed in parse_script(text, {"a": "b"}):
             yield parsed.statement

@@ -1,4 +1,4 @@
-"""The value of an aggregate from its stored parts. That it is what the result topic says is in `test_spark.py`."""
+"""Computing an aggregate's value from its stored fields. `test_spark.py` compares it with the result topic."""
 
 from __future__ import annotations
 
@@ -42,12 +42,14 @@ from statestore.errors import InvalidConfig
         ("stddev_sample", "double", [6.0, 1, 0.0], 0.0),
     ],
 )  # fmt: skip
-def test_a_value_is_made_of_its_parts(function: str, type_: str, parts: list[Any], expected: Any) -> None:
+def test_a_value_is_computed_from_its_accumulator_fields(
+    function: str, type_: str, parts: list[Any], expected: Any
+) -> None:
     found = value_of(Aggregate("A0", function, "`X`", type_))(*parts)
     assert (expected, type(expected), dump(expected)) == (found, type(found), dump(found))
 
 
-def test_rounding_that_leaves_less_than_nothing_has_no_deviation() -> None:
+def test_a_negative_variance_from_rounding_gives_nan() -> None:
     assert math.isnan(value_of(Aggregate("A0", "stddev_sample", "`X`", "double"))(0.0, 2, -1e-20))
 
 

@@ -1,4 +1,4 @@
-"""What counts as the same record, and what is told of the first that is not."""
+"""How `rollforward test` compares records, and how it reports the first difference."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_not_equal(wanted: object, actual: object) -> None:
         [replace(ONE, window=Window(0, 10))],
     ],
 )
-def test_a_difference_is_told(found: list[Record]) -> None:
+def test_a_difference_is_reported(found: list[Record]) -> None:
     assert difference([ONE], {"t": found}) is not None
 
 
@@ -88,7 +88,7 @@ def test_a_misspelt_topic_is_reported_with_the_real_ones() -> None:
     assert "no query writes to t; the output topics are: T" == report.splitlines()[-1]
 
 
-def test_a_time_that_is_not_expected_does_not_count() -> None:
+def test_a_timestamp_is_only_compared_if_it_is_expected() -> None:
     assert difference([replace(ONE, timestamp=None)], {"t": [ONE]}) is None
 
 

@@ -97,7 +97,7 @@ def modelled(models, batch, holds):
 @pytest.mark.parametrize("window", WINDOWS, ids=lambda window: window and f"{window.kind}-{window.size_ms}")
 @pytest.mark.parametrize("way", ["combined", "on commit", "every record"])
 @pytest.mark.parametrize("having", ["", "HAVING COUNT(*) % 3 <> 2"])
-def test_every_batch_gives_what_the_model_gives(window, way, having, monkeypatch):
+def test_every_batch_matches_the_model(window, way, having, monkeypatch):
     calls = COMMUTATIVE if way == "combined" else ALL
     emission = EVERY_RECORD if way == "every record" else ON_COMMIT
     for seed in (len(having), len(way)):

@@ -40,7 +40,7 @@ class TwoStages(SqlRun):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_result_is_the_models(seed):
+def test_every_result_matches_the_model(seed):
     rows, run = changes(seed), TwoStages(SQL % "", emission=EVERY_RECORD)
     expected, counted = modelled(rows)
     assert expected == in_batches(run, rows, 9)
@@ -68,7 +68,7 @@ def test_a_change_reaches_its_old_and_its_new_task_only():
     assert 10 + 10 + 5 == sum(len(rows) for log in logs for rows in decode_rows([_records(0, 0, log)]))
 
 
-def test_a_change_that_overflows_is_a_dead_letter_and_its_row_counts_for_nothing():
+def test_a_change_that_overflows_is_a_dead_letter_and_its_row_contributes_nothing():
     def sums(*amounts):
         found = dict(run.batch([record(id_, g=group, m=Decimal(amount * 10**37)) for id_, group, amount in amounts]))
         return {key.decode(): value["M"] // 10**37 for key, value in found.items()}

@@ -35,7 +35,7 @@ def records(rows, first):
 
 
 def modelled(rows):
-    """The results of each group in order, and what each row counts for at the end."""
+    """The expected results of each group in order, and each row's final contribution."""
     counted, groups, results = {}, defaultdict(list), defaultdict(list)
     for id_, group, x in rows:
         changed = []
@@ -64,7 +64,7 @@ def in_batches(run, rows, size):
 
 @pytest.mark.parametrize("tasks", [1, 3])
 @pytest.mark.parametrize("seed", range(4))
-def test_every_result_is_the_models(seed, tasks):
+def test_every_result_matches_the_model(seed, tasks):
     rows = changes(seed)
     expected, counted = modelled(rows)
     every, on_commit = SqlRun(SQL % "", tasks, emission=EVERY_RECORD), SqlRun(SQL % "", tasks)
