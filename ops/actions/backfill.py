@@ -28,7 +28,7 @@ class PipelineStopped(Unavailable):
 class Backfilled:
     """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
 
-    `figures` are the counts of `Compared`.
+    `figures` are the counts of `ComparisonCounts`.
     """
 
     query: str

@@ -78,7 +78,7 @@ class Incidents:
         self._engine = engine
         self._routes = routes
 
-    def take_in(self, alerts: Sequence[Alert], *, complete: bool, now: float | None = None) -> None:
+    def record_alerts(self, alerts: Sequence[Alert], *, complete: bool, now: float | None = None) -> None:
         """Update the incidents from these alerts.
 
         `complete` means that they include all firing alerts, as in a poll.

@@ -26,7 +26,7 @@ def alert_routes(settings: Settings) -> APIRouter:
         alerts = from_webhook(payload)
         own = [alert for alert in alerts if is_own(alert.labels, settings)]
         with closing(_Database(settings)) as database:
-            Incidents(database.engine, routes_of(settings)).take_in(own, complete=False)
+            Incidents(database.engine, routes_of(settings)).record_alerts(own, complete=False)
         return {"alerts": len(alerts)}
 
     @router.get("/incidents")

@@ -77,7 +77,7 @@ def _poll_alerts(settings: Settings, incidents: Incidents) -> str:
     own = [alert for alert in heard if is_own(alert.labels, settings)]
     # If there are too many, keep those that start a run. A truncated list must not close incidents.
     own.sort(key=lambda alert: route_of(routes_of(settings), alert.labels) is None)
-    incidents.take_in(own[:ALERTS_MAX], complete=len(own) <= ALERTS_MAX)
+    incidents.record_alerts(own[:ALERTS_MAX], complete=len(own) <= ALERTS_MAX)
     cut = f", of which {ALERTS_MAX} are tracked" if len(own) > ALERTS_MAX else ""
     return f"{len(own)} alerts fire for service {settings.service}{cut}; {len(heard) - len(own)} others are ignored."
 

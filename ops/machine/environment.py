@@ -79,14 +79,14 @@ def with_spark(settings: Settings, on_progress: Progress = lambda _step, _detail
     """
     # Imported late, because most commands start no driver.
     from ops.machine import warm_up
-    from pipelines.spark.class_archive import is_made
+    from pipelines.spark.class_archive import archive_exists
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(cache_folder()).home})
     if warm_up.lacks_archive(settings):
         on_progress("class archive", "making it in the background; later starts will be faster")
         warm_up.in_background(settings)
-    elif settings.class_archive is None and is_made(archive := warm_up.cached_archive(settings)):
+    elif settings.class_archive is None and archive_exists(archive := warm_up.cached_archive(settings)):
         settings = settings.model_copy(update={"class_archive": archive})
     return settings
 

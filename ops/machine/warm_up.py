@@ -17,7 +17,7 @@ from infra.jars import default_cache
 from infra.java import find_java
 from pipelines.config.settings import Settings, load_settings
 from pipelines.host.child_environment import child_environment
-from pipelines.spark.class_archive import archive_path, is_made, is_supported, make_archive
+from pipelines.spark.class_archive import archive_exists, archive_path, is_supported, make_archive
 
 _LOCK_TIMEOUT_S = 900.0
 _LOWEST_PRIORITY = 19
@@ -30,7 +30,7 @@ def cached_archive(settings: Settings) -> Path:
 
 def lacks_archive(settings: Settings) -> bool:
     """Whether a class archive should be made for the Java of these settings."""
-    return settings.class_archive is None and is_supported(settings) and not is_made(cached_archive(settings))
+    return settings.class_archive is None and is_supported(settings) and not archive_exists(cached_archive(settings))
 
 
 def warm_up(settings: Settings) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from pipelines.config import names
 from pipelines.delivery.base import Delivery, Sink
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import At
@@ -55,9 +55,9 @@ def identity_of(*parts: str) -> str:
     return str(uuid.uuid5(_IDENTITIES, "\n".join(parts)))
 
 
-def stage_identity(attempts: ServedAttempts) -> str:
+def stage_identity(attempts: ServerAttempts) -> str:
     """The identity under which the running stage writes."""
-    name = names.batches_topic(attempts.exchange.pipeline, attempts.exchange.query)
+    name = names.batches_topic(attempts.state_access.pipeline, attempts.state_access.query)
     topic = Admin(attempts.kafka).describe([name]).get(name)
     if topic is None:
         raise Unrecoverable("the batches topic of a sink is missing", topic=name)
@@ -75,11 +75,11 @@ class DeliveryRunner(SinkRunner):
         self._sink = sink
         self._identity = ""
 
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         return self._deliver(batch, attempts, by_spark=True)
 
     def run_locally(
-        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
         return self._deliver(batch, attempts, by_spark=False)
 
@@ -89,13 +89,13 @@ class DeliveryRunner(SinkRunner):
     def close(self) -> None:
         self._sink.close()
 
-    def _deliver(self, batch: Batch, attempts: ServedAttempts, *, by_spark: bool) -> StagedBatch:
+    def _deliver(self, batch: Batch, attempts: ServerAttempts, *, by_spark: bool) -> StagedBatch:
         if batch.time.is_partial:
             return StagedBatch(0, 0, (), by_spark=False)
         # The store server rejects a driver that another has replaced.
         with attempts.open(0, 0, 0, 1) as opened:
             opened.close(None, {})
-        batch_id = self._first_batch + batch.time.marks.get(TRIGGER, attempts.exchange.batch)
+        batch_id = self._first_batch + batch.time.marks.get(TRIGGER, attempts.state_access.batch)
         self._identity = self._identity or stage_identity(attempts)
         delivery = Delivery(self._identity, batch_id, batch.parts, self._partitions)
         reach("delivery.before-write")

@@ -5,7 +5,7 @@ which alternate with live batches:
 
     1 index    each turn reads one batch's worth of offsets and records which hours or days they belong to
     2 slice    each turn recomputes the next hours or days as one batch, reading only the offsets they need
-    3 record   the backfill's progress is saved in the request's database row (`Requests.done`)
+    3 record   the backfill's progress is saved in the request's database row (`BackfillRequests.done`)
 
 The index lives in memory; a restarted driver builds it again for the remaining time range. A driver that is killed
 between 2 and 3 repeats that slice, which is idempotent.
@@ -37,7 +37,7 @@ class _Indexing:
     ends: dict[int, int]
 
 
-class Slices:
+class SlicePlanner:
     """Plans the slices of one query's backfills. `limit` is the number of offsets that one turn should read."""
 
     def __init__(self, query: Query, source: SourceTopic, locate: Locate, *, limit: int) -> None:

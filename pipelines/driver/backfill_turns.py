@@ -9,8 +9,8 @@ from dataclasses import replace
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 
-from pipelines.driver.backfill_slices import Slices
-from pipelines.driver.backfills import TAKINGS_MAX, Requests, given_up_of
+from pipelines.driver.backfill_slices import SlicePlanner
+from pipelines.driver.backfills import TAKINGS_MAX, BackfillRequests, aborted_message
 from pipelines.driver.poison_records import cause_of
 from pipelines.driver.resume import counted
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
@@ -26,11 +26,13 @@ class BackfillTurns:
     `limit` is the number of offsets that one turn should read. `is_running` is true during a turn.
     """
 
-    def __init__(self, driver: StageDriver, requests: Requests, *, limit: int) -> None:
+    def __init__(self, driver: StageDriver, requests: BackfillRequests, *, limit: int) -> None:
         self.is_running = False
         self.requests = requests
         self._driver = driver
-        self._slices = Slices(driver.deployed.query, driver.sources.topics[0], driver.stager.extents, limit=limit)
+        self._slices = SlicePlanner(
+            driver.deployed.query, driver.sources.topics[0], driver.batch_runner.extents, limit=limit
+        )
 
     @contextmanager
     def _running(self) -> Iterator[None]:
@@ -47,21 +49,21 @@ class BackfillTurns:
                 return self._answer(asked)
         except (BatchAborted, SparkNotStarted):
             # The request did not cause this, so it does not count as one of its attempts.
-            self.requests.put_back(asked)
+            self.requests.release(asked)
             raise
 
     def _answer(self, asked: RecomputeRow) -> StageRun | None:
         """Run the step. A failure before the batch is planned fails the request and does not affect the live query."""
         driver = self._driver
         try:
-            recompute = self._slices.next(asked, driver.intake.ends)
+            recompute = self._slices.next(asked, driver.offset_tracker.ends)
             if recompute is None:
-                self.requests.put_back(asked)
+                self.requests.release(asked)
                 return None
-            planned = driver.next_plan(driver.intake.nothing(), recompute=recompute)
+            planned = driver.next_plan(driver.offset_tracker.nothing(), recompute=recompute)
             if asked.dry_run:
-                driver.stager.period(planned, recompute, dry_run=True)
-                self.requests.done(recompute, None, driver.stager.compared)
+                driver.batch_runner.period(planned, recompute, dry_run=True)
+                self.requests.done(recompute, None, driver.batch_runner.compared)
                 return None
         except (Fenced, SparkNotStarted):
             # The request stays for the next driver.
@@ -83,7 +85,7 @@ class BackfillTurns:
             if planned.restarts >= TAKINGS_MAX and not driver.tasks.may_have_committed(
                 planned, "needs to be cancelled"
             ):
-                return self._cancel(planned, given_up_of(planned.restarts))
+                return self._cancel(planned, aborted_message(planned.restarts))
             with counted(driver, planned) as again:
                 return self._run(again)
 
@@ -100,7 +102,7 @@ class BackfillTurns:
             if self._driver.tasks.may_have_committed(planned, f"failed: {error}"):
                 raise
             return self._cancel(planned, str(error))
-        self.requests.done(planned.recompute, planned.batch, self._driver.stager.compared)
+        self.requests.done(planned.recompute, planned.batch, self._driver.batch_runner.compared)
         return run
 
     def _cancel(self, planned: Planned, reason: str) -> StageRun:

@@ -27,7 +27,7 @@ from datetime import UTC, datetime
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
-from pipelines.engine.backfill_job import Compared, Period
+from pipelines.engine.backfill_job import ComparisonCounts, Period
 from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
@@ -43,7 +43,7 @@ TAKINGS_MAX = 2
 
 
 @dataclass(frozen=True)
-class Requests:
+class BackfillRequests:
     """The backfill requests of one query, in the database. While the database is down, there appear to be none.
 
     `is_waiting` reports whether the heartbeat has seen a request, which saves a database query per batch. `since` is
@@ -68,19 +68,19 @@ class Requests:
             return None
         if row is not None and row.taken >= TAKINGS_MAX:
             log.error("backfill aborted", pipeline=self.pipeline, query=self.query, request=row.id, taken=row.taken)
-            self.rows.failed(row.id, given_up_of(row.taken))
+            self.rows.failed(row.id, aborted_message(row.taken))
             return None
         return row if row is not None and self.rows.take(row) else None
 
-    def put_back(self, taken: RecomputeRow) -> None:
+    def release(self, taken: RecomputeRow) -> None:
         """Release a claimed request without counting the attempt, so that this or the next driver can claim it again."""
 
-        def put_back() -> None:
-            self.rows.put_back(taken)
+        def release() -> None:
+            self.rows.release(taken)
 
-        self._asked(put_back)
+        self._asked(release)
 
-    def done(self, part: Recompute, batch: int | None, compared: Compared) -> None:
+    def done(self, part: Recompute, batch: int | None, compared: ComparisonCounts) -> None:
         """Record that a slice is committed as `batch`, or with None that a dry run has compared it."""
         reach("driver.slice-done")
         bounds = {"from_ms": part.from_ms, "to_ms": part.to_ms}
@@ -99,7 +99,7 @@ class Requests:
             return None
 
 
-def given_up_of(drivers: int) -> str:
+def aborted_message(drivers: int) -> str:
     """The error message for a backfill that was aborted after it crashed this many drivers."""
     return f"{drivers} drivers crashed while computing it; try a shorter range or a lower max_records_per_batch"
 
@@ -127,7 +127,7 @@ def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends
     begins = source.begins()
     starts = begins | found
     gone = {partition: begin for partition, begin in begins.items() if begin > 0 and ends.get(partition, 0) > 0}
-    kept_from_ms = source.kept_from(now_ms()) if gone and group.of_record else None
+    kept_from_ms = source.retained_from_ms(now_ms()) if gone and group.of_record else None
     if gone and (kept_from_ms is None or from_ms < kept_from_ms):
         _require_archived(query, source, gone, None if kept_from_ms is None else kept_from_ms + group.slack_ms)
         starts |= dict.fromkeys(gone, 0)

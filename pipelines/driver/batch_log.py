@@ -64,7 +64,7 @@ class BatchLogWriter:
         self.epoch = self._start()
         self._log = self._log.bind(epoch=self.epoch)
         reach("driver.owned")
-        found = self._past()
+        found = self._read_log()
         self._require_copied(found)
         return found
 
@@ -93,7 +93,7 @@ class BatchLogWriter:
                 self._log.warning("could not commit the driver's start record", attempt=attempt, error=str(error))
                 self._producer.close()
 
-    def _past(self) -> DriverLog:
+    def _read_log(self) -> DriverLog:
         """Read the driver's partition, which must contain at least this driver's start record.
 
         Mistaking the log for empty would restart the query from the beginning.

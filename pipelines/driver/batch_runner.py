@@ -22,22 +22,22 @@ from pyspark.sql import SparkSession
 from pipelines.driver.backfills import period_of
 from pipelines.driver.poison_records import data_error
 from pipelines.driver.services import Services
-from pipelines.engine.attempt import Fetched, ServedAttempts
-from pipelines.engine.backfill_job import Compared, run_backfill
+from pipelines.engine.attempt import Fetched, ServerAttempts
+from pipelines.engine.backfill_job import ComparisonCounts, run_backfill
 from pipelines.engine.batch_input import Batch
-from pipelines.engine.exchange import Exchange
 from pipelines.engine.isolation import Isolation, NotIsolated
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import ATTEMPT, NotComputed, TooLarge
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.engine.state_access import StateAccess
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.operators.base import BatchTime
 from pipelines.sources.inputs import StageSources
-from pipelines.sources.replays import Replays
-from pipelines.spark.background import early
+from pipelines.sources.replays import ReplayReader
+from pipelines.spark.background import warm_up_in_background
 from pipelines.spark.job_queue import LINE
 from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
@@ -63,13 +63,13 @@ class BatchRunner:
         deployed: DeployedQuery,
         runner: Runner,
         sources: StageSources,
-        replays: Replays,
+        replays: ReplayReader,
         services: Services,
         aborted: threading.Event,
     ) -> None:
         self.runner = runner
         self.epoch = -1
-        self.compared = Compared()
+        self.compared = ComparisonCounts()
         self.results: ResultLimit = ANY
         self.states: ResultLimit = ANY
         self._deployed, self._stage = deployed, deployed.stage
@@ -85,7 +85,7 @@ class BatchRunner:
         self._warming = threading.Lock()
         self._warm = threading.Event()
         # The store server connections of running Spark jobs.
-        self._exchanges: list[Exchange] = []
+        self._active_accesses: list[StateAccess] = []
         self._claiming = threading.RLock()
         self._claimed = threading.local()
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
@@ -124,7 +124,7 @@ class BatchRunner:
 
     def cancel_at(self, address: str) -> None:
         """Cancel the query's Spark jobs if one of them uses the store server at this address."""
-        if any(address in exchange.sockets for exchange in list(self._exchanges)):
+        if any(address in state_access.sockets for state_access in list(self._active_accesses)):
             self.cancel()
 
     def warm_up(self) -> None:
@@ -138,9 +138,9 @@ class BatchRunner:
                     # Only a program that runs in every task connects, and learns that batch -1 is committed.
                     with suppress(Unavailable):
                         sockets = self._servers.sockets(self._stage.name)
-                    nothing = Exchange(self._stage.name, self.epoch, -1, sockets, pipeline=self._servers.pipeline)
+                    nothing = StateAccess(self._stage.name, self.epoch, -1, sockets, pipeline=self._servers.pipeline)
                     batch = self._batch(Planned(-1, "", ()), ())
-                    self.runner.run(session, batch, ServedAttempts(nothing, self._kafka, trial=True))
+                    self.runner.run(session, batch, ServerAttempts(nothing, self._kafka, trial=True))
         finally:
             self._warm.set()
 
@@ -150,15 +150,15 @@ class BatchRunner:
         return self.runner.is_local and (self._small_records > 0 or self.is_sink)
 
     @property
-    def most(self) -> int | None:
+    def cold_start_limit(self) -> int | None:
         """The offset limit that keeps a batch small enough to run without Spark while Spark warms up, or else None."""
         return None if self._warm.is_set() or not self.may_be_small or self.is_sink else self._small_records
 
     def expect(self, offsets: int) -> None:
         """Report the size of the backlog. If it exceeds a small batch, start and warm up Spark in the background."""
-        if self.most is not None and offsets > self.most and not self._warming.locked():
+        if self.cold_start_limit is not None and offsets > self.cold_start_limit and not self._warming.locked():
             self._spark.ask()
-            early(f"warm-up of {self._stage.name}", self.warm_up)
+            warm_up_in_background(f"warm-up of {self._stage.name}", self.warm_up)
 
     # Execution paths.
 
@@ -173,8 +173,8 @@ class BatchRunner:
         if self.is_sink and self.runner.is_local:
             staged = self._locally(planned, 0)
         else:
-            with self._own_session(long=self.is_sink) as session, self._waiting(planned, after) as exchange:
-                attempts = self._attempts(planned, exchange)
+            with self._own_session(long=self.is_sink) as session, self._waiting(planned, after) as state_access:
+                attempts = self._attempts(planned, state_access)
                 staged = self.runner.run(session, self._batch(planned, planned.ranges), attempts)
         self._log.info("staged", batch=planned.batch, epoch=self.epoch, records=staged.records)
         reach("driver.job-done")
@@ -209,9 +209,9 @@ class BatchRunner:
     def _locally(self, planned: Planned, tried: int) -> StagedBatch:
         return self.runner.run_locally(
             self._batch(planned, planned.ranges),
-            self._attempts(planned, self._exchange(planned)),
+            self._attempts(planned, self._state_access(planned)),
             attempt=ATTEMPT - tried,
-            most_bytes=self._small_bytes,
+            max_bytes=self._small_bytes,
             at=self._servers.at,
         )
 
@@ -220,14 +220,16 @@ class BatchRunner:
         """Whether the stage runs a script's code, whose failing rows can be isolated (`engine/isolation.py`)."""
         return isinstance(self.runner, ProgramRunner) and self.runner.isolates
 
-    def failing_records(self, planned: Planned, most: int) -> list[Refused]:
+    def failing_records(self, planned: Planned, max_records: int) -> list[Refused]:
         """The batch's first source records on which the script's code fails before routing. Nothing is staged."""
         with self._isolating(planned) as (runner, isolation):
-            return runner.failing_records(self._batch(planned, planned.ranges), isolation, most)
+            return runner.failing_records(self._batch(planned, planned.ranges), isolation, max_records)
 
     def isolated(self, planned: Planned) -> StagedBatch:
         """Stage the batch with a dead letter for each row on which the script's code fails after routing."""
-        staged, reasons = self._run_isolated(planned, planned.ranges, self._attempts(planned, self._exchange(planned)))
+        staged, reasons = self._run_isolated(
+            planned, planned.ranges, self._attempts(planned, self._state_access(planned))
+        )
         if reasons:
             self._log.error(
                 "sending failed rows to the dead-letter topic", batch=planned.batch, rows=len(reasons), first=reasons[0]
@@ -238,7 +240,7 @@ class BatchRunner:
         return staged
 
     def _run_isolated(
-        self, planned: Planned, ranges: tuple[Range, ...], attempts: ServedAttempts
+        self, planned: Planned, ranges: tuple[Range, ...], attempts: ServerAttempts
     ) -> tuple[StagedBatch, list[str]]:
         batch, attempt = self._batch(planned, ranges), next(self._isolated_attempts)
         with self._isolating(planned) as (runner, isolation):
@@ -273,13 +275,13 @@ class BatchRunner:
 
     def period(self, planned: Planned, recompute: Recompute, *, dry_run: bool = False) -> StagedBatch:
         """Compute and stage a backfill batch. With `dry_run`, only compare its result with the store."""
-        self.compared = Compared()
+        self.compared = ComparisonCounts()
         if not count_offsets(recompute.ranges):
             return StagedBatch(0, 0, ())
         self._log.info("computing backfill", batch=planned.batch, request=recompute.request)
         period, batch = period_of(recompute, dry_run=dry_run), self._batch(planned, recompute.ranges)
-        with self._own_session(long=True) as session, self._waiting(planned) as exchange:
-            attempts = ServedAttempts(exchange, self._kafka)
+        with self._own_session(long=True) as session, self._waiting(planned) as state_access:
+            attempts = ServerAttempts(state_access, self._kafka)
             staged, self.compared = run_backfill(self._effective, period, session, batch, attempts)
         self._log.info("backfill computed", batch=planned.batch, **self.compared.to_json())
         reach("driver.recomputed")
@@ -304,12 +306,12 @@ class BatchRunner:
         reason = self._reason(partial(self._try_job, planned, ranges))
         if reason is None or not self.isolates:
             return reason
-        attempts = ServedAttempts(self._exchange(planned), self._kafka, trial=True)
+        attempts = ServerAttempts(self._state_access(planned), self._kafka, trial=True)
         return self._reason(partial(self._run_isolated, planned, ranges, attempts))
 
     def _try_job(self, planned: Planned, ranges: tuple[Range, ...]) -> None:
-        with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as exchange:
-            batch, attempts = self._batch(planned, ranges), ServedAttempts(exchange, self._kafka, trial=True)
+        with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as state_access:
+            batch, attempts = self._batch(planned, ranges), ServerAttempts(state_access, self._kafka, trial=True)
             if planned.recompute is None:
                 self.runner.run(session, batch, attempts)
             else:
@@ -341,27 +343,27 @@ class BatchRunner:
         parts = parts if planned.recompute is None else self._replays.corrected(parts)
         return Batch(topics, parts, now, planned.refused, planned.text_routing)
 
-    def _attempts(self, planned: Planned, exchange: Exchange) -> ServedAttempts:
+    def _attempts(self, planned: Planned, state_access: StateAccess) -> ServerAttempts:
         corrected: dict[tuple[str, int], Fetched] = {}
         if planned.replay is not None and planned.is_replay:
             for each in self._replays.corrections(planned.replay):
                 at, record = each.address, each.record
                 fetched = corrected.setdefault((at.topic, at.partition), {})
                 fetched[at.offset] = record.key, record.value, record.timestamp_ms
-        return ServedAttempts(exchange, self._kafka, corrected=corrected)
+        return ServerAttempts(state_access, self._kafka, corrected=corrected)
 
     @contextmanager
-    def _waiting(self, planned: Planned, after: tuple[int, ...] = ()) -> Iterator[Exchange]:
+    def _waiting(self, planned: Planned, after: tuple[int, ...] = ()) -> Iterator[StateAccess]:
         """Yield a Spark job's store server connections, and register them for `cancel_at` while the job runs."""
-        exchange = self._exchange(planned, after)
-        self._exchanges.append(exchange)
+        state_access = self._state_access(planned, after)
+        self._active_accesses.append(state_access)
         try:
-            yield exchange
+            yield state_access
         finally:
-            self._exchanges.remove(exchange)
+            self._active_accesses.remove(state_access)
 
-    def _exchange(self, planned: Planned, after: tuple[int, ...] = ()) -> Exchange:
+    def _state_access(self, planned: Planned, after: tuple[int, ...] = ()) -> StateAccess:
         name = self._stage.name
         sockets = self._servers.sockets(name)
         pipeline = self._servers.pipeline
-        return Exchange(name, self.epoch, planned.batch, sockets, after, self.results, pipeline, self.states)
+        return StateAccess(name, self.epoch, planned.batch, sockets, after, self.results, pipeline, self.states)

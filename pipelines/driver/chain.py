@@ -22,9 +22,9 @@ from typing import Any
 import structlog
 
 from pipelines.driver.backfill_turns import BackfillTurns
-from pipelines.driver.backfills import Requests
+from pipelines.driver.backfills import BackfillRequests
 from pipelines.driver.lockstep import Lockstep
-from pipelines.driver.rounds import Member, Turn
+from pipelines.driver.rounds import GroupMember, Turn
 from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.driver.triggers import TriggerSchedule
@@ -78,8 +78,8 @@ class Chain:
         stages: Sequence[tuple[DeployedQuery, Runner | None]],
         services: Services,
         on_done: Callable[[BatchDone], None] = lambda _done: None,
-        requests: Requests | None = None,
-        member: Member | None = None,
+        requests: BackfillRequests | None = None,
+        member: GroupMember | None = None,
     ) -> None:
         self.error: BaseException | None = None
         self.stopping, self._aborted = threading.Event(), threading.Event()
@@ -147,7 +147,7 @@ class Chain:
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver owns the query."""
-        self._first.journal.require_newest()
+        self._first.batch_log.require_newest()
 
     def resume(self) -> None:
         """Finish the batch that an earlier driver left unfinished. The tasks must be open."""
@@ -176,7 +176,7 @@ class Chain:
         self._spawn(work)
 
     def _goal(self, until_end: bool) -> dict[int, int] | None:
-        self._first.take_in()
+        self._first.track_partitions()
         ends = self._stable_ends()
         return ends if until_end and self._member is None else None
 
@@ -198,16 +198,18 @@ class Chain:
             with self._changed:
                 self._has_ended = True
                 self._changed.notify_all()
-            self._first.ahead.drop()
+            self._first.prefetcher.drop()
 
     # The batch loop.
 
     def _once(self, *, has_begun: bool) -> None:
-        self._first.take_in()
+        self._first.track_partitions()
         if not has_begun:
             self._replay()
         # Spark runs no such trigger without input. One would advance the watermark, and make the next run's rows late.
-        begins = not has_begun and (self._first.newest is None or self._first.intake.left(self._stable_ends()) > 0)
+        begins = not has_begun and (
+            self._first.newest is None or self._first.offset_tracker.left(self._stable_ends()) > 0
+        )
         while (begins or self.is_in_trigger) and not self.stopping.is_set():
             started, ends, begins = time.monotonic(), self._stable_ends(), False
             self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
@@ -224,7 +226,7 @@ class Chain:
         while not self.stopping.is_set() and not (member is not None and member.is_finished):
             started = time.monotonic()
             if started - kept_up > _UPKEEP_S:
-                self._upkeep()
+                self._maintain()
                 kept_up = started
             # After a backfill's turn, a stream that is behind gets as much time as that turn took.
             if not (behind and started < live_until) and self._backfill(started):
@@ -241,8 +243,8 @@ class Chain:
             self._report(runs, started)
             if fires:
                 schedule.fired(time.monotonic() - started, ran=bool(runs))
-            has_input = first.intake.left(ends) > 0
-            behind = bool(runs) and (first.intake.left(turn.ends) > 0 or self._lockstep.has_pending)
+            has_input = first.offset_tracker.left(ends) > 0
+            behind = bool(runs) and (first.offset_tracker.left(turn.ends) > 0 or self._lockstep.has_pending)
             if not has_input and not self._lockstep.is_due(due_ms):
                 with self._changed:
                     self._caught_up_at = started
@@ -268,28 +270,28 @@ class Chain:
 
     def _misses_partitions(self, ends: dict[int, int], due_ms: int) -> bool:
         """Whether a trigger that is about to run has found new partitions. Their records would be late in a later one."""
-        will_run = self._first.intake.left(ends) > 0 or self._lockstep.is_due(due_ms)
+        will_run = self._first.offset_tracker.left(ends) > 0 or self._lockstep.is_due(due_ms)
         return self._first.stage.has_triggers and will_run and self._find_partitions()
 
     def _stable_ends(self) -> dict[int, int]:
         """The sources' last stable offsets. Also checks that no source was truncated below the offsets already read."""
         ends = self._first.sources.stable_ends()
-        if self._first.intake.require_whole(ends):
-            self._first.ahead.drop()
+        if self._first.offset_tracker.check_truncation(ends):
+            self._first.prefetcher.drop()
         return ends
 
     def _find_partitions(self) -> bool:
         """Begin to read any new partitions of the sources; False if there are none."""
         first = self._first
-        first.sources.look()
+        first.sources.refresh_metadata()
         # Compare with the partitions being read: the truncation check also refreshes the topic's metadata.
-        known = len(first.intake.ends)
+        known = len(first.offset_tracker.ends)
         if first.sources.partitions != known:
-            first.ahead.drop()
-            first.take_in()
-        return len(first.intake.ends) > known
+            first.prefetcher.drop()
+            first.track_partitions()
+        return len(first.offset_tracker.ends) > known
 
-    def _upkeep(self) -> None:
+    def _maintain(self) -> None:
         self._find_partitions()
         for driver in self.stages:
             # A read that finds corruption stops its task, and without input no batch would notice.
@@ -312,7 +314,7 @@ class Chain:
         asked = None if self._backfills is None else self._backfills.requests.next()
         if self._backfills is None or asked is None:
             return False
-        self._first.ahead.drop()
+        self._first.prefetcher.drop()
         run = self._backfills.turn(asked)
         self._report([] if run is None else [run], started)
         return True
@@ -337,12 +339,12 @@ class Chain:
             records=runs[0].staged.records if is_whole else 0,
             dead_letters=sum(run.dead_letters for run in runs),
             late_records=sum(result.dropped for run in runs for result in run.staged.results),
-            changed_keys=last.staged.records if self.stages[-1].stager.is_sink else written,
+            changed_keys=last.staged.records if self.stages[-1].batch_runner.is_sink else written,
             seconds=seconds,
             commit_seconds=sum(run.commit_seconds for run in runs),
             lag=sum(self.last_lags.values()),
-            state_keys=sum(task.get("keys", 0) for run in runs for task in run.figures),
-            state_bytes=sum(task.get("bytes", 0) for run in runs for task in run.figures),
+            state_keys=sum(task.get("keys", 0) for run in runs for task in run.task_metrics),
+            state_bytes=sum(task.get("bytes", 0) for run in runs for task in run.task_metrics),
             offsets={slot_label(r.slot): [r.start, r.end] for r in planned.ranges},
         )
         self._first.log.info(
@@ -355,7 +357,7 @@ class Chain:
     @property
     def epoch(self) -> int:
         """The driver epoch of the first stage, or -1 before the driver owns it."""
-        return self._first.journal.epoch
+        return self._first.batch_log.epoch
 
     @property
     def following(self) -> bool:
@@ -385,11 +387,11 @@ class Chain:
     @property
     def needs_spark(self) -> bool:
         """Whether every batch needs Spark."""
-        return not all(driver.stager.may_be_small for driver in self.stages)
+        return not all(driver.batch_runner.may_be_small for driver in self.stages)
 
     def lags(self) -> dict[int, int]:
         """The number of source records that are in no planned batch yet, by slot; empty before the query is owned."""
-        return self._first.intake.lags()
+        return self._first.offset_tracker.lags()
 
     def await_available(self, timeout_s: float | None = None) -> bool:
         """Wait until all records that exist now have passed all stages. False after the timeout, or if the query ends first."""
@@ -407,7 +409,7 @@ class Chain:
     def warm_up(self) -> None:
         """Let Spark compile the stages' jobs before the first batch that is not small."""
         for driver in self.stages:
-            driver.stager.warm_up()
+            driver.batch_runner.warm_up()
 
     # Stopping.
 
@@ -427,19 +429,19 @@ class Chain:
     def cancel_job(self) -> None:
         """Cancel the running Spark job or sink write, if there is one. Its batch fails and is tried again."""
         for driver in self.stages:
-            if isinstance(driver.stager.runner, SinkRunner):
-                driver.stager.runner.cancel()
-            driver.stager.cancel()
+            if isinstance(driver.batch_runner.runner, SinkRunner):
+                driver.batch_runner.runner.cancel()
+            driver.batch_runner.cancel()
 
     def cancel_job_at(self, address: str) -> None:
         """Cancel a Spark job that waits for the store server at this address."""
         for driver in self.stages:
-            driver.stager.cancel_at(address)
+            driver.batch_runner.cancel_at(address)
 
     def close(self) -> None:
         """Close the stages' producers, threads and sinks. The tasks stay open on their servers."""
         for driver in self.stages:
             driver.close()
         for driver in self.stages:
-            if isinstance(driver.stager.runner, SinkRunner):
-                driver.stager.runner.close()
+            if isinstance(driver.batch_runner.runner, SinkRunner):
+                driver.batch_runner.runner.close()

@@ -14,7 +14,7 @@ from typing import Any
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
-from pipelines.driver.reporter import Reports
+from pipelines.driver.reporter import ReportQueue
 from pipelines.host.processes import own_agent, started_of
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
@@ -28,16 +28,16 @@ _REPORTS_S = 5.0
 class Heartbeat:
     """Writes the driver's heartbeat every two seconds.
 
-    `look` returns the driver's state and store servers. `on_beat` is called at each heartbeat. `deployed_at` is the
-    pipeline's deployment time in epoch seconds. `trouble` returns what is blocking a running query, such as an
-    unavailable sink, and is shown as the driver's error.
+    `state_and_servers` returns the driver's state and store servers. `on_beat` is called at each heartbeat.
+    `deployed_at` is the pipeline's deployment time in epoch seconds. `trouble` returns what is blocking a running
+    query, such as an unavailable sink, and is shown as the driver's error.
     """
 
     def __init__(
         self,
         pipeline: str,
         registry: Registry,
-        look: Callable[[], tuple[str, list[dict[str, Any]]]],
+        state_and_servers: Callable[[], tuple[str, list[dict[str, Any]]]],
         on_beat: Callable[[], None],
         *,
         deployed_at: float = 0.0,
@@ -47,7 +47,7 @@ class Heartbeat:
         self._trouble = trouble
         self._pipeline = pipeline
         self._registry = registry
-        self._look = look
+        self._state_and_servers = state_and_servers
         self._on_beat = on_beat
         self._deployed_at, self._revision = deployed_at, revision
         self._metrics_port: int | None = None
@@ -60,7 +60,7 @@ class Heartbeat:
         self._recomputes = Recomputes(registry.engine)
         # The queries that had a pending backfill request at the last heartbeat.
         self._requested: frozenset[str] = frozenset()
-        self._reports = Reports(pipeline)
+        self._reports = ReportQueue(pipeline)
         self._write_lock = threading.Lock()
         self._now = threading.Event()
         self._ended = threading.Event()
@@ -69,7 +69,7 @@ class Heartbeat:
         """Create the driver's row and start the heartbeat thread. Database errors from creating the row propagate."""
         self._metrics_port = metrics_port
         self._begin_row()
-        self._tell(self._poll_requests)
+        self._log_database_errors(self._poll_requests)
         threading.Thread(target=self._beat, daemon=True, name="heartbeat").start()
 
     def beat_now(self) -> None:
@@ -105,7 +105,7 @@ class Heartbeat:
         # No regular heartbeat may overwrite the final one.
         with self._write_lock:
             self._ended.set()
-            self._tell(lambda: self._write(state, [], error))
+            self._log_database_errors(lambda: self._write(state, [], error))
         self._now.set()
 
     def _beat(self) -> None:
@@ -114,15 +114,15 @@ class Heartbeat:
             self._now.clear()
             if self._ended.is_set():
                 return
-            for step in (self._show, self._poll_requests, self._on_beat):
+            for step in (self._write_heartbeat, self._poll_requests, self._on_beat):
                 try:
-                    self._tell(step)
+                    self._log_database_errors(step)
                 except Exception as error:
                     # An uncaught exception would end the heartbeats.
                     log.warning("heartbeat failed", pipeline=self._pipeline, error=str(error)[:300])
 
-    def _show(self) -> None:
-        state, servers = self._look()
+    def _write_heartbeat(self) -> None:
+        state, servers = self._state_and_servers()
         with self._write_lock:
             if self._ended.is_set() or self._write(state, servers, self._trouble()):
                 return
@@ -152,7 +152,7 @@ class Heartbeat:
             self._requested = frozenset()
             raise
 
-    def _tell(self, step: Callable[[], object]) -> None:
+    def _log_database_errors(self, step: Callable[[], object]) -> None:
         try:
             step()
         except SQLAlchemyError as error:

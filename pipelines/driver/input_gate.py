@@ -47,7 +47,7 @@ class InputGate:
         waits = settings.max_input_idle_s and any(len(node.inputs) > 1 for node in group)
         self._idle = IdleInputs(self.sources, settings.max_input_idle_s) if waits else None
         self._by_time = TimeCut(
-            lambda time_ms, _at, most, _ends: self._cuts.cut(time_ms, most), now_ms(), whole_ms=True
+            lambda time_ms, _at, max_offsets, _ends: self._cuts.cut(time_ms, max_offsets), now_ms(), whole_ms=True
         )
         self._cuts: CleanCuts
         self._slots = 0
@@ -81,7 +81,7 @@ class InputGate:
     def released(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
         """Steps 1 and 2. `size` is how many offsets the next batch or round should take."""
         if self._slots != len(at):
-            self.sources.look()
+            self.sources.refresh_metadata()
             self._slots = len(at)
         if self._until_end or self._awaited:
             self._await_upstreams(at, ends)
@@ -150,8 +150,8 @@ class InputGate:
                 found |= cuts.cut(time_ms)
         for slot in set(slots) - set(derived):
             # One slot at a time: each answer must be exact for as many offsets as a cut may take.
-            most = self._limit if derived else 2 * size
-            first = self.sources.first_record_at(time_ms, {slot: at[slot]}, most, ends)[slot]
+            max_offsets = self._limit if derived else 2 * size
+            first = self.sources.first_record_at(time_ms, {slot: at[slot]}, max_offsets, ends)[slot]
             found[slot] = min(max(first, at[slot]), ends[slot])
         return found
 

@@ -9,7 +9,7 @@ import structlog
 
 from pipelines.config.settings import Settings
 from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes, with_every_change
-from pipelines.driver.rounds import Member, Rounds
+from pipelines.driver.rounds import GroupMember, Rounds
 from pipelines.driver.services import Services
 from pipelines.driver.upstream_wait import Blocker
 from pipelines.engine.runners import Runner
@@ -34,7 +34,7 @@ _KEEP_VERSIONS = {
 }
 
 
-class Layers:
+class GroupCoordinator:
     """Coordinates one pipeline's groups of dependent queries (see `driver/rounds.py`).
 
     Other pipelines' definitions are read only if this one has a join, a window, or a query that reads another's
@@ -62,7 +62,7 @@ class Layers:
         self._warn_of_lookups()
         self._keep_versions()
 
-    def member(self, query: str) -> Member | None:
+    def member(self, query: str) -> GroupMember | None:
         """The query's place in its group; None if it depends on nothing."""
         return next((each for rounds in self._rounds for each in rounds.members if each.node.name == query), None)
 

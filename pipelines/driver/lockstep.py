@@ -14,7 +14,7 @@ from itertools import pairwise
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.resume import run_again, unfinished
 from pipelines.driver.stage import StageDriver, StageRun
-from pipelines.driver.triggers import Triggers, following_marks
+from pipelines.driver.triggers import TriggerPlanner, following_marks
 from pipelines.driver.versions import following
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
@@ -31,7 +31,7 @@ class Lockstep:
     def __init__(self, stages: Sequence[StageDriver], admin: Admin) -> None:
         self._stages, self._first, self._admin = stages, stages[0], admin
         self._trimmed: dict[tuple[str, int], int] = {}
-        self._triggers = Triggers(stages) if self._first.stage.has_triggers else None
+        self._triggers = TriggerPlanner(stages) if self._first.stage.has_triggers else None
 
     @property
     def is_in_trigger(self) -> bool:
@@ -42,7 +42,7 @@ class Lockstep:
         """Whether a stage needs a batch even without input."""
         if self._triggers is not None and self._triggers.needs_first:
             return True
-        return any(each.stager.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
+        return any(each.batch_runner.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
 
     @property
     def has_pending(self) -> bool:
@@ -84,16 +84,20 @@ class Lockstep:
         first, started = self._first, time.monotonic()
         if self._triggers is not None:
             ends = self._triggers.ends(ends, unlimited=unlimited, waits=waits)
-        planned = first.ahead.planned
+        planned = first.prefetcher.planned
         if planned is None:
-            first.stager.expect(first.intake.left(ends))
-            ranges = first.intake.up_to(ends) if whole else first.intake.next(ends, first.stager.most)
+            first.batch_runner.expect(first.offset_tracker.left(ends))
+            ranges = (
+                first.offset_tracker.up_to(ends)
+                if whole
+                else first.offset_tracker.next(ends, first.batch_runner.cold_start_limit)
+            )
             if ranges is None and not self.is_due(due_ms):
                 return []
-            planned = self._plan(ranges or first.intake.nothing(), ends)
-        prefetch = prefetch and not first.stager.is_sink
+            planned = self._plan(ranges or first.offset_tracker.nothing(), ends)
+        prefetch = prefetch and not first.batch_runner.is_sink
         # A clock with watermarks needs this batch's result for the next one's time.
-        is_timeless = type(first.stager.runner.clock).marks is Clock.marks and self._triggers is None
+        is_timeless = type(first.batch_runner.runner.clock).marks is Clock.marks and self._triggers is None
 
         def before_commit(staged: StagedBatch) -> None:
             if prefetch and is_timeless:
@@ -106,13 +110,13 @@ class Lockstep:
             self._prefetch(ends, set())
         runs += [self._follow(before, driver) for before, driver in pairwise(self._stages)]
         staged = runs[0].staged
-        first.pace.took(
+        first.sizer.record_batch(
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,
             read_bytes=staged.read_bytes,
             # The time of a search for poison records says nothing about other batches.
             seconds=time.monotonic() - started - runs[0].searched_s,
-            left=first.intake.left(ends),
+            left=first.offset_tracker.left(ends),
             by_spark=any(run.staged.by_spark for run in runs),
         )
         return runs
@@ -128,8 +132,8 @@ class Lockstep:
         waiting = None if self.is_in_trigger else first.replays.waiting()
         if waiting is None:
             return []
-        first.ahead.drop()
-        planned = self._plan(first.intake.nothing(), first.intake.ends, waiting)
+        first.prefetcher.drop()
+        planned = self._plan(first.offset_tracker.nothing(), first.offset_tracker.ends, waiting)
         with first.traced(planned):
             first.plan(planned)
             runs = [first.run(planned)]
@@ -146,11 +150,11 @@ class Lockstep:
             )
         reach("chain.between-stages")
         ends, trigger = dict(enumerate(before.done.ends)), {} if self._triggers is None else following_marks(before)
-        if driver.stager.is_sink and PARTIAL in trigger:
+        if driver.batch_runner.is_sink and PARTIAL in trigger:
             # A sink gets all rows of a trigger at once. Until then they wait in the internal topic.
-            ends = {slot: driver.intake.ends.get(slot, 0) for slot in ends}
+            ends = {slot: driver.offset_tracker.ends.get(slot, 0) for slot in ends}
         planned = driver.next_plan(
-            driver.intake.up_to(ends),
+            driver.offset_tracker.up_to(ends),
             processing_ms=before.newest.processing_ms,
             upstream=before.done.progress,
             trigger=trigger,
@@ -167,7 +171,7 @@ class Lockstep:
         """
         first = self._first
         try:
-            ranges = None if first.stager.most else first.intake.next_whole(ends)
+            ranges = None if first.batch_runner.cold_start_limit else first.offset_tracker.next_full(ends)
         except Unavailable as error:
             # The current batch does not depend on this lookup.
             first.log.warning("could not prefetch the next batch", batch=first.batch, error=str(error))
@@ -176,7 +180,7 @@ class Lockstep:
             return
         planned = self._plan(ranges, ends)
         after = tuple(first.batch if task in committing else -1 for task in range(first.stage.tasks))
-        first.ahead.begin(planned, lambda: first.stager.stage(planned, after))
+        first.prefetcher.begin(planned, lambda: first.batch_runner.stage(planned, after))
         reach("driver.ahead")
 
     def trim(self) -> None:

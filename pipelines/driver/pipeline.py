@@ -26,16 +26,16 @@ from pyspark.sql import SparkSession
 from pipelines.config import names
 from pipelines.config.home import in_home
 from pipelines.config.settings import AT_ONCE, Settings
-from pipelines.driver.backfills import Requests
+from pipelines.driver.backfills import BackfillRequests
 from pipelines.driver.chain import BatchDone, Chain
 from pipelines.driver.heartbeat import Heartbeat
-from pipelines.driver.layers import Layers
+from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
-from pipelines.driver.watchdog import Watch
+from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_queries, require_unchanged
@@ -46,7 +46,7 @@ from pipelines.metastore.service import Metastore
 from pipelines.metrics.traces import traces_of
 from pipelines.plan.sink import SQL_SINK
 from pipelines.spark import jvm
-from pipelines.spark.background import beside, early
+from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.session import SparkStart, start_session, start_workers
 from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
@@ -59,7 +59,7 @@ __getattr__ = forward_names(__name__, "pipelines.run", ("run_pipeline",))
 # signal.
 _DRAIN_TIMEOUT_S = 60.0
 # The poll interval while waiting for batches and snapshots at shutdown.
-_LOOK_S = 0.02
+_SHUTDOWN_POLL_S = 0.02
 # How often the metastore's command log is read. A writer updates its own database, which is usually the same as ours.
 _LOG_S = 10.0
 # How often the cancellation of an aborted batch is repeated.
@@ -96,18 +96,18 @@ class PipelineDriver:
         self._state = "starting"
         self._stop = threading.Event()
         # The number of stop requests so far. Each one makes the stop more urgent.
-        self._asked = 0
+        self._stop_requests = 0
         self._aborted = threading.Event()
-        self._hurried = threading.Event()
-        self._quiet = threading.Event()
+        self._skip_waits = threading.Event()
+        self._drained = threading.Event()
         # Spark and each query start in the background.
         self._spark = SparkStart(self._start_spark)
-        self._begun: list[Future[None]] = []
+        self._startups: list[Future[None]] = []
         self.signals = StopSignals(self.request_stop)
-        self._heart = Heartbeat(
+        self._heartbeat = Heartbeat(
             pipeline.name,
             registry,
-            self._look,
+            self._state_and_servers,
             self._stop_if_wanted,
             deployed_at=pipeline.deployed_at,
             revision=pipeline.revision,
@@ -117,7 +117,7 @@ class PipelineDriver:
         # In a run to the end of the input, sinks start when all results are written.
         self._last: list[Chain] = []
         # Stays None for a script.
-        self._layers: Layers | None = None
+        self._layers: GroupCoordinator | None = None
         self._sink_wait = SinkWait(settings.sink_wait_s)
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers(
@@ -133,25 +133,25 @@ class PipelineDriver:
             addresses=tuple(settings.store_server_addresses),
         )
         self._servers.on_lost = self._cancel_jobs_at
-        self._watcher = Watch(self._servers, answer_timeout_s=settings.answer_timeout_s)
+        self._watchdog = Watchdog(self._servers, answer_timeout_s=settings.answer_timeout_s)
         self._servers.on_opened = self._opened
         self._traces = traces_of(settings, self.name)
-        self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._seen_state)
+        self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._reported_state)
         self._metastore = Metastore(for_a_look(settings), registry.engine)
         self._log_from = 0.0
 
     def request_stop(self) -> None:
         """Stop after the running batches. A second call aborts them, and a third skips all remaining waits."""
-        self._asked += 1
+        self._stop_requests += 1
         self._stop.set()
         # A concurrent start command must see at once that this driver is stopping.
-        self._heart.beat_now()
-        if self._asked == 2:
+        self._heartbeat.beat_now()
+        if self._stop_requests == 2:
             self._aborted.set()
             # In its own thread, so that a third request is still handled.
             threading.Thread(target=self._abort, daemon=True).start()
-        elif self._asked > 2:
-            self._hurried.set()
+        elif self._stop_requests > 2:
+            self._skip_waits.set()
 
     def _abort(self) -> None:
         """Abort the running batches, and keep cancelling their jobs until they end.
@@ -161,8 +161,8 @@ class PipelineDriver:
         for driver in self._drivers:
             driver.abort()
         # After the aborts, so that a query that was waiting for Spark wakes up with its abort flag set.
-        self._spark.give_up()
-        while not self._quiet.is_set():
+        self._spark.abort()
+        while not self._drained.is_set():
             cancelling = [
                 threading.Thread(target=self._attempt, args=(driver.cancel_job,), daemon=True)
                 for driver in self._drivers
@@ -171,14 +171,14 @@ class PipelineDriver:
                 thread.start()
             for thread in cancelling:
                 thread.join()
-            self._quiet.wait(_ABORT_S)
+            self._drained.wait(_ABORT_S)
 
     def run(self) -> None:
         """Run until stopped, or until the end of the input.
 
         Raises the error that stopped the driver, or `Unavailable` if a run to the end of the input was stopped early.
         """
-        self._heart.start(metrics_port=self._metrics.start())
+        self._heartbeat.start(metrics_port=self._metrics.start())
         reached, failed = False, None
         try:
             self._start()
@@ -195,7 +195,7 @@ class PipelineDriver:
 
     def _prepare(self) -> None:
         self._servers.launch()
-        early("JIT compilation", jit_warmup.ready)
+        warm_up_in_background("JIT compilation", jit_warmup.ready)
         admin = Admin(self._settings.kafka_config())
         admin.check()
         # Check this before fencing an earlier driver.
@@ -203,7 +203,7 @@ class PipelineDriver:
             require_unchanged(deployed, admin)
         self._servers.sweep()
         remove_left(self._work.parent, f"{self.name}-")
-        self._watcher.start()
+        self._watchdog.start()
 
     def _start(self) -> None:
         settings, chains = self._settings, deployed_chains(self._row)
@@ -212,29 +212,31 @@ class PipelineDriver:
         if settings.spark_start == AT_ONCE:
             self._spark.ask()
         services = Services(settings, self._servers, self._spark, self._traces)
-        layers = self._layers = Layers(self._row, settings, self._registry, until_end=self._until_end)
+        layers = self._layers = GroupCoordinator(self._row, settings, self._registry, until_end=self._until_end)
         for name, stages in chains.items():
-            is_waiting = partial(self._heart.is_requested, name)
-            requests = Requests(Recomputes(self._registry.engine), self.name, name, is_waiting, self._row.deployed_at)
+            is_waiting = partial(self._heartbeat.is_requested, name)
+            requests = BackfillRequests(
+                Recomputes(self._registry.engine), self.name, name, is_waiting, self._row.deployed_at
+            )
             runners = [(deployed, layers.runner(deployed, services)) for deployed in stages]
             driver = Chain(runners, services, self._done, requests, layers.member(name))
             witness = self._drivers[0] if self._drivers else None
             self._drivers.append(driver)
             driver.own(witness)
         self._state = "recovering"
-        self._heart.beat_now()
-        if not self._are_open():
+        self._heartbeat.beat_now()
+        if not self._open_tasks():
             return
         for driver in self._drivers:
-            self._begun.append(beside(f"start of {driver.name}", partial(self._begin, driver)))
+            self._startups.append(run_in_background(f"start of {driver.name}", partial(self._begin, driver)))
         log.info("all tasks are open", pipeline=self.name)
 
-    def _are_open(self) -> bool:
+    def _open_tasks(self) -> bool:
         """Open every task.
 
         Returns False if a stop is requested first: recovery can take minutes, and the next start repeats it.
         """
-        opening = beside("opening tasks", partial(self._servers.ensure, "start"))
+        opening = run_in_background("opening tasks", partial(self._servers.ensure, "start"))
         while not wait([opening], timeout=_STARTING_S).done:
             if self._stop.is_set():
                 return False
@@ -243,27 +245,27 @@ class PipelineDriver:
 
     def _check_startup(self) -> None:
         """Set the state to "running" once Spark and all queries have started. Raises a query's startup error."""
-        over = [each for each in self._begun if each.done()]
+        over = [each for each in self._startups if each.done()]
         for each in over:
             each.result()
-        if len(over) == len(self._begun) and not self._spark.is_awaited:
+        if len(over) == len(self._startups) and not self._spark.is_awaited:
             self._state = "running"
-            self._heart.beat_now()
+            self._heartbeat.beat_now()
 
     def _spark_is_up(self, session: SparkSession) -> None:
-        self._heart.show_spark(session.sparkContext.uiWebUrl)
+        self._heartbeat.show_spark(session.sparkContext.uiWebUrl)
         # SparkContext may have replaced our signal handler, and only the main thread can restore it.
         self.signals.listen()
         # Clean up again: a killed driver's JVM may have written files since the first time.
         remove_left(self._work.parent, f"{self.name}-")
         log.info("spark is up", pipeline=self.name)
         for driver in self._drivers:
-            early(f"warm-up of {driver.name}", driver.warm_up)
+            warm_up_in_background(f"warm-up of {driver.name}", driver.warm_up)
 
     def _start_spark(self) -> SparkSession:
         jvm.launch(self._settings, self._work).result()
         # Watch the JVM as soon as it responds, because it can hang while it creates the session.
-        app, watch_jvm = f"rollforward-{self.name}", self._watcher.also_jvm
+        app, watch_jvm = f"rollforward-{self.name}", self._watchdog.watch_jvm
         session = start_session(self._settings, app, self._work, on_jvm=watch_jvm)
         start_workers(session)
         return session
@@ -289,9 +291,9 @@ class PipelineDriver:
         Raises the error of a failed query.
         """
         while not self._stop.wait(self._poll_s()):
-            self._watcher.require_jvm()
+            self._watchdog.require_jvm()
             self._servers.replace_dead()
-            session = self._spark.news()
+            session = self._spark.poll()
             if session is not None:
                 self._spark_is_up(session)
             if self._state != "running":
@@ -325,7 +327,7 @@ class PipelineDriver:
         Returns the driver's error, which may come from a last batch.
         """
         self._state = "stopping"
-        self._heart.beat_now()
+        self._heartbeat.beat_now()
         for driver in self._drivers:
             driver.stopping.set()
         if self._layers is not None:
@@ -336,25 +338,25 @@ class PipelineDriver:
         if failed is not None:
             # `Fenced` takes precedence: a driver that has a successor must not be restarted.
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
-        self._watcher.close()
-        if not self._hurried.is_set():
+        self._watchdog.close()
+        if not self._skip_waits.is_set():
             for driver in self._drivers:
                 self._attempt(driver.close)
         if failed is None and self._wants_snapshot() and not self._aborted.is_set():
             self._attempt(self._last_snapshot)
         self._attempt(lambda: self._metrics.close(planned=failed is None))
-        self._attempt(lambda: self._servers.close(_SERVERS_S[min(self._asked, 3)]))
+        self._attempt(lambda: self._servers.close(_SERVERS_S[min(self._stop_requests, 3)]))
         self._attempt(jvm.end)
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
         if failed is None:
-            self._heart.end(self._final_state(), "")
+            self._heartbeat.end(self._final_state(), "")
         else:
-            self._heart.end("fenced" if isinstance(failed, Fenced) else "failed", text_of(failed))
+            self._heartbeat.end("fenced" if isinstance(failed, Fenced) else "failed", text_of(failed))
         return failed
 
     def _wants_snapshot(self) -> bool:
-        return bool(self._begun) and self._stop.is_set()
+        return bool(self._startups) and self._stop.is_set()
 
     def _final_state(self) -> str:
         """The state to record after a clean shutdown."""
@@ -362,25 +364,25 @@ class PipelineDriver:
 
     def _error(self) -> BaseException | None:
         """The first error of any query, from its startup or from a batch."""
-        at_start = [each.exception() for each in self._begun if each.done()]
+        at_start = [each.exception() for each in self._startups if each.done()]
         return next((e for e in (*at_start, *(driver.error for driver in self._drivers)) if e is not None), None)
 
-    def _await_batches(self, patience_s: float) -> None:
+    def _await_batches(self, timeout_s: float) -> None:
         """Wait until all queries have stopped, the timeout expires, or a third stop request arrives."""
-        deadline = time.monotonic() + patience_s
-        while active := self._open_ones():
-            if self._hurried.wait(_LOOK_S) or time.monotonic() > deadline:
+        deadline = time.monotonic() + timeout_s
+        while active := self._active_queries():
+            if self._skip_waits.wait(_SHUTDOWN_POLL_S) or time.monotonic() > deadline:
                 log.warning(
                     "exiting with unfinished batches; the next driver will resume them",
                     pipeline=self.name,
                     queries=active,
                 )
                 break
-        self._quiet.set()
+        self._drained.set()
 
-    def _open_ones(self) -> list[str]:
+    def _active_queries(self) -> list[str]:
         """The names of the queries that are running or starting. A start cannot be cancelled."""
-        begun = zip(self._drivers, self._begun, strict=False)
+        begun = zip(self._drivers, self._startups, strict=False)
         starting = [f"start of {driver.name}" for driver, each in begun if not each.done()]
         return starting + [driver.name for driver in self._drivers if driver.following]
 
@@ -391,14 +393,14 @@ class PipelineDriver:
         """
         if not self._settings.snapshot_on_stop or self._settings.snapshot_config() is None:
             return
-        taking = threading.Thread(target=self._attempt, args=(self._take_last,), daemon=True)
+        taking = threading.Thread(target=self._attempt, args=(self._take_final_snapshots,), daemon=True)
         taking.start()
         while taking.is_alive():
-            if self._aborted.wait(_LOOK_S):
+            if self._aborted.wait(_SHUTDOWN_POLL_S):
                 log.warning("final snapshots cancelled", pipeline=self.name)
                 return
 
-    def _take_last(self) -> None:
+    def _take_final_snapshots(self) -> None:
         taken = self._servers.snapshot()
         log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
 
@@ -453,20 +455,20 @@ class PipelineDriver:
             log.warning("could not read the command log", pipeline=self.name, error=str(error))
             return False
 
-    def _look(self) -> tuple[str, list[dict[str, Any]]]:
-        state = self._seen_state()
+    def _state_and_servers(self) -> tuple[str, list[dict[str, Any]]]:
+        state = self._reported_state()
         return state, self._servers.describe(restoring=state == "recovering")
 
     def _trouble(self) -> str:
         upstreams = [] if self._layers is None else self._layers.trouble()
         return "; ".join(filter(None, [*(driver.waiting_for for driver in list(self._drivers)), *upstreams]))
 
-    def _seen_state(self) -> str:
+    def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state
 
     def _opened(self, cause: str, opened: dict[str, Any]) -> None:
         self._metrics.task_opened(opened)
-        self._heart.report(lambda registry: registry.add_recovery(self.name, cause, opened))
+        self._heartbeat.report(lambda registry: registry.add_recovery(self.name, cause, opened))
 
     def _done(self, done: BatchDone) -> None:
         self.totals.records += done.records
@@ -475,7 +477,7 @@ class PipelineDriver:
         self.totals.batches += 1
         self._metrics.batch_done(done)
         row = BatchRow(pipeline=self.name, finished_at=time.time(), **vars(done))
-        self._heart.report(lambda registry: registry.add_batch(row, deployed_at=self._row.deployed_at))
+        self._heartbeat.report(lambda registry: registry.add_batch(row, deployed_at=self._row.deployed_at))
 
 
 def cpu_seconds() -> float:

@@ -6,7 +6,7 @@ about two jobs per bisection step and poison record.
 
 The search stops early in three cases. The batch is then shortened and committed, and the next batch searches the rest:
 
-- After `most` poison records.
+- After `max_records` poison records.
 - Between two halves that fail only together, such as amounts whose sum overflows. Once the first half is committed, the
   offending record of the second fails alone.
 - Before a record that fails alone but not after the records that precede it, such as an amount that overflows unless
@@ -145,8 +145,10 @@ def excluding(planned: Planned, found: Sequence[Refused], *, is_cut: bool) -> Pl
     return replace(planned, ranges=ranges, refused=refused)
 
 
-def replay_without_refused(planned: Planned, failure: Failure, *, most: int, stateless: bool) -> Planned:
-    """`without_refused` for a batch of corrected dead letters, which is searched by the offsets of the replay topic."""
+def replay_without_poison_records(planned: Planned, failure: Failure, *, max_records: int, stateless: bool) -> Planned:
+    """`without_poison_records` for a batch of corrected dead letters, which is searched by the offsets of the replay
+    topic.
+    """
     assert planned.replay is not None
 
     def restored(searched: Planned, ranges: tuple[Range, ...]) -> Planned:
@@ -155,28 +157,30 @@ def replay_without_refused(planned: Planned, failure: Failure, *, most: int, sta
     def of_replay(searched: Planned, ranges: tuple[Range, ...]) -> str | None:
         return failure(restored(searched, ranges), planned.ranges)
 
-    left = without_refused(replace(planned, ranges=(planned.replay,)), of_replay, most=most, stateless=stateless)
+    left = without_poison_records(
+        replace(planned, ranges=(planned.replay,)), of_replay, max_records=max_records, stateless=stateless
+    )
     return restored(left, left.ranges)
 
 
-def without_refused(
-    planned: Planned, failure: Failure, *, most: int, stateless: bool = False, cut: Cut | None = None
+def without_poison_records(
+    planned: Planned, failure: Failure, *, max_records: int, stateless: bool = False, cut: Cut | None = None
 ) -> Planned:
     """Replan the batch so that it passes a trial run: exclude its poison records, and shorten it if necessary.
 
     `failure` runs the batch over some ranges and returns why it fails. `stateless` means that records cannot affect
     each other. `cut` shortens the ranges to a number of offsets. Returns the plan unchanged if it no longer fails.
 
-    Raises `InvalidInput` if a backfill would have to be shortened or has more than `most` poison records, or if the
-    batch still fails on a record that is already excluded, which means that the record is not the cause.
+    Raises `InvalidInput` if a backfill would have to be shortened or has more than `max_records` poison records, or if
+    the batch still fails on a record that is already excluded, which means that the record is not the cause.
     """
     period = planned.recompute
     while True:
         read = planned.ranges if period is None else period.ranges
         # A backfill is long: rereading everything before each suspect record would take hours.
         alone = stateless or period is not None
-        most_found = most if period is None else most + 1
-        found, known = find_refused(read, _trial(failure, planned), most=most_found, alone=alone)
+        most_found = max_records if period is None else max_records + 1
+        found, known = find_poison_records(read, _trial(failure, planned), max_records=most_found, alone=alone)
         again = {(r.slot, r.offset) for r in planned.refused} & {(r.slot, r.offset) for r in found}
         if again:
             slot, offset = min(again)
@@ -187,7 +191,7 @@ def without_refused(
                 error=found[0].reason,
                 hint="the failure is not caused by a record; check the error. Nothing in the batch was committed",
             )
-        many = len(found) > most
+        many = len(found) > max_records
         if period is not None and (many or known != read):
             raise InvalidInput(
                 "backfill has too many poison records"
@@ -217,8 +221,8 @@ def _trial(failure: Failure, planned: Planned) -> Trial:
     return lambda part, without: failure(replace(planned, refused=planned.refused + without), part)
 
 
-def find_refused(
-    ranges: tuple[Range, ...], failure: Trial, *, most: int, alone: bool = False
+def find_poison_records(
+    ranges: tuple[Range, ...], failure: Trial, *, max_records: int, alone: bool = False
 ) -> tuple[tuple[Refused, ...], tuple[Range, ...]]:
     """Bisect the ranges. Returns the poison records with their reasons, and the ranges that were searched.
 
@@ -226,17 +230,17 @@ def find_refused(
     first alone, then after the records that precede it, minus those already found. With `alone`, the second run is
     alone too.
 
-    The search stops early after `most` records, after the first of two halves that fail only together, or before a
-    record that fails only alone. It has then covered about the same share of each partition. The searched ranges may
+    The search stops early after `max_records` records, after the first of two halves that fail only together, or before
+    a record that fails only alone. It has then covered about the same share of each partition. The searched ranges may
     still fail without the poison records, for example when a sum overflows.
     """
     found: list[Refused] = []
     # By slot, the offset up to which the search is complete.
     ends = {r.slot: r.start for r in ranges}
-    pending: list[tuple[Range, ...] | _Together] = [ranges]
+    pending: list[tuple[Range, ...] | _PairMarker] = [ranges]
     while pending:
         part = pending.pop()
-        if isinstance(part, _Together):
+        if isinstance(part, _PairMarker):
             if len(found) == part.found_before:
                 return tuple(found), _up_to(ranges, {**ends, **{r.slot: r.start for r in part.second}})
             continue
@@ -244,7 +248,7 @@ def find_refused(
         if reason is not None and count_offsets(part) > 1:
             first, second = _halves(part)
             # The first half is popped first, so a partition's records are found in offset order.
-            pending += [_Together(second, len(found)), second, first]
+            pending += [_PairMarker(second, len(found)), second, first]
             continue
         before, ends = ends, ends | {r.slot: r.end for r in part}
         if reason is not None and failure(part if alone else _up_to(ranges, ends), tuple(found)) is None:
@@ -258,13 +262,13 @@ def find_refused(
             log.warning(
                 "found a poison record", topic=only.topic, partition=only.partition, offset=only.start, reason=reason
             )
-        if len(found) == most:
+        if len(found) == max_records:
             break
     return tuple(found), _up_to(ranges, ends)
 
 
 @dataclass(frozen=True)
-class _Together:
+class _PairMarker:
     """A marker on the search stack, popped after both halves of a failing range have been searched.
 
     If no record was found since `found_before`, the halves fail only together. `second` is the second half.

@@ -12,12 +12,12 @@ log = structlog.get_logger()
 _QUEUE_MAX = 1_000
 
 
-class Reports:
-    """A queue of database writes that run in order. While `most` writes are pending, new ones are dropped."""
+class ReportQueue:
+    """A queue of database writes that run in order. While `max_pending` writes are pending, new ones are dropped."""
 
-    def __init__(self, pipeline: str, most: int = _QUEUE_MAX) -> None:
+    def __init__(self, pipeline: str, max_pending: int = _QUEUE_MAX) -> None:
         self._pipeline = pipeline
-        self._waiting: queue.Queue[Callable[[], object] | None] = queue.Queue(most)
+        self._waiting: queue.Queue[Callable[[], object] | None] = queue.Queue(max_pending)
         self._dropped = 0
         self._thread = threading.Thread(target=self._run, daemon=True, name="reports")
         self._thread.start()
@@ -34,13 +34,13 @@ class Reports:
                 dropped=self._dropped,
             )
 
-    def close(self, patience_s: float) -> None:
-        """Wait until all queued writes have run, or until the timeout `patience_s` expires."""
+    def close(self, timeout_s: float) -> None:
+        """Wait until all queued writes have run, or until the timeout `timeout_s` expires."""
         try:
-            self._waiting.put(None, timeout=patience_s)
+            self._waiting.put(None, timeout=timeout_s)
         except queue.Full:
             return
-        self._thread.join(patience_s)
+        self._thread.join(timeout_s)
 
     def _run(self) -> None:
         while (report := self._waiting.get()) is not None:

@@ -34,7 +34,7 @@ def unfinished(driver: StageDriver) -> Planned | None:
         driver.finish(planned)
         return None
     deleted = sources.deleted(starts, begins)
-    cut = sources.cut_off({r.slot: r.end for r in planned.ranges}, sources.stable_ends())
+    cut = sources.truncated({r.slot: r.end for r in planned.ranges}, sources.stable_ends())
     if deleted or cut:
         planned = without_lost(planned, deleted, cut)
         driver.plan(planned)
@@ -45,23 +45,23 @@ def unfinished(driver: StageDriver) -> Planned | None:
 
 def run_again(driver: StageDriver, planned: Planned) -> StageRun:
     """Run an unfinished batch that is not a backfill."""
-    current = driver.stager.runner
-    if planned.plan != driver.journal.hash:
+    current = driver.batch_runner.runner
+    if planned.plan != driver.batch_log.hash:
         if driver.tasks.may_have_committed(planned, "was planned by an earlier version of the query"):
-            driver.stager.runner = earlier_runner(driver, planned.plan, planned.batch)
+            driver.batch_runner.runner = earlier_runner(driver, planned.plan, planned.batch)
         else:
-            planned = replace(planned, plan=driver.journal.hash, refused=(), restarts=0)
-    may_be_too_large = driver.may_shorten and is_suspect(planned, driver.pace.rows)
+            planned = replace(planned, plan=driver.batch_log.hash, refused=(), restarts=0)
+    may_be_too_large = driver.may_shorten and is_suspect(planned, driver.sizer.rows)
     if may_be_too_large and not driver.tasks.may_have_committed(planned, "needs to be shrunk"):
         planned = shortened(planned, driver.cut)
         offsets = count_offsets(planned.ranges)
-        driver.pace.begin_with(offsets)
+        driver.sizer.lower_limit(offsets)
         driver.log.warning("shrinking a batch that repeatedly crashed the driver", batch=planned.batch, offsets=offsets)
     try:
         with counted(driver, planned) as again, driver.traced(again):
             return driver.run(again)
     finally:
-        driver.stager.runner = current
+        driver.batch_runner.runner = current
 
 
 @contextmanager

@@ -60,15 +60,15 @@ class Rounds:
         self.group, self.settings, self.until_end = group, settings, until_end
         self._current_graph = graph
         self.gate = InputGate(group, graph(), settings, until_end=until_end)
-        self.members = [Member(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
+        self.members = [GroupMember(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
         self._lock = threading.Lock()
         # The shares of the members that have not finished the current round.
-        self._shares: dict[Member, _Share] = {}
+        self._shares: dict[GroupMember, _Share] = {}
         self._is_last = False
         # When the next round may begin, by the monotonic clock, and whether the last one left released records.
         self.next_at, self._has_more = 0.0, True
         # Each member's offsets in the last round, and all offsets that were planned for it.
-        self._taken: dict[Member, int] = {}
+        self._taken: dict[GroupMember, int] = {}
         self._planned = 0
         self._follow(graph())
 
@@ -83,7 +83,7 @@ class Rounds:
         """Whether the group is one query that reads no results, and so sizes its own batches."""
         return len(self.members) == 1 and not self.gate.derived and not self._shares
 
-    def share_of(self, member: Member, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
+    def share_of(self, member: GroupMember, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
         """Record the member's position and plan a round if one is due.
 
         Returns its share if it is its turn, or else None.
@@ -132,11 +132,11 @@ class Rounds:
         size = min(sizes or [each.size for each in self.members])
         return max(1, int(min(size, self.settings.max_records_per_batch // 2)))
 
-    def took(self, member: Member, offsets: int) -> None:
+    def record_share(self, member: GroupMember, offsets: int) -> None:
         """Note the size of the member's share, once it is known."""
         self._taken[member] = offsets
 
-    def finish(self, member: Member, first: StageDriver) -> bool:
+    def finish(self, member: GroupMember, first: StageDriver) -> bool:
         """End the member's turn. Returns whether this was its last."""
         with self._lock:
             member.note(first, {})
@@ -151,7 +151,7 @@ class Rounds:
             member.woken.set()
 
 
-class Member:
+class GroupMember:
     """One query's place in its group. Only the query's thread calls it. `first_input` numbers its inputs in the group."""
 
     def __init__(self, rounds: Rounds, node: QueryNode, first_input: int) -> None:
@@ -170,22 +170,22 @@ class Member:
         self._markers_s = _MARKERS_S
 
     def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
-        self.at, self.has_input = first.intake.ends, first.intake.left(ends) > 0
-        self.size = min(first.pace.offsets, first.stager.most or first.pace.offsets)
+        self.at, self.has_input = first.offset_tracker.ends, first.offset_tracker.left(ends) > 0
+        self.size = min(first.sizer.offsets, first.batch_runner.cold_start_limit or first.sizer.offsets)
 
     def turn(self, first: StageDriver, ends: Mapping[int, int]) -> Turn:
         """What the query may take of the records up to `ends`. Call `pause` after the batch."""
         self.woken.clear()
         share = self._share = self._rounds.share_of(self, first, ends)
-        at = first.intake.ends
+        at = first.offset_tracker.ends
         # Spark takes a while to start, and a round may be small only because it has not.
-        first.stager.expect(first.intake.left(ends))
+        first.batch_runner.expect(first.offset_tracker.left(ends))
         if self._rounds.is_single:
             known = {slot: max(ends.get(slot, 0), offset) for slot, offset in at.items()}
-            return Turn(self._rounds.gate.released(at, known, first.pace.offsets) if self.has_input else ends)
+            return Turn(self._rounds.gate.released(at, known, first.sizer.offsets) if self.has_input else ends)
         if share is None or not self._has_results(first, share):
             return Turn(at)
-        if first.intake.is_cut:
+        if first.offset_tracker.is_cut:
             # A source was truncated, so the share may end after its log.
             share.ends = {slot: min(end, ends[slot]) for slot, end in share.ends.items()}
         # A plan names every partition, also one that was added since the round began.
@@ -193,7 +193,7 @@ class Member:
         if share.has_begun:
             return Turn(goal)
         share.has_begun = True
-        self._rounds.took(self, first.intake.left(goal))
+        self._rounds.record_share(self, first.offset_tracker.left(goal))
         return Turn(goal, self._fits(first, goal))
 
     def _has_results(self, first: StageDriver, share: _Share) -> bool:
@@ -211,13 +211,13 @@ class Member:
 
     def _fits(self, first: StageDriver, goal: Mapping[int, int]) -> bool:
         """Whether the share has results of other queries, which cannot be cut by time, and one batch can take it."""
-        derived, at, left = self._rounds.gate.derived, first.intake.ends, first.intake.left(goal)
+        derived, at, left = self._rounds.gate.derived, first.offset_tracker.ends, first.offset_tracker.left(goal)
         if not any(end > at[slot] and self.first_input + split_slot(slot)[0] in derived for slot, end in goal.items()):
             return False
-        if first.pace.is_guess(left):
-            first.pace.expect(first.sources.value_bytes(first.intake.up_to(goal)))
+        if first.sizer.is_guess(left):
+            first.sizer.expect(first.sources.value_bytes(first.offset_tracker.up_to(goal)))
         settings = self._settings
-        if left <= settings.max_records_per_batch and first.pace.bytes_of(left) <= settings.max_bytes_per_batch:
+        if left <= settings.max_records_per_batch and first.sizer.bytes_of(left) <= settings.max_bytes_per_batch:
             return True
         if first.sources.orders:
             first.log.warning(
@@ -234,7 +234,7 @@ class Member:
             first.stopping.wait(self._markers_s)
             self._markers_s = min(2 * self._markers_s, interval_s)
             return True
-        if share is not None and (is_due or first.intake.left(share.ends)):
+        if share is not None and (is_due or first.offset_tracker.left(share.ends)):
             return True
         if share is not None and rounds.finish(self, first):
             self.is_finished = True

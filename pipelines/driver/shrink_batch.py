@@ -32,13 +32,13 @@ def is_suspect(planned: Planned, rows: int = 1) -> bool:
     return planned.restarts > 0 and count_offsets(planned.ranges) * rows > _STATES_THAT_FIT
 
 
-def shortened(planned: Planned, cut: Cut | None = None, most: int = 0) -> Planned:
-    """The batch cut to its first `most` offsets, by default an eighth.
+def shortened(planned: Planned, cut: Cut | None = None, max_offsets: int = 0) -> Planned:
+    """The batch cut to its first `max_offsets` offsets, by default an eighth.
 
     `cut` chooses the offsets. Without it, each partition is shortened in proportion.
     """
-    most = most or max(1, count_offsets(planned.ranges) // _SHRINK_FACTOR)
-    ranges = (cut or _in_proportion)(planned.ranges, most)
+    max_offsets = max_offsets or max(1, count_offsets(planned.ranges) // _SHRINK_FACTOR)
+    ranges = (cut or _in_proportion)(planned.ranges, max_offsets)
     ends = {r.slot: r.end for r in ranges}
     return replace(planned, ranges=ranges, refused=tuple(r for r in planned.refused if r.offset < ends[r.slot]))
 
@@ -48,6 +48,6 @@ def offsets_that_fit(planned: Planned, load: float) -> int:
     return max(1, int(count_offsets(planned.ranges) * _TARGET_LOAD / load))
 
 
-def _in_proportion(ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
-    taken = shares({r.slot: r.offsets for r in ranges}, most)
+def _in_proportion(ranges: tuple[Range, ...], max_offsets: int) -> tuple[Range, ...]:
+    taken = shares({r.slot: r.offsets for r in ranges}, max_offsets)
     return tuple(replace(r, end=r.start + taken[r.slot]) for r in ranges)

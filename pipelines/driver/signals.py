@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 
 class StopSignals:
-    """Calls `on_asked` in a background thread for each SIGTERM or SIGINT.
+    """Calls `on_signal` in a background thread for each SIGTERM or SIGINT.
 
     The handler only writes to a pipe, because it may interrupt code that holds a lock that the callback needs.
     """
 
-    def __init__(self, on_asked: Callable[[], None]) -> None:
-        self._on_asked = on_asked
+    def __init__(self, on_signal: Callable[[], None]) -> None:
+        self._on_signal = on_signal
         self._read_end, self._pipe = os.pipe()
         threading.Thread(target=self._dispatch, daemon=True, name="signals").start()
 
@@ -26,4 +26,4 @@ class StopSignals:
 
     def _dispatch(self) -> None:
         while os.read(self._read_end, 1):
-            self._on_asked()
+            self._on_signal()

@@ -23,11 +23,17 @@ from pyspark.errors import PySparkException
 
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.batch_runner import BatchRunner
-from pipelines.driver.poison_records import cause_of, data_error, excluding, replay_without_refused, without_refused
+from pipelines.driver.poison_records import (
+    cause_of,
+    data_error,
+    excluding,
+    replay_without_poison_records,
+    without_poison_records,
+)
 from pipelines.driver.prefetch import Prefetcher
 from pipelines.driver.services import Services
 from pipelines.driver.shrink_batch import offsets_that_fit, shortened
-from pipelines.driver.tasks import Figures, StageTasks
+from pipelines.driver.tasks import StageTasks, TaskMetrics
 from pipelines.engine.clock import Progress
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import NotComputed
@@ -39,7 +45,7 @@ from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import batch_sizer_of
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.offset_tracker import OffsetTracker
-from pipelines.sources.replays import Replays
+from pipelines.sources.replays import ReplayReader
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import Unavailable, text_of
@@ -66,7 +72,7 @@ class StageRun:
 
     planned: Planned
     staged: StagedBatch
-    figures: Figures
+    task_metrics: TaskMetrics
     dead_letters: int = 0
     commit_seconds: float = 0.0
     searched_s: float = 0.0
@@ -98,18 +104,18 @@ class StageDriver:
         self.services, self._settings, self._traces = services, services.settings, services.traces
         self._kafka = self._settings.kafka_config()
         self._admin = Admin(self._kafka)
-        self.journal = BatchLogWriter(deployed, self._kafka, attempts=self._settings.batch_attempts)
+        self.batch_log = BatchLogWriter(deployed, self._kafka, attempts=self._settings.batch_attempts)
         self.sources = StageSources(self.stage, self._settings)
-        self.pace = batch_sizer_of(self.stage, self._settings)
+        self.sizer = batch_sizer_of(self.stage, self._settings)
         is_join = len(self.stage.inputs) > 1
         aligns_time = self.stage.aligns_time or orders_moved_keys(self.stage)
         by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if aligns_time else None
         self.cut = None if by_time is None else by_time.shortened
-        self.intake = OffsetTracker(self.sources, self.pace, by_time)
-        self.replays = Replays(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
-        self.stager = BatchRunner(deployed, runner, self.sources, self.replays, services, aborted)
+        self.offset_tracker = OffsetTracker(self.sources, self.sizer, by_time)
+        self.replays = ReplayReader(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
+        self.batch_runner = BatchRunner(deployed, runner, self.sources, self.replays, services, aborted)
         self.tasks = StageTasks(self.stage.name, self.stage.tasks, services.servers, self._traces)
-        self.ahead = Prefetcher(self.stage.name, self.stager.cancel)
+        self.prefetcher = Prefetcher(self.stage.name, self.batch_runner.cancel)
         self.log = log.bind(pipeline=deployed.pipeline, query=self.stage.name)
 
     @property
@@ -120,30 +126,32 @@ class StageDriver:
     @property
     def may_shorten(self) -> bool:
         """Whether a batch may be planned again over fewer records. A later stage takes all that its upstream committed."""
-        return not self.stage.upstream and not self.stager.is_sink
+        return not self.stage.upstream and not self.batch_runner.is_sink
 
     def own(self) -> None:
         """Step 1: become the stage's newest driver, and assign its tasks to the store servers."""
-        self.sources.look()
+        self.sources.refresh_metadata()
         self._refresh_size_limits()
-        self.past = self.journal.own()
-        epoch = self.stager.epoch = self.tasks.epoch = self.journal.epoch
+        self.past = self.batch_log.own()
+        epoch = self.batch_runner.epoch = self.tasks.epoch = self.batch_log.epoch
         self.log = self.log.bind(epoch=epoch)
         self.done = self.past.finished
         if self.past.planned is not None:
-            self._stand(self.past.planned)
+            self._advance_to(self.past.planned)
             self.sources.require_same(self.past.planned)
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.past.done)
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
-    def take_in(self) -> None:
+    def track_partitions(self) -> None:
         """Initialize the read position of every input partition, including new ones."""
-        self.intake.take_in(self.sources.begins(), first=self.newest is None, starts=self.sources.starts)
+        self.offset_tracker.track_partitions(
+            self.sources.begins(), first=self.newest is None, starts=self.sources.starts
+        )
 
     def traced(self, planned: Planned) -> AbstractContextManager[object]:
         """The tracing span of a batch."""
         at = {"pipeline": self.deployed.pipeline, "query": self.stage.name}
-        return self._traces.span("batch", **at, batch=planned.batch, epoch=self.journal.epoch)
+        return self._traces.span("batch", **at, batch=planned.batch, epoch=self.batch_log.epoch)
 
     def next_plan(
         self,
@@ -158,40 +166,40 @@ class StageDriver:
         """The batch after the newest one, with its `trigger`'s marks. Its processing time is now unless it is given."""
         newest = self.newest or Planned(-1, "", ())
         batch, floor, cut = newest.batch + 1, newest.floor_behind, newest.cut
-        if self.intake.is_cut:
+        if self.offset_tracker.is_cut:
             # A source was truncated. After a rewind to an earlier batch, the query would skip new records that reuse
             # the lost offsets.
             floor = cut = batch
         return Planned(
             batch,
-            self.journal.hash,
+            self.batch_log.hash,
             ranges,
-            self.intake.lost,
+            self.offset_tracker.lost,
             recompute=recompute,
             floor=floor,
             cut=cut,
             processing_ms=max(now_ms(), newest.processing_ms) if processing_ms is None else processing_ms,
-            marks=self.stager.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
+            marks=self.batch_runner.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
             replay=replay or newest.replay_behind,
         )
 
     def plan(self, planned: Planned) -> None:
         """Step 2: write the plan to the batch log, and advance the read positions to its end."""
         with self._traces.span("plan", batch=planned.batch):
-            self.journal.plan(planned)
-        self._stand(planned)
+            self.batch_log.plan(planned)
+        self._advance_to(planned)
 
-    def _stand(self, planned: Planned) -> None:
+    def _advance_to(self, planned: Planned) -> None:
         self.newest = planned
-        self.intake.stands(planned)
+        self.offset_tracker.advance_to(planned)
         self.replays.taken = planned.replay_behind
 
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
         """Steps 3 to 6: stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""
         attempts = self._settings.batch_attempts
         poisoned, is_replanned, self._searched_s = False, True, 0.0
-        small = self.pace.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
-        small = small and self.stager.is_small(planned)
+        small = self.sizer.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
+        small = small and self.batch_runner.is_small(planned)
         # A small batch gets an extra attempt in the driver, so that Spark still gets the full number.
         first_attempt = 0 if small else 1
         for attempt in range(first_attempt, attempts + 1):
@@ -204,7 +212,7 @@ class StageDriver:
                     is_replanned = True
                 if poisoned:
                     search_started = time.monotonic()
-                    planned, poisoned = self._refuse(planned), False
+                    planned, poisoned = self._exclude_poison_records(planned), False
                     self._searched_s += time.monotonic() - search_started
                 while True:
                     with self._traces.span("stage", batch=planned.batch, attempt=attempt):
@@ -233,32 +241,32 @@ class StageDriver:
             except (PySparkException, Py4JJavaError, Unavailable) as error:
                 reason = self._failed(planned, error, attempt)
                 # Until Spark is warm, a failure of a server or broker is no reason to wait for it. The last attempt is Spark's.
-                small &= attempt + 1 < attempts and self.stager.most is not None
+                small &= attempt + 1 < attempts and self.batch_runner.cold_start_limit is not None
                 small &= reason is None and not isinstance(error, NotComputed)
                 # A search that has itself failed, as when a server is gone, is repeated.
                 poisoned |= reason is not None and self.may_shorten and self._writes_dead_letters(planned)
-        figures = self.finish(planned)
+        task_metrics = self.finish(planned)
         letters = staged.letters(is_retry=planned.restarts > 0 or attempt > first_attempt)
-        return StageRun(planned, staged, figures, letters, commit_seconds, self._searched_s)
+        return StageRun(planned, staged, task_metrics, letters, commit_seconds, self._searched_s)
 
     def _stage_or_exclude(self, planned: Planned, attempt: int, *, small: bool) -> StagedBatch | Planned:
         """Stage the batch. If a script's code fails on source records, return a new plan that excludes them instead."""
         started = time.monotonic()
         try:
-            begun = self.ahead.take(planned) or (self.stager.small(planned, attempt) if small else None)
+            begun = self.prefetcher.take(planned) or (self.batch_runner.small(planned, attempt) if small else None)
             return begun or self._stage(planned)
         except (PySparkException, Py4JJavaError) as error:
-            if not (self.stager.isolates and self._writes_dead_letters(planned) and data_error(error)):
+            if not (self.batch_runner.isolates and self._writes_dead_letters(planned) and data_error(error)):
                 raise
         try:
             # A replay's plan names offsets of the replay topic, so it is left to `_exclude_poison_records`.
-            most, is_searched = self._settings.poisoned_records_max, self.may_shorten and not planned.is_replay
-            found = self.stager.failing_records(planned, most) if is_searched else []
+            max_records, is_searched = self._settings.poisoned_records_max, self.may_shorten and not planned.is_replay
+            found = self.batch_runner.failing_records(planned, max_records) if is_searched else []
             if not found:
                 self._refresh_size_limits()
-                return self.stager.isolated(planned)
+                return self.batch_runner.isolated(planned)
             self.tasks.require_uncommitted(planned)
-            left = excluding(planned, found, is_cut=len(found) == most)
+            left = excluding(planned, found, is_cut=len(found) == max_records)
             self._log_poison_records(left)
             return left
         finally:
@@ -275,7 +283,7 @@ class StageDriver:
             return None
         fit = offsets_that_fit(planned, load)
         # The batch sizer may double its limit after this batch.
-        self.pace.begin_with(max(1, fit // 2))
+        self.sizer.lower_limit(max(1, fit // 2))
         if load <= 1:
             return None
         shorter = shortened(planned, self.cut, fit)
@@ -299,24 +307,24 @@ class StageDriver:
         try:
             while True:
                 try:
-                    return self.stager.stage(planned)
+                    return self.batch_runner.stage(planned)
                 except RetryLater as error:
                     self.waiting_for = str(error)
                     self.log.warning("sink is unavailable; retrying", batch=planned.batch, error=str(error))
                     if self.stopping.wait(pause_s):
                         raise BatchAborted from error
-                    self.journal.require_newest()
+                    self.batch_log.require_newest()
                     pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
         finally:
             self.waiting_for = ""
 
     def _failed(self, planned: Planned, error: Exception, attempt: int) -> str | None:
         """Prepare the next attempt, or raise if there is none. Returns the reason if a record caused the failure."""
-        self.ahead.drop()
+        self.prefetcher.drop()
         if self.aborted.is_set():
             raise BatchAborted from error
-        self.journal.require_newest()
-        if self.stager.is_sink and not isinstance(error, Unavailable):
+        self.batch_log.require_newest()
+        if self.batch_runner.is_sink and not isinstance(error, Unavailable):
             raise error
         cause, reason = cause_of(error), data_error(error, self.services.masked)
         is_last, fields = attempt == self._settings.batch_attempts, {"error": reason or cause}
@@ -339,16 +347,20 @@ class StageDriver:
         self.tasks.open(f"batch {planned.batch} failed: {cause}")
         return reason
 
-    def _refuse(self, planned: Planned) -> Planned:
+    def _exclude_poison_records(self, planned: Planned) -> Planned:
         """Find the records that make the batch fail, and plan it again without them, under the same number."""
         self.tasks.require_uncommitted(planned)
         # Retention may have deleted records since, and a search would blame those that are left.
         self.sources.deleted({r.slot: r.start for r in planned.ranges}, self.sources.begins())
-        most, stateless = self._settings.poisoned_records_max, self.stage.stateless
+        max_records, stateless = self._settings.poisoned_records_max, self.stage.stateless
         if planned.is_replay:
-            left = replay_without_refused(planned, self.stager.failure, most=most, stateless=stateless)
+            left = replay_without_poison_records(
+                planned, self.batch_runner.failure, max_records=max_records, stateless=stateless
+            )
         else:
-            left = without_refused(planned, self.stager.failure, most=most, stateless=stateless, cut=self.cut)
+            left = without_poison_records(
+                planned, self.batch_runner.failure, max_records=max_records, stateless=stateless, cut=self.cut
+            )
         if left == planned:
             self.log.warning("batch did not fail again during the search for poison records", batch=planned.batch)
             # An earlier search may have committed a different plan whose acknowledgement was lost.
@@ -368,17 +380,17 @@ class StageDriver:
             first=asdict(left.refused[0]) if left.refused else None,
         )
 
-    def finish(self, planned: Planned) -> Figures:
+    def finish(self, planned: Planned) -> TaskMetrics:
         """Step 6: finish a batch that every task with rows has committed. Returns the tasks' metrics."""
         with self._traces.span("finish", batch=planned.batch):
             # The servers also know the notes of tasks that committed in an earlier attempt.
-            figures = self.tasks.running(f"batch {planned.batch} was not applied")
-            notes = [task.get("notes", {}) for task in figures]
-            progress = self.stager.runner.clock.progress(self.done.progress, planned.all_marks, notes)
+            task_metrics = self.tasks.running(f"batch {planned.batch} was not applied")
+            notes = [task.get("notes", {}) for task in task_metrics]
+            progress = self.batch_runner.runner.clock.progress(self.done.progress, planned.all_marks, notes)
             done = Done(planned.batch, progress, self._internal_ends())
-            self.journal.finish(planned, done)
+            self.batch_log.finish(planned, done)
         self.done = done
-        return figures
+        return task_metrics
 
     def _internal_ends(self) -> tuple[int, ...]:
         if not self.stage.output.internal:
@@ -389,12 +401,12 @@ class StageDriver:
 
     def _refresh_size_limits(self) -> None:
         """Refresh the record size limits of the changelog and the output topic."""
-        self.stager.states = ResultLimit.of(self.deployed.changelog_topic, self._admin, self._kafka)
+        self.batch_runner.states = ResultLimit.of(self.deployed.changelog_topic, self._admin, self._kafka)
         if self.stage.output.topic:
-            self.stager.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)
+            self.batch_runner.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)
 
     def close(self) -> None:
         """Close the stage's producer and threads."""
-        self.ahead.close()
+        self.prefetcher.close()
         self.tasks.close()
-        self.journal.close()
+        self.batch_log.close()

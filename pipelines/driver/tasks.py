@@ -16,7 +16,7 @@ from statestore.failpoints import reach
 from statestore.log.batch_log import Planned
 
 log = structlog.get_logger()
-Figures = list[dict[str, Any]]
+TaskMetrics = list[dict[str, Any]]
 _FIGURES_ATTEMPTS = 3
 
 
@@ -70,32 +70,32 @@ class StageTasks:
         """Open the tasks that are not running."""
         self._servers.ensure(cause, only=self._name)
 
-    def running(self, cause: str) -> Figures:
+    def running(self, cause: str) -> TaskMetrics:
         """The metrics of all tasks, by task number.
 
         Reopens stopped tasks first, and raises `Unavailable` if they keep stopping.
         """
-        figures = self._known()
+        task_metrics = self._known()
         for _ in range(_FIGURES_ATTEMPTS):
-            if not self._all_run(figures):
+            if not self._all_run(task_metrics):
                 self.open(cause)
-                figures = self._known()
-        if not self._all_run(figures):
+                task_metrics = self._known()
+        if not self._all_run(task_metrics):
             raise Unavailable("tasks keep stopping", query=self._name, hint="see the store servers' log")
-        return sorted(figures, key=lambda task: int(task["task"].rpartition("-")[2]))
+        return sorted(task_metrics, key=lambda task: int(task["task"].rpartition("-")[2]))
 
-    def _known(self) -> Figures:
+    def _known(self) -> TaskMetrics:
         """The task metrics that are available now, without tasks that a remote server still holds for an earlier
         driver.
         """
         try:
-            return [task for task in self._servers.figures(self._name) if task["epoch"] == self.epoch]
+            return [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self.epoch]
         except Unavailable as error:
             log.warning("could not collect metrics from every task", query=self._name, error=str(error))
             return []
 
-    def _all_run(self, figures: Figures) -> bool:
-        return len(figures) >= self._count and all(task["state"] == "running" for task in figures)
+    def _all_run(self, task_metrics: TaskMetrics) -> bool:
+        return len(task_metrics) >= self._count and all(task["state"] == "running" for task in task_metrics)
 
     def have_all_committed(self, planned: Planned) -> bool:
         """Whether every task has committed the batch. A task that had no rows in it has not."""
@@ -121,10 +121,10 @@ class StageTasks:
 
     def hint(self, planned: Planned) -> str:
         """The hint for a batch that has failed all attempts: how much of it was committed, and what to do."""
-        figures = self._known()
-        if any(task["batch"] >= planned.batch for task in figures):
+        task_metrics = self._known()
+        if any(task["batch"] >= planned.batch for task in task_metrics):
             known = "some tasks have committed the batch, and the rest will commit it after a restart"
-        elif self._all_run(figures):
+        elif self._all_run(task_metrics):
             known = "nothing in the batch was committed"
         else:
             known = "some tasks may have committed the batch; if so, the rest will commit it after a restart"

@@ -23,7 +23,7 @@ from statestore.runtime.clock import now_ms
 FIRST_TRIGGER = "first_trigger"
 
 
-class Triggers:
+class TriggerPlanner:
     """Plans the batches of a query whose first stage `has_triggers`."""
 
     def __init__(self, stages: Sequence[StageDriver]) -> None:
@@ -47,14 +47,14 @@ class Triggers:
             # The source may have been truncated since.
             return {int(slot): min(end, available.get(int(slot), 0)) for slot, end in first.newest.trigger_ends.items()}
         if self.is_open and PARTIAL not in first.done.progress:
-            return first.intake.ends
+            return first.offset_tracker.ends
         definition = first.stage.definition
         if first.newest is None and isinstance(definition, dict) and FIRST_TRIGGER in definition:
-            fixed, starts = definition[FIRST_TRIGGER], first.intake.ends
+            fixed, starts = definition[FIRST_TRIGGER], first.offset_tracker.ends
             return {
                 slot: max(at, min(fixed.get(str(slot), at), available.get(slot, at))) for slot, at in starts.items()
             }
-        return dict(available) if unlimited else self._limits.ends(first.intake.ends, available, waits=waits)
+        return dict(available) if unlimited else self._limits.ends(first.offset_tracker.ends, available, waits=waits)
 
     def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:
         """The first stage's next batch, in the trigger that has these `ends`."""

@@ -27,7 +27,7 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
         raise Unrecoverable("plan of an unfinished batch is missing", plan=plan, batch=batch)
     earlier = stage_from_json(text)
     if is_same_script(earlier, driver.stage):
-        return driver.stager.runner
+        return driver.batch_runner.runner
     try:
         return driver.services.runner_of(earlier)
     except FormatUnsupported as error:
@@ -46,17 +46,17 @@ def following(before: StageDriver | None, driver: StageDriver) -> Iterator[None]
     if plan is None:
         yield
         return
-    current = driver.stager.runner, driver.journal.hash
+    current = driver.batch_runner.runner, driver.batch_log.hash
     driver.log.info("finishing the batch with the previous version of the query", batch=driver.done.batch + 1)
-    driver.stager.runner, driver.journal.hash = earlier_runner(driver, plan, driver.done.batch + 1), plan
+    driver.batch_runner.runner, driver.batch_log.hash = earlier_runner(driver, plan, driver.done.batch + 1), plan
     try:
         yield
     finally:
-        driver.stager.runner, driver.journal.hash = current
+        driver.batch_runner.runner, driver.batch_log.hash = current
 
 
 def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
-    if before.newest is None or before.newest.plan == before.journal.hash:
+    if before.newest is None or before.newest.plan == before.batch_log.hash:
         return None
     text = before.past.plans.get(before.newest.plan)
     return plan_for_rows(None if text is None else _version(stage_from_json(text)), driver.past.plans, driver.stage)

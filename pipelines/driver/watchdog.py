@@ -25,7 +25,7 @@ log = structlog.get_logger()
 _CHECKS_PER_TIMEOUT = 4
 
 
-class Watch:
+class Watchdog:
     """A thread that monitors one driver's processes until `close` is called."""
 
     def __init__(self, servers: StoreServers, *, answer_timeout_s: float) -> None:
@@ -42,7 +42,7 @@ class Watch:
         """Start monitoring the store servers."""
         self._thread.start()
 
-    def also_jvm(self, gateway: Any) -> None:
+    def watch_jvm(self, gateway: Any) -> None:
         """Also monitor the JVM behind this py4j gateway, and its Python workers."""
         self._gateway, self._jvm = gateway, gateway.proc
 
@@ -61,19 +61,19 @@ class Watch:
     def _run(self) -> None:
         while not self._closed.wait(self._answer_timeout_s / _CHECKS_PER_TIMEOUT):
             try:
-                self._look()
+                self._check()
             except Exception as error:
                 # An uncaught exception would end the monitoring.
                 log.error("watchdog check failed", error=str(error), kind=type(error).__name__)
 
-    def _look(self) -> None:
-        self._servers.end_silent()
+    def _check(self) -> None:
+        self._servers.kill_unresponsive()
         # Skipped before the JVM has started and after it was killed.
         if self._gateway is not None and self._jvm is not None:
-            self._end_stopped_workers(self._jvm)
-            self._end_silent_jvm(self._gateway, self._jvm)
+            self._kill_suspended_workers(self._jvm)
+            self._kill_unresponsive_jvm(self._gateway, self._jvm)
 
-    def _end_silent_jvm(self, gateway: Any, jvm: subprocess.Popen[bytes]) -> None:
+    def _kill_unresponsive_jvm(self, gateway: Any, jvm: subprocess.Popen[bytes]) -> None:
         # Even the class lookup calls the JVM, so the whole expression runs in the other thread.
         asked = self._jvm_calls.submit(lambda: gateway.jvm.System.nanoTime())
         # In several waits, so that the time in which this process is itself suspended uses up only one.
@@ -88,7 +88,7 @@ class Watch:
             jvm.kill()
             self._gateway = None
 
-    def _end_stopped_workers(self, jvm: subprocess.Popen[bytes]) -> None:
+    def _kill_suspended_workers(self, jvm: subprocess.Popen[bytes]) -> None:
         try:
             family = psutil.Process(jvm.pid).children(recursive=True)
         except psutil.NoSuchProcess:

@@ -13,9 +13,9 @@ from typing import Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine.exchange import Exchange
 from pipelines.engine.job import TaskResult
 from pipelines.engine.record_size import ResultLimit
+from pipelines.engine.state_access import StateAccess
 from pipelines.operators.aggregate.state_codec import record_times
 from statestore.columnar.headers import with_header_bytes
 from statestore.config import KafkaConfig
@@ -75,13 +75,13 @@ class Attempts(Protocol):
 
 
 @dataclass(frozen=True)
-class ServedAttempts:
+class ServerAttempts:
     """Opens attempts on the store servers. In a `trial` nothing is staged.
 
     corrected: replayed dead letters, by topic and partition. `fetch` returns them in place of the records in Kafka.
     """
 
-    exchange: Exchange
+    state_access: StateAccess
     kafka: KafkaConfig
     trial: bool = False
     corrected: Mapping[tuple[str, int], Fetched] = field(default_factory=dict)
@@ -89,22 +89,22 @@ class ServedAttempts:
     @contextmanager
     def open(self, task: int, attempt: int, part: int, parts: int) -> Iterator[Attempt]:
         with ExitStack() as connected:
-            client = connected.enter_context(self.exchange.client(task))
-            yield _Served(self, client, task, attempt, (part, parts))
+            client = connected.enter_context(self.state_access.client(task))
+            yield _ServerAttempt(self, client, task, attempt, (part, parts))
 
 
-class _Served:
+class _ServerAttempt:
     def __init__(
-        self, attempts: ServedAttempts, client: StoreClient, task: int, attempt: int, part: tuple[int, int]
+        self, attempts: ServerAttempts, client: StoreClient, task: int, attempt: int, part: tuple[int, int]
     ) -> None:
-        self._exchange, self._kafka, self._trial = attempts.exchange, attempts.kafka, attempts.trial
+        self._state_access, self._kafka, self._trial = attempts.state_access, attempts.kafka, attempts.trial
         self._corrected = attempts.corrected
         self._client, self._task, self._attempt, self._part = client, task, attempt, part
-        self._reading = self._exchange.read(client, task)
+        self._reading = self._state_access.read(client, task)
         self._writing: Writing | None = None
-        self.results = self._exchange.results
+        self.results = self._state_access.results
         self.is_committed = self._reading.already
-        self._token = 0 if self.is_committed else self._reading.states(pa.array([], pa.binary()))[1]
+        self._state_version = 0 if self.is_committed else self._reading.states(pa.array([], pa.binary()))[1]
         self.stream_time_ms = self._reading.stream_time_ms
         self.notes: Mapping[str, int] = self._reading.notes
 
@@ -112,22 +112,24 @@ class _Served:
         if not len(keys):
             return pa.array([], pa.binary())
         states, token = self._reading.states(keys)
-        if token != self._token:
+        if token != self._state_version:
             raise Unavailable("store version changed during a read; the batch will be retried", task=self._name)
         return states
 
     def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
-        return self._client.scan(self._name, lowers, uppers, epoch=self._exchange.epoch, token=self._token, limit=limit)
+        return self._client.scan(
+            self._name, lowers, uppers, epoch=self._state_access.epoch, token=self._state_version, limit=limit
+        )
 
     @property
     def _name(self) -> str:
-        return self._exchange.task_name(self._task)
+        return self._state_access.task_name(self._task)
 
     def stage(self, rows: pa.RecordBatch) -> None:
         values = with_header_bytes(rows.column("value"), rows.column("headers"))
         self.results.require(rows.column("key"), values, rows.column("emit"))
         if rows.column("state").null_count < len(rows):
-            self._exchange.states.require(rows.column("key"), rows.column("state"))
+            self._state_access.states.require(rows.column("key"), rows.column("state"))
         if not self._trial:
             at = rows.schema.get_field_index("time_ms")
             self._stream().add(rows.set_column(at, "time_ms", record_times(rows.column(at))))
@@ -136,10 +138,10 @@ class _Served:
         if self._writing is None:
             self._writing = self._client.write(
                 self._name,
-                epoch=self._exchange.epoch,
-                batch=self._exchange.batch,
+                epoch=self._state_access.epoch,
+                batch=self._state_access.batch,
                 attempt=self._attempt,
-                token=self._token,
+                token=self._state_version,
                 part=self._part,
                 schema=ADDRESSED,
             )

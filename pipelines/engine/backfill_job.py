@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.program import Program, Routing
@@ -47,7 +47,7 @@ _ABOVE_ALL_KEYS = named.PREFIX + b"\xff"
 
 
 @dataclass(frozen=True)
-class Compared:
+class ComparisonCounts:
     """Counts of how a backfill's keys compare with the stored ones. `expired` keys are past the store's retention.
 
     `tasks` counts the tasks that took part, which excludes any that had already committed the batch.
@@ -76,8 +76,8 @@ class Period:
 
 
 def run_backfill(
-    stage: Stage, period: Period, session: SparkSession, batch: Batch, attempts: ServedAttempts
-) -> tuple[StagedBatch, Compared]:
+    stage: Stage, period: Period, session: SparkSession, batch: Batch, attempts: ServerAttempts
+) -> tuple[StagedBatch, ComparisonCounts]:
     """Stage the differences from the store, or in a dry run only count them.
 
     After a Spark error nothing may be committed.
@@ -91,12 +91,12 @@ def run_backfill(
     staged = ProgramRunner(stage, program).run(session, batch, attempts)
     # A task may have run more than once.
     counts = map(astuple, dict(reported.value).values())
-    compared = replace(Compared(*map(sum, zip(*counts, strict=True))), records=staged.records)
+    compared = replace(ComparisonCounts(*map(sum, zip(*counts, strict=True))), records=staged.records)
     # Live batches have already counted these records.
     return replace(staged, records=0, undecodable=0), compared
 
 
-def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compared], None]) -> Program:
+def backfill_program(stage: Stage, period: Period, report: Callable[[int, ComparisonCounts], None]) -> Program:
     """The program of a backfill. Every task runs, since one without rows may hold keys that must be deleted."""
     query = stage.definition
     assert isinstance(query, Query)
@@ -122,7 +122,7 @@ def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compar
 
 def compare(
     known: dict[bytes, bytes], wanted: dict[bytes, bytes], readable_from: int | None = None
-) -> tuple[Compared, dict[bytes, bytes | None]]:
+) -> tuple[ComparisonCounts, dict[bytes, bytes | None]]:
     """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and the correcting
     writes.
 
@@ -141,7 +141,7 @@ def compare(
         if not is_local(key):
             counts["keys"] += 1
             counts[outcome] += 1
-    return Compared(1, 0, removed=removed, **counts), writes
+    return ComparisonCounts(1, 0, removed=removed, **counts), writes
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ class _Correction:
     period: Period
     aggregation: Aggregation
     aggregate: AggregateOperator
-    report: Callable[[int, Compared], None]
+    report: Callable[[int, ComparisonCounts], None]
 
     @property
     def schema(self) -> pa.Schema:

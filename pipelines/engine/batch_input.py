@@ -105,7 +105,7 @@ class BranchReader:
         refused = {(r.partition, r.offset): r.reason for r in batch.refused if r.input == number}
         blocks: Iterator[Records] = chain.from_iterable(part.records() for part in parts)
         count = count if number in self.counted else uncounted
-        if refused and not self.branch.handles_refused:
+        if refused and not self.branch.handles_poison_records:
             blocks, refused = without_records(blocks, set(refused), count), {}
         yield from self.branch.decode(
             blocks, Reading(batch.topics[number], count, batch.time, refused, batch.text_routing)
@@ -136,7 +136,7 @@ def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
     return [each for each in batch.parts if each.partition % tasks == task]
 
 
-def dealt(parts: Sequence[SourcePart], partitions: int) -> list[list[SourcePart]]:
+def distribute_parts(parts: Sequence[SourcePart], partitions: int) -> list[list[SourcePart]]:
     """Distribute the parts over the given number of lists, so that these have about the same total size."""
     found: list[list[SourcePart]] = [[] for _ in range(partitions)]
     for part in sorted(parts, key=lambda part: part.size, reverse=True):

@@ -15,15 +15,15 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from pipelines.config.settings import load_settings
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
-from pipelines.engine.exchange import Exchange
 from pipelines.engine.record_size import ANY
 from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
+from pipelines.engine.state_access import StateAccess
 from pipelines.formats.records import GivenRecords
 from pipelines.plan.stage import stage_of
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 from pipelines.spark.session import start_session
 from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
@@ -37,7 +37,7 @@ CREATE TABLE updated AS SELECT name, COUNT(*) AS n, MAX(amount) AS most FROM tra
 """
 
 
-class _Committed(ServedAttempts):
+class _Committed(ServerAttempts):
     """Stub attempts that report the batch as already committed, so that no store server is needed."""
 
     def open(self, task: int, attempt: int, part: int, parts: int) -> Any:
@@ -50,10 +50,10 @@ def train(session: SparkSession) -> None:
     """Plan and run a small batch of each query as a driver does: one with a Spark segment, and one without."""
     values = [b'{"name":"a","amount":1,"price":2.5}'] * 8
     given = GivenRecords(0, pa.nulls(8, pa.binary()), pa.array(values), pa.array(range(8)), pa.array([0] * 8))
-    batch = Batch(("training",), (SourcePart(0, 0, GivenPart((given,))),))
+    batch = Batch(("training",), (SourcePart(0, 0, InMemoryPart((given,))),))
     for query in parse_pipeline(_SQL, pipeline="training", default_tasks=4).queries:
         job = SparkJob(program_of(stage_of(query)), query.tasks, "")
-        job.run(session, batch, _Committed(Exchange(query.name, 0, 0, ()), KafkaConfig(""), trial=True))
+        job.run(session, batch, _Committed(StateAccess(query.name, 0, 0, ()), KafkaConfig(""), trial=True))
 
 
 def main() -> None:

@@ -57,19 +57,21 @@ class IsolatingExecutor(LocalExecutor):
         self._isolation, self._reason_of = isolation, isolation.reason_of
         self.failed = [FailedRows(isolation.reason_of, isolation.has_source_records) for _ in range(tasks)]
 
-    def failing_records(self, batch: Batch, most: int) -> list[Refused]:
-        """The first `most` source records that fail alone before routing, by input and then in the order of the parts."""
+    def failing_records(self, batch: Batch, max_records: int) -> list[Refused]:
+        """The first `max_records` source records that fail alone before routing, by input and then in the order of the
+        parts.
+        """
         found: list[Refused] = []
         for number in range(len(batch.topics)):
             excluded = {(r.partition, r.offset) for r in batch.refused if r.input == number}
             blocks = chain.from_iterable(each.part.records() for each in batch.parts if each.input == number)
             for some in _grouped(without_records(blocks, excluded, uncounted)):
-                found += self._failing_in(some, number, batch, most - len(found))
-                if len(found) == most:
+                found += self._failing_in(some, number, batch, max_records - len(found))
+                if len(found) == max_records:
                     return found
         return found
 
-    def _failing_in(self, blocks: list[Records], number: int, batch: Batch, most: int) -> list[Refused]:
+    def _failing_in(self, blocks: list[Records], number: int, batch: Batch, max_records: int) -> list[Refused]:
         reasons: dict[int, str] = {}
         reading = Reading(batch.topics[number], uncounted, batch.time)
         for reader, segments in self._readers:
@@ -79,9 +81,9 @@ class IsolatingExecutor(LocalExecutor):
             segment = segments[0]
             assert isinstance(segment, SparkSegment) and not reader.branch.segments
             rows = pa.Table.from_batches(reader.branch.decode(blocks, reading))
-            reasons = dict(islice(self._split(segment, rows, batch.time, lambda _: None), most)) | reasons
+            reasons = dict(islice(self._split(segment, rows, batch.time, lambda _: None), max_records)) | reasons
         places = [(each.partition, offset) for each in blocks for offset in each.offsets.to_pylist()] if reasons else []
-        return [Refused(*places[at], reasons[at], number) for at in sorted(reasons)[:most]]
+        return [Refused(*places[at], reasons[at], number) for at in sorted(reasons)[:max_records]]
 
     def _failed_rows(self, task: int) -> FailedRows:
         return self.failed[task]

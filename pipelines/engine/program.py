@@ -88,7 +88,7 @@ class Reading:
     """The context in which a decoder reads one batch's records.
 
     count: call it once per block, with the records, the bad ones, those with a value, and the bytes of the values.
-    refused: the reasons of poison records, by partition and offset. Empty unless the branch `handles_refused`.
+    refused: the reasons of poison records, by partition and offset. Empty unless the branch `handles_poison_records`.
     text_routing: the batch was planned by release 0.1.0, so its dead letters go to the task that their text hashes to.
     """
 
@@ -103,7 +103,7 @@ class Reading:
 class Branch:
     """One path from input topics to the stage's tasks. `inputs` are positions in `Stage.inputs`; `decode` yields `schema`.
 
-    handles_refused: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
+    handles_poison_records: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
     forward: the rows skip routing and steps, and go to this port of the internal topic. The steps write port 0.
     observe: sees the rows that are forwarded, and may change the task's notes.
     """
@@ -112,7 +112,7 @@ class Branch:
     decode: Callable[[Iterable[Records], Reading], Iterator[pa.RecordBatch]]
     schema: pa.Schema
     segments: tuple[Segment, ...] = ()
-    handles_refused: bool = False
+    handles_poison_records: bool = False
     forward: int | None = None
     observe: Callable[[pa.RecordBatch, dict[str, int]], None] | None = None
 

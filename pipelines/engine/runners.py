@@ -9,7 +9,7 @@ from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.isolation import IsolatingExecutor, Isolation
@@ -46,14 +46,14 @@ class Runner(Protocol):
     @property
     def is_local(self) -> bool: ...
 
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         """Stage the batch with Spark."""
         ...
 
     def run_locally(
-        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        """Stage the batch in this process. Raises `TooLarge`, before staging anything, if it has more than `most_bytes`.
+        """Stage the batch in this process. Raises `TooLarge`, before staging anything, if it has more than `max_bytes`.
 
         `at` runs a function that calls a task's store server, and abandons it if that server is lost.
         """
@@ -74,22 +74,22 @@ class ProgramRunner:
         self._fallback = None if program.fallback is None else ProgramRunner(stage, program.fallback)
         self._falling_back = 0
 
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         if not (batch.parts or self._every_task or attempts.trial):
             return StagedBatch(0, 0, (), by_spark=False)
         return self._with_fallback(lambda runner: runner._job.run(session, batch, attempts))
 
     def run_locally(
-        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, most_bytes, at))
+        return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, max_bytes, at))
 
-    def failing_records(self, batch: Batch, isolation: Isolation, most: int) -> list[Refused]:
+    def failing_records(self, batch: Batch, isolation: Isolation, max_records: int) -> list[Refused]:
         """See `IsolatingExecutor.failing_records`."""
-        return self._isolating(isolation).failing_records(batch, most)
+        return self._isolating(isolation).failing_records(batch, max_records)
 
     def run_isolated(
-        self, batch: Batch, attempts: ServedAttempts, isolation: Isolation, *, attempt: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, isolation: Isolation, *, attempt: int, at: At
     ) -> tuple[StagedBatch, list[str]]:
         """Stage the batch with a dead letter for each row that fails after routing.
 
@@ -101,7 +101,9 @@ class ProgramRunner:
             totals[:] = map(sum, zip(totals, figures, strict=True))
 
         tasks = executor.tasks(batch, attempts, attempt, count)
-        results = tuple(chain.from_iterable(at(attempts.exchange.sockets[task], work) for task, work in tasks.items()))
+        results = tuple(
+            chain.from_iterable(at(attempts.state_access.sockets[task], work) for task, work in tasks.items())
+        )
         records, bad, values, read_bytes = totals
         reasons = [reason for task in executor.failed for reason, _ in task.rows]
         return StagedBatch(records, bad, results, values, read_bytes), reasons
@@ -121,17 +123,17 @@ class ProgramRunner:
         self._falling_back = _FALLBACK_BATCHES
         return stage(self._fallback)
 
-    def _locally(self, batch: Batch, attempts: ServedAttempts, attempt: int, most_bytes: int, at: At) -> StagedBatch:
+    def _locally(self, batch: Batch, attempts: ServerAttempts, attempt: int, max_bytes: int, at: At) -> StagedBatch:
         totals = [0, 0, 0, 0]
 
         def count(*figures: int) -> None:
             totals[:] = map(sum, zip(totals, figures, strict=True))
-            if totals[3] > most_bytes:
-                raise TooLarge(f"batch exceeds the in-driver limit of {most_bytes} bytes")
+            if totals[3] > max_bytes:
+                raise TooLarge(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
         tasks = self._local.tasks(batch, attempts, attempt, count)
         with ThreadPoolExecutor(max_workers=len(tasks)) as staging:
-            staged = [staging.submit(at, attempts.exchange.sockets[task], work) for task, work in tasks.items()]
+            staged = [staging.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
             results = tuple(result for each in staged for result in each.result())
         records, bad, values, read_bytes = totals
         return StagedBatch(records, bad, results, values, read_bytes, by_spark=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
@@ -24,7 +24,7 @@ class SinkRunner(ABC):
     """A `Runner` whose `run` has side effects and may take long.
 
     The driver calls it for every batch, empty ones included, and never for a trial, a warm-up or a prefetch. The batch
-    number is `attempts.exchange.batch`. After a crash the last batch may come again. `Unavailable` is retried a few
+    number is `attempts.state_access.batch`. After a crash the last batch may come again. `Unavailable` is retried a few
     times and `RetryLater` without limit; any other error stops the query with its own message.
     """
 
@@ -32,11 +32,11 @@ class SinkRunner(ABC):
     clock = Clock()
 
     @abstractmethod
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         """Write the batch. What it stages through `attempts` is committed afterwards."""
 
     def run_locally(
-        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
         """Replaces `run` for every batch of a sink that `is_local`."""
         raise InvariantBroken("this sink needs Spark")

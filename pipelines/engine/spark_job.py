@@ -18,13 +18,13 @@ from pyspark import Accumulator, TaskContext
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from pipelines.engine.attempt import ServedAttempts
-from pipelines.engine.batch_input import Batch, BranchReader, dealt, parts_of_task
-from pipelines.engine.exchange import Exchange
+from pipelines.engine.attempt import ServerAttempts
+from pipelines.engine.batch_input import Batch, BranchReader, distribute_parts, parts_of_task
 from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.program import TASK, ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.routing import PACKED, by_key, packed, unpacked
+from pipelines.engine.state_access import StateAccess
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime, Inputs
@@ -40,7 +40,7 @@ ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 # Splits the rows of one Spark task among the stage tasks that it serves.
 Served = Callable[[Iterable[pa.RecordBatch]], Iterable[tuple[int, Inputs]]]
 # Returns the current batch. It is called in the worker.
-Current = Callable[[], tuple[Batch, ServedAttempts]]
+Current = Callable[[], tuple[Batch, ServerAttempts]]
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class SparkJob:
         self._groups = step_groups(program, tasks, topic)
         self._reusable: _Built | None = None
 
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         """Stage the batch. Spark's errors propagate, and then nothing may be committed."""
         timeless = not any(segment.uses_time for segment in self._program.spark_segments)
         in_kafka = all(isinstance(each.part, KafkaPart) for each in batch.parts)
@@ -69,7 +69,7 @@ class SparkJob:
         # Tasks of a failed job may still update its accumulators, so its DataFrame is not reused.
         built, self._reusable = self._reusable, None
         built = built or self._build(session, partial(_announced, attempts.kafka), batch.time)
-        _announce(session, batch, attempts.exchange)
+        _announce(session, batch, attempts.state_access)
         staged = self._collect(built)
         self._reusable = built
         return staged
@@ -252,7 +252,7 @@ def _read_partition(
             batch,
             parts_of_task(batch, spark_partition, partitions)
             if by_source
-            else dealt(mine, partitions)[spark_partition],
+            else distribute_parts(mine, partitions)[spark_partition],
             count,
         )
 
@@ -277,7 +277,9 @@ def _read_packed(
                     read = reader.rows(batch, parts_of_task(batch, task, tasks), count)
                     yield from packed(((task, rows) for rows in read), number)
                 continue
-            parts = dealt([each for each in batch.parts if each.input in reader.branch.inputs], partitions)[share]
+            parts = distribute_parts([each for each in batch.parts if each.input in reader.branch.inputs], partitions)[
+                share
+            ]
             for rows in reader.rows(batch, parts, count):
                 yield from packed(by_key(rows, tasks), number)
 
@@ -343,28 +345,28 @@ def _run_group(
 # A reused DataFrame gets its batch from a local property. Spark displays those, so it must not contain Kafka settings.
 
 
-def _announce(session: SparkSession, batch: Batch, exchange: Exchange) -> None:
+def _announce(session: SparkSession, batch: Batch, state_access: StateAccess) -> None:
     parts = [
         [each.input, asdict(each.part.range), each.part.headers]
         for each in batch.parts
         if isinstance(each.part, KafkaPart)
     ]
-    fields = {**asdict(replace(batch, parts=())), "parts": parts, "exchange": asdict(exchange)}
+    fields = {**asdict(replace(batch, parts=())), "parts": parts, "state_access": asdict(state_access)}
     session.sparkContext.setLocalProperty(_PROPERTY, json.dumps(fields))
 
 
-def _announced(kafka: KafkaConfig) -> tuple[Batch, ServedAttempts]:
+def _announced(kafka: KafkaConfig) -> tuple[Batch, ServerAttempts]:
     context = TaskContext.get()
     text = None if context is None else context.getLocalProperty(_PROPERTY)
     if text is None:
         raise InvariantBroken("Spark task has no batch context")
     fields = json.loads(text)
-    exchange = fields["exchange"]
-    exchange |= {name: tuple(exchange[name]) for name in ("sockets", "after")}
-    exchange |= {name: ResultLimit(**exchange[name]) for name in ("results", "states")}
+    state_access = fields["state_access"]
+    state_access |= {name: tuple(state_access[name]) for name in ("sockets", "after")}
+    state_access |= {name: ResultLimit(**state_access[name]) for name in ("results", "states")}
     parts = tuple(
         SourcePart(number, at["partition"], KafkaPart(kafka, Range(**at), headers))
         for number, at, headers in fields["parts"]
     )
     batch = Batch(tuple(fields["topics"]), parts, BatchTime(**fields["time"]), (), fields["text_routing"])
-    return batch, ServedAttempts(Exchange(**exchange), kafka)
+    return batch, ServerAttempts(StateAccess(**state_access), kafka)

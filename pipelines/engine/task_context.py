@@ -94,7 +94,7 @@ class AttemptContext:
             columns["topic"] = _repeated(self._topic, len(rows))
         self._stage(len(rows), EMIT_VALUE, **columns)
 
-    def hand_on(self, rows: pa.RecordBatch, port: int) -> None:
+    def forward_rows(self, rows: pa.RecordBatch, port: int) -> None:
         """Stage rows for the next stage, in this task's partition of the internal topic."""
         rows = self._live(rows)
         values = list(encode_rows(rows))

@@ -88,7 +88,7 @@ class StepGroup:
             if not self.is_last:
                 yield rows
             elif self.internal:
-                context.hand_on(rows, 0)
+                context.forward_rows(rows, 0)
             else:
                 context.output(rows)
 
@@ -98,7 +98,7 @@ class StepGroup:
                 port, observe = self.forward[branch]
                 if observe is not None:
                     observe(rows, context.notes)
-                context.hand_on(rows, port)
+                context.forward_rows(rows, port)
             else:
                 yield branch, rows
 
@@ -120,7 +120,7 @@ def step_groups(program: Program, tasks: int, topic: str) -> list[StepGroup | Sp
         number: (each.forward, each.observe) for number, each in enumerate(program.branches) if each.forward is not None
     }
     inputs = {number for branch in program.branches for number in branch.inputs}
-    handled = {number for branch in program.branches if branch.handles_refused for number in branch.inputs}
+    handled = {number for branch in program.branches if branch.handles_poison_records for number in branch.inputs}
     found: list[StepGroup | SparkSegment] = []
     number = 0
     for run in runs:

@@ -125,7 +125,7 @@ class Recomputes:
         """Mark the request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
         return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
 
-    def put_back(self, row: RecomputeRow) -> None:
+    def release(self, row: RecomputeRow) -> None:
         """Undo the attempt counted by `take`, because the driver is stopping cleanly."""
         self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
 

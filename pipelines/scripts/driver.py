@@ -40,7 +40,7 @@ from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.launcher import Launcher
 from pipelines.scripts.live import LiveQuery, Queries
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
 from statestore.runtime import logs
@@ -97,7 +97,7 @@ class ScriptDriver(PipelineDriver):
         earlier.note_jars()
         if earlier.have_work():
             self._state = "recovering"
-            self._heart.beat_now()
+            self._heartbeat.beat_now()
             earlier.finish()
             self._state = "starting"
 
@@ -150,8 +150,8 @@ class ScriptDriver(PipelineDriver):
         return self._settings.spark_jars
 
     def _context_created(self, context: SparkContext) -> None:
-        self._watcher.also_jvm(SparkContext._gateway)
-        self._heart.show_spark(context.uiWebUrl)
+        self._watchdog.watch_jvm(SparkContext._gateway)
+        self._heartbeat.show_spark(context.uiWebUrl)
         log.info("spark is up", pipeline=self.name)
 
     def _start_query(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
@@ -171,9 +171,9 @@ class ScriptDriver(PipelineDriver):
     # Supervising.
 
     def _watch(self) -> bool:
-        ending = beside("until-end", self._run_to_end) if self._until_end else None
+        ending = run_in_background("until-end", self._run_to_end) if self._until_end else None
         while not self._stop.wait(_POLL_S if self._until_end or self._state != "running" else 5 * _POLL_S):
-            self._watcher.require_jvm()
+            self._watchdog.require_jvm()
             self._servers.replace_dead()
             self._update_state()
             # In this order: a query has its failure before it is inactive, and the script its error before it has ended.
@@ -199,7 +199,7 @@ class ScriptDriver(PipelineDriver):
         state = "recovering" if not is_open else "running" if started and is_complete and is_well else self._state
         if state != self._state:
             self._state = state
-            self._heart.beat_now()
+            self._heartbeat.beat_now()
 
     def _error(self, *, patient: bool = False) -> BaseException | None:
         """What the driver fails with. If `patient`, the script still has time to restart a query that has just failed."""
@@ -233,7 +233,7 @@ class ScriptDriver(PipelineDriver):
     def _run_to_end(self) -> None:
         """Whenever the script waits, process all input and stop its queries. It may then go on and start others."""
         queries, idle_s, last_start = self._queries, 0.0, None
-        while not self._quiet.wait(_POLL_S):
+        while not self._drained.wait(_POLL_S):
             if queries.last_start != last_start:
                 idle_s, last_start = 0.0, queries.last_start
             if not self._host.is_waiting(_QUIET_S):
@@ -273,21 +273,21 @@ class ScriptDriver(PipelineDriver):
 
     # Stopping.
 
-    def _await_batches(self, patience_s: float) -> None:
+    def _await_batches(self, timeout_s: float) -> None:
         queries = self._queries
         was_waiting = queries.close()
         for query in queries.active():
             query.request_stop()
-        super()._await_batches(patience_s)
+        super()._await_batches(timeout_s)
         self._launcher.writes.close(_GRACE_S)
         queries.flush(_GRACE_S)
         queries.interrupt()
         if was_waiting and not self._aborted.is_set():
             self._host.join(_GRACE_S)
 
-    def _open_ones(self) -> list[str]:
+    def _active_queries(self) -> list[str]:
         if self._aborted.is_set():
-            return super()._open_ones()
+            return super()._active_queries()
         return [query.record.name for query in self._queries.active()]
 
     def _wants_snapshot(self) -> bool:

@@ -75,7 +75,7 @@ class Finisher(ScriptDriver):
             keep_environment()
             self._host.start()
             while not self._paused.wait(_POLL_S) and not self._host.has_ended and time.monotonic() < self._deadline:
-                self._watcher.require_jvm()
+                self._watchdog.require_jvm()
                 self._servers.replace_dead()
                 if (error := self._error(patient=True)) is not None:
                     raise error

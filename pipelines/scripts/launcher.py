@@ -112,7 +112,7 @@ class Launcher:
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Take the query's open batch through its first `stages`. If those include its sink, finish the trigger too."""
         with closing(self._chain(session, planned, self._on_batch, stages)) as chain:
-            if chain.stages[-1].stager.is_sink:
+            if chain.stages[-1].batch_runner.is_sink:
                 chain.launch(once=True)
                 chain.join()
                 if chain.error is not None:

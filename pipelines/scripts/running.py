@@ -21,7 +21,7 @@ from pipelines.scripts.definition import QueryRecord
 from pipelines.scripts.live import LiveQuery, Queries, timestamp
 from pipelines.scripts.variables import Secrets
 from pipelines.scripts.watermark_clock import USED
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from pipelines.spark.streams import stop_query
 from statestore.errors import text_of
 from statestore.log.batch_log import slot_label, slot_of
@@ -162,7 +162,7 @@ class SparkQuery(LiveQuery):
     def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         """Follow it. `on_batch` gets each finished batch, and `close` is called when it has ended."""
         self._queries.add(self)
-        beside(f"query-{self.record.name}", lambda: self._follow(on_batch, close))
+        run_in_background(f"query-{self.record.name}", lambda: self._follow(on_batch, close))
 
     def _follow(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         try:
@@ -211,7 +211,7 @@ class SparkQuery(LiveQuery):
                 time.sleep(_POLL_S)
             stop_query(self._jsq, self._context)
 
-        beside(f"stop-{self.record.name}", stop_between_batches)
+        run_in_background(f"stop-{self.record.name}", stop_between_batches)
 
     def catch_up(self) -> None:
         """Wait until the query has caught up.
@@ -219,7 +219,7 @@ class SparkQuery(LiveQuery):
         Spark's `processAllAvailable` alone blocks for as long as records keep arriving.
         """
         asked, reported = time.time(), self._reported
-        waiting = beside(f"catch-up-{self.record.name}", self._native.processAllAvailable)
+        waiting = run_in_background(f"catch-up-{self.record.name}", self._native.processAllAvailable)
         while not waiting.done():
             time.sleep(_POLL_S)
             batches = self._finished_batches(after=reported)

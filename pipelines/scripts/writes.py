@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.driver.reporter import Reports
+from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query
 from pipelines.scripts.definition import Script
@@ -27,7 +27,7 @@ class WriteReports:
             query.name: {(kind, target): count for kind, target, count in query.repeated_writes}
             for query in script.queries
         }
-        self._reports = Reports(pipeline)
+        self._reports = ReportQueue(pipeline)
 
     def report(self, query: str, seen: Mapping[str, Any]) -> None:
         """Queue a report of one write. `seen` has the fields of a `SeenWrite`."""

@@ -52,7 +52,7 @@ Part = TypeVar("Part")
 
 
 @dataclass(frozen=True)
-class Piece:
+class ArchiveFile:
     """One archive file: the offsets of one partition from `start` up to `end`, exclusive."""
 
     key: str
@@ -86,7 +86,7 @@ class Archive:
         self.topic = topic
         self._objects = objects
 
-    def pieces(self, partition: int) -> list[Piece]:
+    def pieces(self, partition: int) -> list[ArchiveFile]:
         """The files of a partition, oldest first. Raises `DataCorrupted` if its folder has a foreign Parquet file."""
         prefix = f"{self._folder(partition)}/"
         keys = [info.key for info in self._objects.list(prefix) if info.key.endswith(".parquet")]
@@ -94,14 +94,14 @@ class Archive:
             return []
         starts = [_start_of(key, prefix) for key in keys]
         ends = [*(after for _, after in pairwise(starts)), self._end(keys[-1])]
-        return [Piece(*found) for found in zip(keys, [partition] * len(keys), starts, ends, strict=True)]
+        return [ArchiveFile(*found) for found in zip(keys, [partition] * len(keys), starts, ends, strict=True)]
 
     def spans(self) -> Spans:
         """The first and end offset of each partition's archive. Partitions without files are left out."""
         found = {partition: self.pieces(partition) for partition in range(self.topic.partitions)}
         return {partition: (pieces[0].start, pieces[-1].end) for partition, pieces in found.items() if pieces}
 
-    def last(self, pieces: list[Piece], begin: int) -> Record | None:
+    def last(self, pieces: list[ArchiveFile], begin: int) -> Record | None:
         """The last record of these files, without its headers; None if none has an offset from `begin` on."""
         for piece in reversed(pieces):
             if piece.end <= begin:
@@ -229,7 +229,7 @@ def _archive(
             "archive_url",
         )
     if at > end:
-        _require_whole(archive.topic, admin, partition, at)
+        _require_not_truncated(archive.topic, admin, partition, at)
     total = files = 0
     if at >= end:
         return Archived(name, partition, first, at, total, files)
@@ -244,7 +244,7 @@ def _archive(
     return Archived(name, partition, first, at, total, files)
 
 
-def _require_whole(topic: Topic, admin: Admin, partition: int, at: int) -> None:
+def _require_not_truncated(topic: Topic, admin: Admin, partition: int, at: int) -> None:
     """Raise `Unrecoverable` if the log ends before the archived offset `at`, because new records would reuse offsets."""
     time.sleep(_LOOK_AGAIN_S)
     # Not the last stable offset: records hidden by an open transaction are not lost.
@@ -261,7 +261,7 @@ def _require_whole(topic: Topic, admin: Admin, partition: int, at: int) -> None:
         )
 
 
-def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[Piece], begin: int) -> None:
+def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[ArchiveFile], begin: int) -> None:
     """Raise `Unrecoverable` if the last archived record differs from the record at that offset in Kafka, or is missing
     there.
 
@@ -314,7 +314,7 @@ def _cut(chunks: Iterable[list[Record]], end: int, records_max: int) -> Iterator
 # Reading.
 
 
-def read_piece(objects: ObjectStore, piece: Piece) -> pa.Table:
+def read_piece(objects: ObjectStore, piece: ArchiveFile) -> pa.Table:
     """Read one file. Raises `DataCorrupted` if its schema is wrong or it does not end where the next file starts."""
     import pyarrow.parquet as pq
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.records import Records
-from pipelines.sources.archive import Archive, Piece, read_piece
+from pipelines.sources.archive import Archive, ArchiveFile, read_piece
 from statestore.columnar.columns import Headers
 from statestore.columnar.headers import from_parts, has_any, to_pairs, to_parts
 from statestore.config import ObjectsConfig
@@ -26,7 +26,7 @@ class ArchivedPart:
 
     objects: ObjectsConfig
     range: Range
-    pieces: tuple[Piece, ...]
+    pieces: tuple[ArchiveFile, ...]
 
     @property
     def size(self) -> int:

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow.parquet as pq
 
-from pipelines.sources.archive import Archive, Piece, open_archive
+from pipelines.sources.archive import Archive, ArchiveFile, open_archive
 from statestore.config import ObjectsConfig
 from statestore.kafka.admin import Topic
 from statestore.objects.open import open_objects
@@ -24,8 +24,8 @@ class ArchivedTimes:
         self.topic = topic
         self._config = config
         self._archive: Archive = open_archive(config, topic)
-        self._pieces: dict[int, list[Piece]] = {}
-        self._read: dict[Piece, tuple[_Ints, _Ints]] = {}
+        self._pieces: dict[int, list[ArchiveFile]] = {}
+        self._read: dict[ArchiveFile, tuple[_Ints, _Ints]] = {}
 
     def first(self, partition: int, start: int, end: int, time_ms: int) -> int | None:
         """The first offset from `start` up to `end`, exclusive, whose timestamp is at least `time_ms`; None if there is
@@ -39,7 +39,7 @@ class ArchivedTimes:
                 return int(offsets[looked][late[0]])
         return None
 
-    def _between(self, partition: int, start: int, end: int) -> list[Piece]:
+    def _between(self, partition: int, start: int, end: int) -> list[ArchiveFile]:
         pieces = self._pieces.get(partition, [])
         if not pieces or pieces[0].start > start or pieces[-1].end < end:
             # List again: files may have been added, or a shortened batch may need earlier ones. Existing files never
@@ -50,7 +50,7 @@ class ArchivedTimes:
             del self._read[behind]
         return [piece for piece in pieces if piece.start < end]
 
-    def _times(self, piece: Piece) -> tuple[_Ints, _Ints]:
+    def _times(self, piece: ArchiveFile) -> tuple[_Ints, _Ints]:
         if piece not in self._read:
             objects = open_objects(self._config)
             try:

@@ -55,7 +55,7 @@ _JOIN_BYTES_DIVISOR = 4
 
 
 @dataclass(frozen=True)
-class Bounds:
+class BatchLimits:
     """The limits of one batch: at most `records` and `bytes`, a target of `seconds`, and up to `catch_up_s` with a
     backlog.
 
@@ -75,9 +75,9 @@ class BatchSizer:
     fixed_states: whether all state entries have a fixed size, as numeric accumulators do.
     """
 
-    def __init__(self, bounds: Bounds, rows: int = 1, *, fixed_states: bool = True) -> None:
+    def __init__(self, bounds: BatchLimits, rows: int = 1, *, fixed_states: bool = True) -> None:
         self.rows = rows
-        self._bounds = bounds
+        self._limits = bounds
         self._min_records = max(1, _MIN_RECORDS // rows)
         first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._min_records
         self._records = float(min(first, bounds.records))
@@ -92,14 +92,14 @@ class BatchSizer:
     @property
     def offsets(self) -> int:
         """The most offsets that the next batch may take, over all partitions."""
-        most = min(self._records, self._bounds.records)
+        max_offsets = min(self._records, self._limits.records)
         if self._record_bytes:
-            most = min(most, self._bounds.bytes / self._record_bytes)
-        return max(1, int(most))
+            max_offsets = min(max_offsets, self._limits.bytes / self._record_bytes)
+        return max(1, int(max_offsets))
 
     def is_guess(self, offsets: int) -> bool:
         """Whether the record size is unknown and this many offsets could exceed the byte limit."""
-        return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self._bounds.bytes
+        return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self._limits.bytes
 
     def bytes_of(self, offsets: int) -> float:
         """The estimated value bytes of this many offsets; 0 if the record size is unknown."""
@@ -112,12 +112,12 @@ class BatchSizer:
         """
         self._record_bytes = _MAX_RECORD_BYTES if record_bytes is None else max(record_bytes, self._observed_bytes)
 
-    def begin_with(self, offsets: int) -> None:
+    def lower_limit(self, offsets: int) -> None:
         """Lower the limit, and if necessary the minimum size, to `offsets` after a batch had to be shortened."""
         self._records = min(self._records, offsets)
         self._min_records = min(self._min_records, offsets)
 
-    def took(
+    def record_batch(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
     ) -> None:
         """Update the model with a finished batch.
@@ -135,12 +135,12 @@ class BatchSizer:
         elif full:
             self._seen.append((float(offsets), seconds))
             slowest, fastest = self._records / _FACTOR, self._records * _FACTOR
-            goal_s = max(self._bounds.seconds, self._catch_up_target_s(left * seconds / offsets))
+            goal_s = max(self._limits.seconds, self._catch_up_target_s(left * seconds / offsets))
             wanted = min(max(self._wanted(offsets, seconds, goal_s, left), slowest), fastest)
-            self._records = min(max(wanted, self._min_records), float(self._bounds.records))
+            self._records = min(max(wanted, self._min_records), float(self._limits.records))
 
     def _catch_up_target_s(self, backlog_s: float) -> float:
-        return min(backlog_s / _CATCH_UP_DIVISOR, self._bounds.catch_up_s)
+        return min(backlog_s / _CATCH_UP_DIVISOR, self._limits.catch_up_s)
 
     def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
         """The batch size that the fitted model gives for `goal_s`. Without a fit, a different size to get one."""
@@ -156,8 +156,8 @@ class BatchSizer:
         # duration.
         self._fixed_s = min(self._fixed_s, *times)
         record_s: float = (mean(times) - self._fixed_s) / mean(sizes)
-        records_s = max(goal_s - self._fixed_s, _MIN_RECORD_SHARE * self._bounds.seconds)
-        if left and self._bounds.catch_up_s > self._bounds.seconds:
+        records_s = max(goal_s - self._fixed_s, _MIN_RECORD_SHARE * self._limits.seconds)
+        if left and self._limits.catch_up_s > self._limits.seconds:
             records_s = max(records_s, self._fixed_s)
         return records_s / max(record_s, 1e-9)
 
@@ -168,8 +168,8 @@ def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
     records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
     flow = flow_of(stage)
     buffers = flow is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in flow.stateful)
-    most_bytes = max(1, settings.max_bytes_per_batch // (_JOIN_BYTES_DIVISOR if buffers else 1))
-    bounds = Bounds(records, most_bytes, settings.target_batch_s, settings.catch_up_batch_s)
+    max_bytes = max(1, settings.max_bytes_per_batch // (_JOIN_BYTES_DIVISOR if buffers else 1))
+    bounds = BatchLimits(records, max_bytes, settings.target_batch_s, settings.catch_up_batch_s)
     query = stage.definition
     if not isinstance(query, Query):
         return BatchSizer(bounds)
@@ -177,17 +177,17 @@ def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
     return BatchSizer(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)
 
 
-def shares(backlog: dict[int, int], most: int) -> dict[int, int]:
-    """Divide `most` offsets among the partitions in proportion to their backlogs, with at least one for each.
+def shares(backlog: dict[int, int], max_offsets: int) -> dict[int, int]:
+    """Divide `max_offsets` offsets among the partitions in proportion to their backlogs, with at least one for each.
 
     Returns the whole backlog if it fits.
     """
     total = sum(backlog.values())
-    if total <= most:
+    if total <= max_offsets:
         return backlog
-    taken = {partition: min(left, max(1, left * most // total)) for partition, left in backlog.items()}
+    taken = {partition: min(left, max(1, left * max_offsets // total)) for partition, left in backlog.items()}
     # Hand out the rounding remainder. Otherwise a batch with few offsets per partition would never be full, and its
     # limit would never grow.
-    for partition in nlargest(most - sum(taken.values()), backlog, key=lambda each: backlog[each] - taken[each]):
+    for partition in nlargest(max_offsets - sum(taken.values()), backlog, key=lambda each: backlog[each] - taken[each]):
         taken[partition] += 1
     return taken

@@ -66,12 +66,15 @@ class CleanCuts:
         span = int(np.searchsorted(self._lows, time_ms)) - 1
         return span if span >= 0 and time_ms <= self._highs[span] else None
 
-    def cut(self, time_ms: int, most: int | None = None) -> dict[int, int]:
-        """By slot, the end of a batch that takes every record before this time. It is exact up to `most` offsets."""
+    def cut(self, time_ms: int, max_offsets: int | None = None) -> dict[int, int]:
+        """By slot, the end of a batch that takes every record before this time.
+
+        It is exact up to `max_offsets` offsets.
+        """
         found = dict(self._ends)
         if self._ordered:
             starts = {slot: self._at[slot] for slot in self._ordered}
-            first = self._sources.first_record_at(time_ms, starts, most or self._limit, self._ends)
+            first = self._sources.first_record_at(time_ms, starts, max_offsets or self._limit, self._ends)
             found |= {slot: min(max(first[slot], start), self._ends[slot]) for slot, start in starts.items()}
         for slot, (offsets, earliest) in self._derived.items():
             found[slot] = int(offsets[np.searchsorted(earliest, time_ms)])

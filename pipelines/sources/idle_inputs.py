@@ -74,7 +74,7 @@ class LaggingPartitions:
             return None
         is_first_look = not self._seen
         for slot in {*watched, *unread}:
-            self._look(slot, ends[slot])
+            self._observe(slot, ends[slot])
         if empty := [self._seen[slot] for slot in watched if self._seen[slot].time_ms < 0]:
             # A partition without records may yet begin where the others did.
             firsts = [self._sources.oldest_time(slot, ends[slot]) for slot in watched]
@@ -99,7 +99,7 @@ class LaggingPartitions:
             return False
         return self._sources.are_before(min(map(self._closes_at, watched)), {slot: ends[slot] for slot in unread})
 
-    def _look(self, slot: int, end: int) -> None:
+    def _observe(self, slot: int, end: int) -> None:
         seen = self._seen.setdefault(slot, _Partition(-1, -1))
         if seen.end != end:
             seen.end, time_ms = end, self._sources.newest_time(slot, end)
@@ -146,8 +146,11 @@ class IdleInputs:
         self._sources, self._limit_s, self._clock = sources, limit_s, clock
         self._seen: dict[int, _Input] = {}
 
-    def held_back(self, at: Mapping[int, int], ends: Mapping[int, int], most: int) -> dict[int, int]:
-        """`ends`, moved back to the time of the slowest input that is not idle. The next two batches take `most` offsets."""
+    def held_back(self, at: Mapping[int, int], ends: Mapping[int, int], max_offsets: int) -> dict[int, int]:
+        """`ends`, moved back to the time of the slowest input that is not idle.
+
+        The next two batches take `max_offsets` offsets.
+        """
         now = self._clock()
         for number in {split_slot(slot)[0] for slot in ends}:
             mine, seen = of_input(ends, number), self._seen.get(number)
@@ -159,7 +162,7 @@ class IdleInputs:
         for slot, end in ends.items():
             others = [time_ms for number, time_ms in active.items() if number != split_slot(slot)[0]]
             if others and end > at.get(slot, end):
-                # One slot at a time: each answer must be exact for `most` offsets of its own.
-                found = self._sources.first_record_at(min(others) + 1, {slot: at[slot]}, most, {slot: end})[slot]
+                # One slot at a time: each answer must be exact for `max_offsets` offsets of its own.
+                found = self._sources.first_record_at(min(others) + 1, {slot: at[slot]}, max_offsets, {slot: end})[slot]
                 held[slot] = min(max(found, at[slot]), end)
         return held

@@ -56,9 +56,9 @@ class StageSources:
         """The total number of input partitions at the last metadata refresh."""
         return sum(each.topic.partitions for each in self.topics)
 
-    def look(self) -> None:
+    def refresh_metadata(self) -> None:
         for topic in self.topics:
-            topic.look()
+            topic.refresh_metadata()
 
     def require_same(self, planned: Planned) -> None:
         for topic in self.topics:
@@ -73,26 +73,28 @@ class StageSources:
     def lags(self, positions: Mapping[int, int]) -> dict[int, int]:
         return self._joined(lambda number, topic: topic.lags(of_input(positions, number)))
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]) -> dict[int, int]:
+    def first_at(
+        self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
+    ) -> dict[int, int]:
         """`SourceTopic.first_at` for every input, by its own event time: a column or the record timestamp."""
 
         def first(number: int, _topic: SourceTopic) -> Mapping[int, int]:
             mine = of_input(starts, number)
-            return self._times[number].first_at(time_ms, mine, most, of_input(ends, number)) if mine else {}
+            return self._times[number].first_at(time_ms, mine, max_offsets, of_input(ends, number)) if mine else {}
 
         return self._joined(first)
 
     def first_record_at(
-        self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]
+        self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
     ) -> dict[int, int]:
         """Like `first_at` for the slots of `starts`, but skips transaction markers and isolated records with a later
         time.
         """
-        found = self.first_at(time_ms, starts, most, ends)
+        found = self.first_at(time_ms, starts, max_offsets, ends)
         for number, ahead in enumerate(self._ahead):
             stuck = of_input({slot: start for slot, start in starts.items() if found[slot] == start}, number)
             if stuck and not isinstance(ahead, ColumnTimes):
-                again = ahead.first_at(time_ms, stuck, most, of_input(ends, number))
+                again = ahead.first_at(time_ms, stuck, max_offsets, of_input(ends, number))
                 found |= {slot_of(number, partition): offset for partition, offset in again.items()}
         return {slot: found[slot] for slot in starts}
 
@@ -152,11 +154,11 @@ class StageSources:
             for gone in topic.deleted(of_input(starts, number), of_input(begins, number))
         )
 
-    def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
+    def truncated(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
         return tuple(
             gone
             for number, topic in enumerate(self.topics)
-            for gone in topic.cut_off(of_input(positions, number), of_input(ends, number))
+            for gone in topic.truncated(of_input(positions, number), of_input(ends, number))
         )
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[SourcePart, ...]:

@@ -18,20 +18,22 @@ class OffsetTracker:
     otherwise it takes a proportional share of each backlog.
     """
 
-    def __init__(self, source: StageSources, pace: BatchSizer, by_time: TimeCut | None = None) -> None:
+    def __init__(self, source: StageSources, sizer: BatchSizer, by_time: TimeCut | None = None) -> None:
         self.lost: tuple[Range, ...] = ()
         self.is_cut = False
         self._source = source
-        self._pace = pace
+        self._sizer = sizer
         self._by_time = by_time
         self._ends: dict[int, int] = {}
 
-    def stands(self, planned: Planned) -> None:
+    def advance_to(self, planned: Planned) -> None:
         """Move the positions to the end of a planned batch, and clear the recorded losses."""
         self._ends = {r.slot: r.end for r in planned.ranges}
         self.lost, self.is_cut = (), False
 
-    def take_in(self, begins: Mapping[int, int], *, first: bool, starts: Mapping[int, int] | None = None) -> None:
+    def track_partitions(
+        self, begins: Mapping[int, int], *, first: bool, starts: Mapping[int, int] | None = None
+    ) -> None:
         """Add a position for each new partition, and check for records that were deleted before they were read.
 
         `begins` are the log start offsets. The `first` batch starts there, or at `starts` if that names the partition,
@@ -43,12 +45,12 @@ class OffsetTracker:
         self._ends |= {each.slot: each.end for each in gone}
         self.lost += gone
 
-    def require_whole(self, ends: Mapping[int, int]) -> bool:
+    def check_truncation(self, ends: Mapping[int, int]) -> bool:
         """Check for logs that were truncated below the current positions. Returns whether any was.
 
         Raises `Unrecoverable` unless the loss is accepted, in which case the position moves back to the log end.
         """
-        cut = self._source.cut_off(self._ends, ends)
+        cut = self._source.truncated(self._ends, ends)
         self._ends |= {each.slot: each.start for each in cut}
         self.lost += cut
         self.is_cut |= bool(cut)
@@ -67,30 +69,34 @@ class OffsetTracker:
         """The number of unread offsets before `ends`."""
         return sum(self._backlog(ends).values())
 
-    def next(self, ends: Mapping[int, int], most: int | None = None) -> tuple[Range, ...] | None:
+    def next(self, ends: Mapping[int, int], max_offsets: int | None = None) -> tuple[Range, ...] | None:
         """The ranges of the next batch, up to `ends` and within the batch size limit; None if there is nothing to plan.
 
-        most: an additional limit on the number of offsets.
+        max_offsets: an additional limit on the number of offsets.
         """
         backlog = self._backlog(ends)
         if not backlog:
             # Record a loss in a plan now. Once the log has grown back, the next driver could not detect it.
             return self.nothing() if self.lost else None
-        ranges = self._first_of(backlog, most)
-        if self._pace.is_guess(count_offsets(ranges)):
-            self._pace.expect(self._source.value_bytes(ranges))
-            ranges = self._first_of(backlog, most)
+        ranges = self._first_of(backlog, max_offsets)
+        if self._sizer.is_guess(count_offsets(ranges)):
+            self._sizer.expect(self._source.value_bytes(ranges))
+            ranges = self._first_of(backlog, max_offsets)
         return ranges
 
-    def _first_of(self, backlog: dict[int, int], most: int | None) -> tuple[Range, ...]:
-        most = self._pace.offsets if most is None else min(most, self._pace.offsets)
-        taken = shares(backlog, most) if self._by_time is None else self._by_time.taken(self._ends, backlog, most)
+    def _first_of(self, backlog: dict[int, int], max_offsets: int | None) -> tuple[Range, ...]:
+        max_offsets = self._sizer.offsets if max_offsets is None else min(max_offsets, self._sizer.offsets)
+        taken = (
+            shares(backlog, max_offsets)
+            if self._by_time is None
+            else self._by_time.taken(self._ends, backlog, max_offsets)
+        )
         # Partitions without new records stay in the plan, so that the newest plan has every partition's position.
         return tuple(self._source.range(p, at, at + taken.get(p, 0)) for p, at in sorted(self._ends.items()))
 
-    def next_whole(self, ends: Mapping[int, int]) -> tuple[Range, ...] | None:
+    def next_full(self, ends: Mapping[int, int]) -> tuple[Range, ...] | None:
         """Like `next`, but None unless the backlog fills a whole batch."""
-        return self.next(ends) if self.left(ends) >= self._pace.offsets else None
+        return self.next(ends) if self.left(ends) >= self._sizer.offsets else None
 
     def up_to(self, ends: Mapping[int, int]) -> tuple[Range, ...]:
         """The ranges of all unread offsets before `ends`, ignoring the batch size limit."""

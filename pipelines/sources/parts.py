@@ -43,7 +43,7 @@ class KafkaPart:
 
 
 @dataclass(frozen=True)
-class GivenPart:
+class InMemoryPart:
     """Records that are already in memory."""
 
     given: tuple[GivenRecords, ...]
@@ -57,7 +57,7 @@ class GivenPart:
 
 
 @dataclass(frozen=True)
-class PartsInTurn:
+class ConcatenatedPart:
     """A concatenation of parts, such as a partition's archived records followed by those still in Kafka."""
 
     parts: tuple[Part, ...]

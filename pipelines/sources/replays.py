@@ -21,7 +21,7 @@ import structlog
 from pipelines.config import names
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.plan.stage import Stage
-from pipelines.sources.parts import GivenPart, Part, SourcePart
+from pipelines.sources.parts import InMemoryPart, Part, SourcePart
 from statestore.config import KafkaConfig
 from statestore.errors import FormatUnsupported, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, Topic, is_same_id
@@ -78,7 +78,7 @@ def read_corrections(reader: Reader, topic: str, *, start: int, end: int | None)
             yield Correction(Address(**fields), record._replace(headers=record.headers[1:]))
 
 
-class Replays:
+class ReplayReader:
     """Reads one stage's corrected dead letters from the replay topic.
 
     `taken` is an empty range at the offset up to which its batches have been planned.
@@ -98,13 +98,13 @@ class Replays:
         """The range for the next batch; None if nothing waits. After a None, Kafka is not asked for two seconds."""
         if time.monotonic() < self._polled_at + _POLL_S:
             return None
-        topic = self._look()
+        topic = self._poll()
         found = None if topic is None else self._next(topic)
         if found is None:
             self._polled_at = time.monotonic()
         return found
 
-    def _look(self) -> Topic | None:
+    def _poll(self) -> Topic | None:
         try:
             return self._admin.describe([self._topic]).get(self._topic)
         except RollforwardError as error:
@@ -167,7 +167,7 @@ class Replays:
             corrections, key=lambda each: (self.input_of(each), each.address.partition, each.address.offset)
         )
         return tuple(
-            SourcePart(number, partition, GivenPart((_block(partition, map(_in_place, some)),)))
+            SourcePart(number, partition, InMemoryPart((_block(partition, map(_in_place, some)),)))
             for (number, partition), some in groupby(
                 ordered, lambda each: (self.input_of(each), each.address.partition)
             )

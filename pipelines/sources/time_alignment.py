@@ -32,8 +32,8 @@ _MIN_STEP_MS = 1_000
 # Times before and after every record.
 _BEFORE, _AFTER = -1, 2**63 - 1
 # (time, start offsets, most, end offsets) -> by partition, the first offset from its start with that time or a later
-# one. If that is more than `most` offsets away, any offset that far away will do. Nothing after the end offsets is
-# searched.
+# one. If that is more than `max_offsets` offsets away, any offset that far away will do. Nothing after the end offsets
+# is searched.
 FirstAt = Callable[[int, Mapping[int, int], int, Mapping[int, int]], Mapping[int, int]]
 
 
@@ -56,36 +56,38 @@ class TimeCut:
         """A time that is after all records of the last search's batch, if the partitions are in time order."""
         return self._time + self._is_within
 
-    def shortened(self, ranges: tuple[Range, ...], most: int) -> tuple[Range, ...]:
-        """Cut the ranges to about `most` offsets.
+    def shortened(self, ranges: tuple[Range, ...], max_offsets: int) -> tuple[Range, ...]:
+        """Cut the ranges to about `max_offsets` offsets.
 
         The result may be slightly larger, to keep one offset per partition.
         """
         at, backlog = {r.slot: r.start for r in ranges}, {r.slot: r.offsets for r in ranges if r.offsets}
-        taken = self.taken(at, backlog, most)
+        taken = self.taken(at, backlog, max_offsets)
         return tuple(replace(r, end=r.start + taken.get(r.slot, 0)) for r in ranges)
 
-    def taken(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
-        """How many offsets a batch of at most `most` takes from each partition's backlog, which starts at the offset
-        `at`.
+    def taken(self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int) -> dict[int, int]:
+        """How many offsets a batch of at most `max_offsets` takes from each partition's backlog, which starts at the
+        offset `at`.
         """
-        if len(backlog) == 1 or sum(backlog.values()) <= most:
-            return shares(dict(backlog), most)
-        return self.search(at, backlog, most)
+        if len(backlog) == 1 or sum(backlog.values()) <= max_offsets:
+            return shares(dict(backlog), max_offsets)
+        return self.search(at, backlog, max_offsets)
 
-    def search(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
-        """`taken` for a backlog of more than `most` offsets. It sets `time_ms`."""
-        time, taken = self._search(at, backlog, most)
+    def search(self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int) -> dict[int, int]:
+        """`taken` for a backlog of more than `max_offsets` offsets. It sets `time_ms`."""
+        time, taken = self._search(at, backlog, max_offsets)
         if time > self._time:
             self._offset_ms = (time - self._time) / max(1, sum(taken.values()))
         self._time = time
         return taken
 
-    def _search(self, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> tuple[int, dict[int, int]]:
+    def _search(
+        self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int
+    ) -> tuple[int, dict[int, int]]:
         """The event time at which the batch ends, and the number of offsets that it takes from each partition."""
         low, sure = _BEFORE, dict.fromkeys(backlog, 0)
         high, beyond = _AFTER, dict(backlog)
-        ahead = max(_MIN_STEP_MS, int(_AIM * most * self._offset_ms))
+        ahead = max(_MIN_STEP_MS, int(_AIM * max_offsets * self._offset_ms))
         guess, step = self._time + ahead, max(_MIN_STEP_MS, ahead // 4)
         if self._is_within:
             # This batch may end in the same millisecond as the previous one.
@@ -93,12 +95,12 @@ class TimeCut:
         self._is_within = False
         while high - low > 1:
             guess = min(max(guess, low + 1), high - 1)
-            found = self._before(guess, at, backlog, most)
-            if sum(found.values()) > most:
+            found = self._before(guess, at, backlog, max_offsets)
+            if sum(found.values()) > max_offsets:
                 high, beyond = guess, found
             else:
                 low, sure = guess, found
-                if sum(sure.values()) >= FULL * most:
+                if sum(sure.values()) >= FULL * max_offsets:
                     return low, sure
             if low == _BEFORE or high == _AFTER:
                 guess = high - step if low == _BEFORE else low + step
@@ -108,24 +110,26 @@ class TimeCut:
         if self._whole_ms and any(sure.values()):
             return low, sure
         self._is_within = True
-        return low, _fill_up(sure, beyond, most)
+        return low, _fill_up(sure, beyond, max_offsets)
 
-    def _before(self, time_ms: int, at: Mapping[int, int], backlog: Mapping[int, int], most: int) -> dict[int, int]:
-        """The number of offsets before `time_ms` in each backlog. Counts above `most` are only lower bounds."""
+    def _before(
+        self, time_ms: int, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int
+    ) -> dict[int, int]:
+        """The number of offsets before `time_ms` in each backlog. Counts above `max_offsets` are only lower bounds."""
         first = self._first_at(
-            time_ms, {p: at[p] for p in backlog}, most, {p: at[p] + left for p, left in backlog.items()}
+            time_ms, {p: at[p] for p in backlog}, max_offsets, {p: at[p] + left for p, left in backlog.items()}
         )
         return {p: min(max(first[p] - at[p], 0), left) for p, left in backlog.items()}
 
 
-def _fill_up(sure: dict[int, int], beyond: dict[int, int], most: int) -> dict[int, int]:
-    """Fill the batch up to `most` with records of its last millisecond, in partition order.
+def _fill_up(sure: dict[int, int], beyond: dict[int, int], max_offsets: int) -> dict[int, int]:
+    """Fill the batch up to `max_offsets` with records of its last millisecond, in partition order.
 
     `sure` and `beyond` count each partition's offsets before and after that millisecond is included.
     """
     if not any(sure.values()):
-        return shares(beyond, most)
-    taken, room = dict(sure), most - sum(sure.values())
+        return shares(beyond, max_offsets)
+    taken, room = dict(sure), max_offsets - sum(sure.values())
     for partition in sorted(taken):
         more = min(room, max(0, beyond[partition] - taken[partition]))
         taken[partition] += more

@@ -82,13 +82,16 @@ class TimesAhead:
         self.read = read
         self._ahead: dict[int, _ReadAhead] = {}
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int]) -> dict[int, int]:
+    def first_at(
+        self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
+    ) -> dict[int, int]:
         """By partition, the offset between `starts` and `ends` at which this time is reached; the end if it is not.
 
-        Reading stops once more than `most` offsets lie before the answers. The remaining answers are then lower bounds.
+        Reading stops once more than `max_offsets` offsets lie before the answers. The remaining answers are then lower
+        bounds.
         """
-        step = max(_STEP_MIN, most // (_STEPS_PER_BATCH * len(starts)))
-        found, room = {}, most
+        step = max(_STEP_MIN, max_offsets // (_STEPS_PER_BATCH * len(starts)))
+        found, room = {}, max_offsets
         for partition, start in sorted(starts.items()):
             ahead = self._ahead[partition] = self._ahead.get(partition, _ReadAhead(start, start)).since(start)
             end = ends[partition]

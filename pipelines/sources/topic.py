@@ -20,7 +20,7 @@ import structlog
 
 from pipelines.formats.records import Records
 from pipelines.sources.archive import Spans, archived_spans, holds, open_archive
-from pipelines.sources.parts import KafkaPart, Part, PartsInTurn
+from pipelines.sources.parts import ConcatenatedPart, KafkaPart, Part
 from pipelines.sources.timestamp_search import Timed, TimesAhead
 from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.errors import InvalidConfig, Unrecoverable
@@ -43,7 +43,7 @@ _CLOCK_SKEW_MS = 5 * 60_000
 
 
 class SourceTopic:
-    """The topic `name`, which is a stage's input `number`. Call `look` before any other method."""
+    """The topic `name`, which is a stage's input `number`. Call `refresh_metadata` before any other method."""
 
     def __init__(
         self,
@@ -68,11 +68,11 @@ class SourceTopic:
 
     @property
     def topic(self) -> Topic:
-        """The topic's metadata from the last `look`."""
+        """The topic's metadata from the last `refresh_metadata`."""
         assert self._topic is not None
         return self._topic
 
-    def look(self) -> None:
+    def refresh_metadata(self) -> None:
         """Refresh the topic's metadata.
 
         Raises `InvalidConfig` if it does not exist, and `Unrecoverable` if it was recreated.
@@ -116,19 +116,19 @@ class SourceTopic:
         return self._admin.at_time(self.topic.name, time_ms, partitions=self.topic.partitions)
 
     def first_at(
-        self, time_ms: int, starts: Mapping[int, int], most: int, ends: Mapping[int, int] | None = None
+        self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int] | None = None
     ) -> dict[int, int]:
         """Like `at_time`, but only for records from `starts` on, including those that only the archive has.
 
         Brokers search a whole partition, so they may return an earlier record with an outlying timestamp, or a
         transaction marker, which carries its commit time. Such a partition is scanned instead. A scan, like a search of
-        the archive, ends after `most` offsets.
+        the archive, ends after `max_offsets` offsets.
         """
         found = self.at_time(time_ms)
         begins = {} if self._archive is None else self.begins()
         unknown = {}
         for partition, start in starts.items():
-            begin, end = begins.get(partition, 0), start + most + 1
+            begin, end = begins.get(partition, 0), start + max_offsets + 1
             if start < begin:
                 archived = self._archived_times().first(partition, start, min(end, begin), time_ms)
                 if archived is not None or end < begin:
@@ -136,7 +136,7 @@ class SourceTopic:
             elif found[partition] < start:
                 unknown[partition] = start
         if unknown:
-            found |= self._ahead.first_at(time_ms, unknown, most, ends or self.stable_ends())
+            found |= self._ahead.first_at(time_ms, unknown, max_offsets, ends or self.stable_ends())
         return found
 
     def blocks(self, partition: int, start: int, end: int) -> Iterator[Records]:
@@ -160,7 +160,7 @@ class SourceTopic:
     def is_compacted(self) -> bool:
         return self._admin.is_compacted(self.topic.name)
 
-    def kept_from(self, now_ms: int) -> int | None:
+    def retained_from_ms(self, now_ms: int) -> int | None:
         """The timestamp in ms from which the topic's retention cannot have deleted any record; None if that is unknown.
 
         Kafka deletes a segment by its newest timestamp, so time-based retention keeps every record younger than
@@ -175,7 +175,9 @@ class SourceTopic:
         return now_ms - retention_ms + _CLOCK_SKEW_MS
 
     def lags(self, positions: dict[int, int]) -> dict[int, int]:
-        """The number of offsets after `positions`, including open transactions; empty before the first `look`."""
+        """The number of offsets after `positions`, including open transactions; empty before the first
+        `refresh_metadata`.
+        """
         if self._topic is None:
             return {}
         ends = self._admin.ends(self._topic.name, partitions=self._topic.partitions)
@@ -221,7 +223,7 @@ class SourceTopic:
             log.error("skipping deleted source records (--accept-loss)", lost=asdict(gone))
         return lost
 
-    def cut_off(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
+    def truncated(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
         """The ranges before `positions` that were lost by log truncation, given the last stable offsets `ends`.
 
         A log is truncated after an unclean leader election or a disk failure. New records then reuse the lost offsets,
@@ -232,7 +234,7 @@ class SourceTopic:
             return ()
         time.sleep(_LOOK_AGAIN_S)
         # A recreated topic also looks truncated, but none of the stored offsets apply to it.
-        self.look()
+        self.refresh_metadata()
         # Not the last stable offsets: records hidden by an open transaction are not lost.
         again = self._admin.ends(self.topic.name, partitions=self.topic.partitions)
         cut = tuple(
@@ -273,7 +275,7 @@ class SourceTopic:
 
         gone = replace(wanted, end=min(wanted.end, begin))
         archived = archived_part(self._archive, open_archive(self._archive, self.topic), gone)
-        return PartsInTurn((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end), self._headers)))
+        return ConcatenatedPart((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end), self._headers)))
 
 
 def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:

@@ -21,7 +21,7 @@ log = structlog.get_logger()
 Done = TypeVar("Done")
 
 
-def early(name: str, step: Callable[[], object]) -> threading.Thread:
+def warm_up_in_background(name: str, step: Callable[[], object]) -> threading.Thread:
     """Run a warm-up `step` in a daemon thread, and return the thread.
 
     A failure is only logged: code that needs the step runs it again, and gets the error then.
@@ -38,7 +38,7 @@ def early(name: str, step: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def beside(name: str, work: Callable[[], Done], into: Future[Done] | None = None) -> Future[Done]:
+def run_in_background(name: str, work: Callable[[], Done], into: Future[Done] | None = None) -> Future[Done]:
     """Run `work` in a daemon thread, and return a future of its result.
 
     If `into` is already resolved, it keeps its outcome.

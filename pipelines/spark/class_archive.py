@@ -43,7 +43,7 @@ def archive_path(settings: Settings, folder: Path) -> Path:
     return folder / f"spark-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.jsa"
 
 
-def is_made(archive: Path) -> bool:
+def archive_exists(archive: Path) -> bool:
     """Whether the archive exists. Release 0.1.0 left an empty file after a failed attempt."""
     return archive.is_file() and archive.stat().st_size > 0
 

@@ -34,7 +34,7 @@ def write_pools(path: Path) -> None:
     path.write_text("\n".join(("<allocations>", *pools, "</allocations>")))
 
 
-class Line:
+class JobQueue:
     """The job queue of one Spark context.
 
     It assigns pool numbers from 1, and counts the jobs that are still running.
@@ -68,4 +68,4 @@ class Line:
                 self._changed.notify_all()
 
 
-LINE = Line()
+LINE = JobQueue()

@@ -25,7 +25,7 @@ from pipelines.config.names import SPARK_SOCKETS, socket_folder, spark_socket_fo
 from pipelines.config.settings import Settings
 from pipelines.host.child_environment import remove_foreign_spark
 from pipelines.host.processes import remove_left
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from pipelines.spark.job_queue import write_pools
 from statestore.errors import Unavailable
 
@@ -111,7 +111,7 @@ def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTI
             raise Unavailable("cannot launch the JVM because the driver is shutting down")
         if _launched is None:
             conf = spark_conf(settings, work, session)
-            _launched = beside("jvm-launch", lambda: SparkContext._ensure_initialized(conf=conf))
+            _launched = run_in_background("jvm-launch", lambda: SparkContext._ensure_initialized(conf=conf))
         return _launched
 
 

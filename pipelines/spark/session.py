@@ -15,7 +15,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
 from pipelines.formats import schemas
-from pipelines.spark.background import beside, early
+from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.jvm import spark_conf
 from statestore.errors import Unavailable
 
@@ -46,7 +46,7 @@ class SparkStart:
             if self._until is not None:
                 return
             self._until = time.monotonic() + _START_S
-        beside("spark-start", self._start, self._session)
+        run_in_background("spark-start", self._start, self._session)
 
     def session(self) -> SparkSession:
         """Start Spark if needed, and wait for the session. Raises `SparkNotStarted` if the start fails or times out."""
@@ -54,7 +54,7 @@ class SparkStart:
         assert self._until is not None
         wait([self._session], max(0.0, self._until - time.monotonic()))
         if not self._session.done():
-            self.give_up()
+            self.abort()
         error = self._session.exception()
         if error is not None:
             raise SparkNotStarted("spark has not started", error=error) from error
@@ -64,7 +64,7 @@ class SparkStart:
         """A session of its own for one stage, which may change its settings. Waits and raises as `session` does."""
         return self.session().newSession()
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Fail everyone who waits for the start, and prevent a later one.
 
         A session that is already up is not affected.
@@ -78,10 +78,10 @@ class SparkStart:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a start was requested and `news` has not reported its outcome yet."""
+        """Whether a start was requested and `poll` has not reported its outcome yet."""
         return self._until is not None and not self._reported
 
-    def news(self) -> SparkSession | None:
+    def poll(self) -> SparkSession | None:
         """Poll the start.
 
         Its outcome is reported once, by returning the session or raising the error or timeout. Otherwise None.
@@ -89,7 +89,7 @@ class SparkStart:
         if self._until is None or self._reported:
             return None
         if time.monotonic() > self._until:
-            self.give_up()
+            self.abort()
         if not self._session.done():
             return None
         self._reported = True
@@ -123,7 +123,7 @@ def start_workers(session: SparkSession) -> threading.Thread:
         context.setJobDescription("starts the Python workers")
         context.parallelize([0], 1).foreachPartition(_do_nothing)
 
-    return early("workers", start)
+    return warm_up_in_background("workers", start)
 
 
 def _do_nothing(rows: Iterable[int]) -> None:

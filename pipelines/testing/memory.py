@@ -23,7 +23,7 @@ from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.formats.records import GivenRecords
 from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 from statestore.columnar.headers import with_header_bytes
 from statestore.log.batch_log import PARTIAL, Order
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
@@ -239,7 +239,9 @@ class MemoryQuery:
             starts.setdefault(place, len(self._log.setdefault(place, [])))
             self._log[place].append(message)
         return tuple(
-            SourcePart(number, partition, GivenPart((_records(partition, start, self._log[topic, partition][start:]),)))
+            SourcePart(
+                number, partition, InMemoryPart((_records(partition, start, self._log[topic, partition][start:]),))
+            )
             for number, wanted in enumerate(topics)
             for (topic, partition), start in sorted(starts.items())
             if topic == wanted

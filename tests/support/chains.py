@@ -46,8 +46,8 @@ def two_stages(pipeline, sources, output):
     rows = names.internal_topic(pipeline, "q_1")
     first = Stage("q_1", "q", "test", {}, tuple(map(StageInput, sources)), StageOutput(rows, internal=True), 2)
     second = replace(word_stage([rows], output), upstream="q_1")
-    hand_on = Program((Branch(tuple(range(len(sources))), words, WORDS),), Routing.SOURCE, internal=True)
-    return [(first, hand_on), (second, replace(word_count(spark=False), branches=(internal_branch(WORDS),)))]
+    forward_rows = Program((Branch(tuple(range(len(sources))), words, WORDS),), Routing.SOURCE, internal=True)
+    return [(first, forward_rows), (second, replace(word_count(spark=False), branches=(internal_branch(WORDS),)))]
 
 
 class ChainWorld:

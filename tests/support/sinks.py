@@ -7,7 +7,7 @@ from pipelines.delivery.base import Delivery
 from pipelines.delivery.stage import identity_of
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.formats.records import GivenRecords
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 
 DELTA = "io.delta:delta-spark_4.2_2.13:4.4.1"
 DELTA_OPTIONS = {
@@ -25,7 +25,7 @@ def delivery(batch_id, *partitions, identity="first"):
         rows = rows if isinstance(rows, pa.RecordBatch) else pa.record_batch({"n": pa.array(rows, pa.int64())})
         values = pa.array(list(encode_rows(rows)), pa.binary())
         keys, offsets = pa.repeat(port_key(0), len(values)), pa.array(range(len(values)), pa.int64())
-        parts.append(SourcePart(0, number, GivenPart((GivenRecords(number, keys, values, offsets, offsets),))))
+        parts.append(SourcePart(0, number, InMemoryPart((GivenRecords(number, keys, values, offsets, offsets),))))
     return Delivery(identity_of(identity), batch_id, tuple(parts), max(1, len(parts)))
 
 

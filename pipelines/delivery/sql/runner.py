@@ -12,7 +12,7 @@ from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.sql.changes import read_changes
 from pipelines.delivery.sql.target import Changes, Rejected, Target
 from pipelines.delivery.stage import stage_identity
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.local import At
@@ -90,18 +90,18 @@ class SqlSinkRunner(SinkRunner):
         self._identity = ""
         self._is_prepared = False
 
-    def run(self, session: SparkSession, batch: Batch, attempts: ServedAttempts) -> StagedBatch:
+    def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         raise InvariantBroken("a SQL sink does not use Spark")
 
     def run_locally(
-        self, batch: Batch, attempts: ServedAttempts, *, attempt: int, most_bytes: int, at: At
+        self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        exchange, sizes = attempts.exchange, [0, 0]
+        state_access, sizes = attempts.state_access, [0, 0]
         # The store server rejects a driver that another has replaced.
         with attempts.open(0, attempt, 0, 1) as opened:
             opened.close(None, {})
         self._identity = self._identity or stage_identity(attempts)
-        key = WriteKey(self._identity, f"{exchange.pipeline}/{exchange.query}", exchange.batch, _WRITE_ID)
+        key = WriteKey(self._identity, f"{state_access.pipeline}/{state_access.query}", state_access.batch, _WRITE_ID)
 
         def count(records: int, _bad: int, _values: int, read_bytes: int) -> None:
             sizes[:] = sizes[0] + records, sizes[1] + read_bytes

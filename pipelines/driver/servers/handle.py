@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from statestore.errors import Unavailable
 from statestore.server.client import StoreClient
 
@@ -34,7 +34,7 @@ class LocalServer:
     def pid(self) -> int | None:
         return self.process.pid
 
-    def ended(self, *, wait_s: float = 0.0) -> int | None:
+    def exit_code(self, *, wait_s: float = 0.0) -> int | None:
         """The exit code; None while it runs."""
         if wait_s == 0:
             return self.process.poll()
@@ -44,14 +44,14 @@ class LocalServer:
             return None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """Make a blocking call to the server. `give_up` interrupts it by killing the process."""
+        """Make a blocking call to the server. `abandon` interrupts it by killing the process."""
         return question()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Kill the process, even if it is suspended. Pending calls fail."""
         self.process.kill()
 
-    def forget(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection and the server's standard input, which makes it exit."""
         self.client.close()
         Path(self.address).unlink(missing_ok=True)
@@ -60,7 +60,7 @@ class LocalServer:
 
     def await_end(self, timeout_s: float) -> None:
         """Wait for the process to exit, and kill it after the timeout."""
-        if self.ended(wait_s=timeout_s) is None:
+        if self.exit_code(wait_s=timeout_s) is None:
             self.process.kill()
             self.process.wait()
         Path(self.address).unlink(missing_ok=True)
@@ -70,7 +70,7 @@ class LocalServer:
 class RemoteServer:
     """A store server on another machine, which the driver cannot kill.
 
-    If it keeps working after `give_up`, Kafka fences its transactions.
+    If it keeps working after `abandon`, Kafka fences its transactions.
     """
 
     address: str
@@ -86,29 +86,29 @@ class RemoteServer:
         """Always None, because the process is on another machine."""
         return None
 
-    def ended(self, *, wait_s: float = 0.0) -> int | None:
-        """`LOST` after `give_up`, and None before."""
+    def exit_code(self, *, wait_s: float = 0.0) -> int | None:
+        """`LOST` after `abandon`, and None before."""
         return LOST if self.lost else None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """Make a blocking call to the server. Raises `Unavailable` if `give_up` is called meanwhile.
+        """Make a blocking call to the server. Raises `Unavailable` if `abandon` is called meanwhile.
 
         A call to a frozen or partitioned machine may never return, so it runs in a thread that can be abandoned. It is
         harmless if the server executes it later: a newer request has either fenced it, or learns that it succeeded.
         """
-        answer = beside(f"ask-{self.address}", partial(copy_context().run, question))
+        answer = run_in_background(f"ask-{self.address}", partial(copy_context().run, question))
         while not wait([answer], timeout=_LOOK_S).done:
             if self.lost:
                 raise Unavailable("store server is not responding", server=self.address)
         return answer.result()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Mark the server as lost. Pending calls fail."""
         self.lost = True
 
-    def forget(self) -> None:
+    def disconnect(self) -> None:
         """Mark the server as lost and close the connection."""
-        self.give_up()
+        self.abandon()
         self.client.close()
 
     def await_end(self, timeout_s: float) -> None:

@@ -31,9 +31,9 @@ import structlog
 
 from pipelines.config import names
 from pipelines.driver.servers.handle import Answer, LocalServer, RemoteServer
-from pipelines.driver.servers.warm_pool import Standby
+from pipelines.driver.servers.warm_pool import WarmPool
 from pipelines.host.processes import runs
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, Unavailable
 from statestore.objects.open import modules_of
@@ -53,7 +53,7 @@ _SPARE_S = 5.0
 
 
 @dataclass(frozen=True)
-class ServerSeen:
+class ServerStatus:
     """The status of one server: whether it responds, its tasks' metrics, and the progress of its restores from 0 to 1."""
 
     number: int
@@ -104,7 +104,7 @@ class StoreServers:
         # tasks are reopened.
         self._opened: dict[str, LocalServer | RemoteServer] = {}
         self._turn = itertools.count()
-        self._standby = Standby(log_file, () if snapshots is None else modules_of(snapshots.objects))
+        self._warm_pool = WarmPool(log_file, () if snapshots is None else modules_of(snapshots.objects))
         self._spare_from = math.inf
         self._replacing: Future[None] | None = None
         self._closing = False
@@ -119,7 +119,7 @@ class StoreServers:
     def launch(self) -> None:
         """Pre-start the server processes, so that they have finished their imports when `ensure` needs them."""
         if not self._addresses:
-            self._standby.keep(len(self._servers))
+            self._warm_pool.keep(len(self._servers))
 
     def assign(self, specs: list[TaskSpec], epoch: int) -> None:
         """Add the tasks of one stage, also while others run. `ensure` opens them, with the stage's `epoch`."""
@@ -143,7 +143,7 @@ class StoreServers:
             for attempt in range(1, _OPEN_ATTEMPTS + 1):
                 try:
                     for number in range(len(self._servers)):
-                        self._revive(number)
+                        self._replace_if_dead(number)
                     self._move_tasks()
                     waiting = [self._workers.submit(self._open, assigned, cause) for assigned in self._closed(opening)]
                     for error in [future.exception() for future in waiting]:
@@ -159,16 +159,16 @@ class StoreServers:
                         raise
                     time.sleep(min(5.0, 0.1 * 2**attempt))
 
-    def _revive(self, number: int) -> None:
+    def _replace_if_dead(self, number: int) -> None:
         if self._closing:
             raise Unavailable("store servers are shutting down", pipeline=self.pipeline)
         server = self._servers[number]
         if server is not None:
-            code = server.ended()
+            code = server.exit_code()
             if code is None:
                 return
             log.warning("store server died", pipeline=self.pipeline, server=server.name, exit_code=code)
-            server.forget()
+            server.disconnect()
             self._servers[number] = None
             if code == EXIT_FENCED:
                 raise Fenced("a store server was fenced by a newer driver", server=server.name)
@@ -207,7 +207,7 @@ class StoreServers:
             transactions=self._transactions,
             snapshots=None if self._snapshots is None else asdict(self._snapshots),
         )
-        process = self._standby.take(config)
+        process = self._warm_pool.take(config)
         return LocalServer(name, str(socket), self._connect(process, socket), process)
 
     def _connect(self, process: subprocess.Popen[bytes], socket: Path) -> StoreClient:
@@ -228,20 +228,20 @@ class StoreServers:
     def _ping(self, address: Path | str) -> None:
         require_answer(address, self._answer_timeout_s)
 
-    def end_silent(self) -> None:
+    def kill_unresponsive(self) -> None:
         """Ping all servers. Kill a local one that does not respond, and mark a remote one as lost.
 
         Their uncommitted work runs again. Spark workers that wait for a lost remote server get no error, so `on_lost`
         is called for each such server. It is called on every check, because a job may have started since the last one.
         """
-        living = [server for server in self._servers if server is not None and server.ended() is None]
+        living = [server for server in self._servers if server is not None and server.exit_code() is None]
         asked = [
             (server, self._pings.submit(server.client.look, "ping", timeout_s=self._answer_timeout_s))
             for server in living
         ]
         for server, answer in asked:
             error = answer.exception()
-            if isinstance(error, Unavailable) and server.ended() is None:
+            if isinstance(error, Unavailable) and server.exit_code() is None:
                 log.error(
                     "store server stopped responding and will be replaced",
                     pipeline=self.pipeline,
@@ -251,7 +251,7 @@ class StoreServers:
                 )
                 if self._addresses:
                     self._silent.add(server.address)
-                server.give_up()
+                server.abandon()
         for address in list(self._silent):
             self.on_lost(address)
 
@@ -261,14 +261,14 @@ class StoreServers:
         Raises the error of a replacement that has failed since the last call.
         """
         if self._replacing is None and self._needs_replacement():
-            self._replacing = beside("store server replacement", partial(self.ensure, "a store server died"))
+            self._replacing = run_in_background("store server replacement", partial(self.ensure, "a store server died"))
         if self._replacing is not None and self._replacing.done():
             done, self._replacing = self._replacing, None
             done.result()
 
     def _needs_replacement(self) -> bool:
         """Whether a server has died, or a query has replaced one and reopened only its own tasks."""
-        if any(server is not None and server.ended() is not None for server in self._servers):
+        if any(server is not None and server.exit_code() is not None for server in self._servers):
             return True
         return any(
             server is not self._servers[self._assigned[task].server] for task, server in list(self._opened.items())
@@ -280,7 +280,7 @@ class StoreServers:
         # A thread that holds the lock is opening tasks, and will postpone the spare.
         if is_time and self._lock.acquire(blocking=False):
             try:
-                self._standby.keep(1)
+                self._warm_pool.keep(1)
                 self._spare_from = time.monotonic() + _SPARE_S
             finally:
                 self._lock.release()
@@ -294,7 +294,7 @@ class StoreServers:
             if self._opened.get(name) is not server:
                 return False
             if server.address not in answers:
-                answers[server.address] = {task["task"]: task for task in _figures(server)}
+                answers[server.address] = {task["task"]: task for task in _fetch_task_metrics(server)}
             found = answers[server.address].get(name, {})
             wanted = ("running", self.pipeline, assigned.epoch)
             return (found.get("state"), found.get("pipeline"), found.get("epoch")) == wanted
@@ -320,7 +320,7 @@ class StoreServers:
                         self._release(server, assigned)
 
     def _tasks_at(self, server: RemoteServer) -> list[str]:
-        return [task["task"] for task in _figures(server) if task["pipeline"] == self.pipeline]
+        return [task["task"] for task in _fetch_task_metrics(server) if task["pipeline"] == self.pipeline]
 
     def _release(self, server: RemoteServer, assigned: _Assigned) -> None:
         name = assigned.spec.name
@@ -340,7 +340,7 @@ class StoreServers:
         asked = [
             self._workers.submit(self._release, server, self._assigned[name])
             for name, server in list(self._opened.items())
-            if isinstance(server, RemoteServer) and server.ended() is None
+            if isinstance(server, RemoteServer) and server.exit_code() is None
         ]
         wait(asked, timeout=timeout_s)
 
@@ -353,11 +353,11 @@ class StoreServers:
     def sockets(self, query: str) -> tuple[str, ...]:
         """The address of each task's server, by task number. Raises `Unavailable` if a server has exited or is lost."""
         specs = sorted((a.spec for a in self._assigned.values() if a.spec.query == query), key=lambda s: s.number)
-        return tuple(self._living(spec.name).address for spec in specs)
+        return tuple(self._live_server(spec.name).address for spec in specs)
 
-    def _living(self, task: str) -> LocalServer | RemoteServer:
+    def _live_server(self, task: str) -> LocalServer | RemoteServer:
         server = self._server(task)
-        if server.ended() is not None:
+        if server.exit_code() is not None:
             raise Unavailable("store server has exited", task=task, server=server.name)
         return server
 
@@ -391,7 +391,7 @@ class StoreServers:
             raise
 
     def _raise_if_fenced(self, server: LocalServer | RemoteServer) -> None:
-        if server.ended(wait_s=0.5) == EXIT_FENCED:
+        if server.exit_code(wait_s=0.5) == EXIT_FENCED:
             raise Fenced("a store server was fenced by a newer driver", server=server.name)
 
     def snapshot(self) -> list[dict[str, Any]]:
@@ -408,19 +408,19 @@ class StoreServers:
 
     def _has_committed_nothing(self, task: str) -> bool:
         """Whether the task is running and has never committed a batch, which is normal for a sink's task."""
-        figures = self.figures(self._assigned[task].spec.query)
-        return any((each["task"], each["state"], each["batch"]) == (task, "running", -1) for each in figures)
+        task_metrics = self.task_metrics(self._assigned[task].spec.query)
+        return any((each["task"], each["state"], each["batch"]) == (task, "running", -1) for each in task_metrics)
 
     def _snapshot(self, task: str) -> dict[str, Any]:
         server = self._server(task)
         return server.ask(lambda: server.client.snapshot(task))
 
-    def figures(self, query: str) -> list[dict[str, Any]]:
+    def task_metrics(self, query: str) -> list[dict[str, Any]]:
         """The metrics of each task of the stage `query`, from the servers that are running."""
         found = []
         for number, server in enumerate(self._servers):
-            if server is not None and server.ended() is None:
-                mine = self._only_assigned(number, _figures(server))
+            if server is not None and server.exit_code() is None:
+                mine = self._only_assigned(number, _fetch_task_metrics(server))
                 found += [task for task in mine if task["task"].rpartition("-")[0] == query]
         return found
 
@@ -432,19 +432,19 @@ class StoreServers:
         ours = [task for task in tasks if task["pipeline"] == self.pipeline]
         return [task for task in ours if (a := self._assigned.get(task["task"])) is not None and a.server == number]
 
-    def observe(self) -> list[ServerSeen]:
+    def observe(self) -> list[ServerStatus]:
         """The current status of every server, for monitoring. One that times out is reported as not responding."""
-        return [self._seen(number, server) for number, server in enumerate(list(self._servers))]
+        return [self._status_of(number, server) for number, server in enumerate(list(self._servers))]
 
-    def _seen(self, number: int, server: LocalServer | RemoteServer | None) -> ServerSeen:
-        if server is None or server.ended() is not None:
-            return ServerSeen(number, False, [], {})
+    def _status_of(self, number: int, server: LocalServer | RemoteServer | None) -> ServerStatus:
+        if server is None or server.exit_code() is not None:
+            return ServerStatus(number, False, [], {})
         try:
             tasks = self._only_assigned(number, server.client.look("figures", timeout_s=_OBSERVE_S)["tasks"])
             restored = {one["task"]: one["percent"] / 100 for one in server.client.restoring()}
         except RollforwardError:
-            return ServerSeen(number, False, [], {})
-        return ServerSeen(number, True, tasks, restored)
+            return ServerStatus(number, False, [], {})
+        return ServerStatus(number, True, tasks, restored)
 
     def describe(self, *, restoring: bool = False) -> list[dict[str, Any]]:
         """Each server's address and tasks, so that a reader can find a task.
@@ -485,10 +485,10 @@ class StoreServers:
             self._servers = [None] * len(self._servers)
             self._release_all(max(_MIN_CLOSE_S, deadline - time.monotonic()))
             for server in living:
-                server.forget()
+                server.disconnect()
             for server in living:
                 server.await_end(max(_MIN_CLOSE_S, deadline - time.monotonic()))
-            self._standby.close()
+            self._warm_pool.close()
         finally:
             if held:
                 self._lock.release()
@@ -503,6 +503,6 @@ class StoreServers:
                 socket.unlink(missing_ok=True)
 
 
-def _figures(server: LocalServer | RemoteServer) -> list[dict[str, Any]]:
+def _fetch_task_metrics(server: LocalServer | RemoteServer) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = server.ask(lambda: server.client.act("figures"))["tasks"]
     return found

@@ -13,7 +13,7 @@ from pathlib import Path
 from pipelines.host.child_environment import child_environment
 
 
-class Standby:
+class WarmPool:
     """A pool of idle store server processes. Each exits when its standard input is closed.
 
     `modules` are extra modules to import in advance, because the configuration will need them.

@@ -202,7 +202,7 @@ class _Builder:
         source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports)
         if position:
             return internal_branch(source.schema, port=self.ports[id(base)])
-        return Branch((number,), source.decode, source.schema, handles_refused=True)
+        return Branch((number,), source.decode, source.schema, handles_poison_records=True)
 
     def _computed(self, node: Node, schema: pa.Schema) -> tuple[list[Segment], pa.Schema]:
         """The segments from the rows of the node's base, which have `schema`, and the schema after them."""

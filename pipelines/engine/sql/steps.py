@@ -88,7 +88,7 @@ class SourceRows:
 
     def branch(self, *segments: Segment) -> Branch:
         """The branch that reads the stage's first input."""
-        return Branch((0,), self.decode, self.schema, segments, handles_refused=True)
+        return Branch((0,), self.decode, self.schema, segments, handles_poison_records=True)
 
     def decode(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
         """See `Branch.decode`."""

@@ -13,7 +13,7 @@ from collections import Counter
 
 from pyspark.sql import SparkSession
 
-from pipelines.spark.job_queue import Line
+from pipelines.spark.job_queue import JobQueue
 
 QUERIES = ("balances", "cheap", "hot", "uniq")
 WORK_S = 8.0
@@ -25,7 +25,7 @@ def main() -> None:
     session = builder.config("spark.ui.enabled", "false").getOrCreate()
     done = Counter(dict.fromkeys(QUERIES, 0))
     overtaken: Counter[str] = Counter()
-    line = Line(pools=7)
+    line = JobQueue(pools=7)
     # The first job waits for the workers, which on a busy machine takes longer than all the rest.
     session.sparkContext.parallelize(range(2), 2).foreach(lambda _: None)
     ends = time.monotonic() + WORK_S

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
-from pipelines.engine.exchange import Exchange
 from pipelines.engine.runners import ProgramRunner
+from pipelines.engine.state_access import StateAccess
 from pipelines.operators.base import BatchTime
 from pipelines.sources.parts import KafkaPart, SourcePart
 from pipelines.testing.memory import Message
@@ -49,9 +49,9 @@ class ServedStage:
         )
         time = BatchTime(now_ms, self.runner.clock.marks(self.progress, upstream))
         batch = Batch(tuple(source.topic for source in self.stage.inputs), parts, time)
-        exchange = Exchange("q", self._epoch, number, (self._address,) * self.stage.tasks)
+        state_access = StateAccess("q", self._epoch, number, (self._address,) * self.stage.tasks)
         for most in (1, None) if interrupted else (None,):
-            for each in self.runner.run(spark, batch, ServedAttempts(exchange, self.world.kafka)).results[:most]:
+            for each in self.runner.run(spark, batch, ServerAttempts(state_access, self.world.kafka)).results[:most]:
                 arguments = {"epoch": self._epoch, "batch": number, "attempt": each.attempt, "plan": "p", "ends": {}}
                 self.client.commit(f"q-{each.task}", **arguments)
         notes = [task["notes"] for task in self.client.act("figures")["tasks"]]

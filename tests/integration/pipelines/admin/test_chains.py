@@ -53,7 +53,7 @@ class Deployed(ChainWorld):
         self.run()
 
     def seen(self):
-        return sum(task["notes"].get("seen", 0) for task in self.services.servers.figures("q"))
+        return sum(task["notes"].get("seen", 0) for task in self.services.servers.task_metrics("q"))
 
 
 @pytest.fixture

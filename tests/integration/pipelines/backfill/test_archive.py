@@ -24,7 +24,7 @@ from pipelines.metastore.embedded import want
 from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.sources import archive as archive_module
 from pipelines.sources.archive import open_archive
-from pipelines.sources.parts import PartsInTurn
+from pipelines.sources.parts import ConcatenatedPart
 from pipelines.sources.topic import SourceTopic
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import arm, is_armed
@@ -143,13 +143,13 @@ def test_a_range_of_only_aborted_records_is_archived_as_empty(archiving: Setting
     transaction(kafka, topic, 1, commit=True)
     assert (0, 204, 1) == archive(archiving, topic)[0]
     source = SourceTopic(topic, archiving.kafka_config(), accept_loss=False, archive=archiving.archive_config())
-    source.look()
+    source.refresh_metadata()
     assert () == source.deleted({0: 50, 1: 0}, source.begins())
     # A lookup by time also finds records that only the archive has.
     assert (202, 50) == (source.at_time(0)[0], source.first_at(0, {0: 50, 1: 0}, 1_000)[0])
     [part] = source.parts((source.range(0, 50, 204),))
     # The parts are the rest of the first file, nothing of the second, and the third, which Kafka also has.
-    assert isinstance(part, PartsInTurn)
+    assert isinstance(part, ConcatenatedPart)
     assert 50 == sum(len(block) for block in part.parts[0].records())
 
 

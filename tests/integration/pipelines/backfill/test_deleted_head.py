@@ -50,7 +50,7 @@ class Head:
         query = self._query(group)
         kafka, archive_config = self._settings.kafka_config(), self._settings.archive_config()
         source = SourceTopic(query.source.topic, kafka, accept_loss=False, archive=archive_config)
-        source.look()
+        source.refresh_metadata()
         from_ms = self.day_ms + days * DAY_MS
         row = RecomputeRow(id="r", pipeline="p", query="q", from_ms=from_ms, to_ms=from_ms + DAY_MS, dry_run=True)
         return planned_recompute(query, row, source, self.ends).ranges[0].start

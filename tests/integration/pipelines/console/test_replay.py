@@ -8,7 +8,7 @@ import pytest
 from ops.cli.dead_letters import _place
 from pipelines.admin.replay import obstacle, parse_corrections
 from pipelines.admin.reset import LATEST, Target, reset
-from pipelines.driver.poison_records import replay_without_refused
+from pipelines.driver.poison_records import replay_without_poison_records
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
@@ -191,5 +191,5 @@ def test_a_poison_correction_is_found_by_its_offset_in_the_replay_topic():
         assert planned.ranges == tried.ranges == ranges
         return "bad" if tried.replay.start <= 13 < tried.replay.end and not tried.refused else None
 
-    found = replay_without_refused(planned, failure, most=5, stateless=False)
+    found = replay_without_poison_records(planned, failure, max_records=5, stateless=False)
     assert replace(planned, refused=(Refused(0, 13, "bad"),)) == found

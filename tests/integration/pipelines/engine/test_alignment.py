@@ -8,7 +8,7 @@ import pytest
 
 from pipelines.plan import Column, Source
 from pipelines.plan.stage import Stage, StageInput, StageOutput
-from pipelines.sources.batch_sizer import BatchSizer, Bounds
+from pipelines.sources.batch_sizer import BatchLimits, BatchSizer
 from pipelines.sources.clean_cuts import CleanCuts
 from pipelines.sources.idle_inputs import IdleInputs, LaggingPartitions, Lateness
 from pipelines.sources.inputs import StageSources
@@ -32,7 +32,7 @@ class Inputs:
         column = Source("S", self.topics[1], "json", (Column("AT", "at", "bigint"),), timestamp="AT")
         inputs = (StageInput(self.topics[0]), StageInput(self.topics[1], source=column))
         self.sources = StageSources(Stage("q", "q", "test", {}, inputs, StageOutput(), 1), settings)
-        self.sources.look()
+        self.sources.refresh_metadata()
         self._producer = TransactionalProducer(settings.kafka_config(), name, transactions=False)
 
     def send(self, number, partition, times):
@@ -53,11 +53,11 @@ def test_no_batch_shares_a_time_with_the_next(inputs):
     for number, partition, count, last in ((0, 0, 400, 100), (0, 1, 20, 300), (1, 0, 50, 30), (1, 1, 300, 300)):
         inputs.send(number, partition, sorted(chance.randrange(last) for _ in range(count)))
     cut = TimeCut(inputs.sources.first_at, now_ms(), whole_ms=True)
-    intake, batches = OffsetTracker(inputs.sources, BatchSizer(Bounds(60, 10**9, 1.0)), cut), []
-    intake.take_in(inputs.sources.begins(), first=True)
-    while (ranges := intake.next(inputs.sources.stable_ends())) is not None:
+    offset_tracker, batches = OffsetTracker(inputs.sources, BatchSizer(BatchLimits(60, 10**9, 1.0)), cut), []
+    offset_tracker.track_partitions(inputs.sources.begins(), first=True)
+    while (ranges := offset_tracker.next(inputs.sources.stable_ends())) is not None:
         batches.append([at for r in ranges for at in inputs.times[r.slot][r.start : r.end]])
-        intake.stands(Planned(len(batches), "h", ranges))
+        offset_tracker.advance_to(Planned(len(batches), "h", ranges))
     assert 770 == sum(map(len, batches)) and max(map(len, batches)) <= 60
     assert all(max(one) < min(following) for one, following in pairwise(batches))
 

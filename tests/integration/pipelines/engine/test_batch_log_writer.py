@@ -90,7 +90,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
     monkeypatch.setattr(TransactionalProducer, "send_offsets", once)
     journal.finish(planned, Done(0))
     assert lost
-    assert 0 == journal._past().done
+    assert 0 == journal._read_log().done
 
 
 @pytest.mark.parametrize("failing", ["require_newest_at_once", "TransactionalProducer"])
@@ -112,4 +112,4 @@ def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
             journal.plan(planned)
     journal.plan(planned)
     journal.finish(planned, Done(0))
-    assert 0 == journal._past().done
+    assert 0 == journal._read_log().done

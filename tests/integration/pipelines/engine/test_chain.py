@@ -110,7 +110,7 @@ class Sink(SinkRunner):
         if self.error is not None:
             raise self.error
         rows = [row for each in batch.parts for b in decode_rows(each.part.records()) for row in b.to_pylist()]
-        self.written.append((attempts.exchange.batch, sorted(row["__key"] for row in rows)))
+        self.written.append((attempts.state_access.batch, sorted(row["__key"] for row in rows)))
         return StagedBatch(len(rows), 0, ())
 
 

@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 from pipelines.formats.records import GivenRecords
-from pipelines.sources.batch_sizer import BatchSizer, Bounds
+from pipelines.sources.batch_sizer import BatchLimits, BatchSizer
 from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.offset_tracker import OffsetTracker
-from pipelines.sources.parts import GivenPart
+from pipelines.sources.parts import InMemoryPart
 from pipelines.sources.time_alignment import TimeCut
 from pipelines.sources.timestamp_search import _ReadAhead
 from pipelines.sources.topic import SourceTopic
@@ -54,15 +54,15 @@ def test_every_batch_ends_before_the_times_of_the_next(kafka, unique):
     times = send(kafka, unique, 30_000)
     (query,) = parse_pipeline(SQL.format(topic=unique), pipeline=unique, default_tasks=4).queries
     topic = SourceTopic(query.source.topic, KafkaConfig(kafka), accept_loss=False)
-    topic.look()
+    topic.refresh_metadata()
     cut = TimeCut(ColumnTimes(query.source, topic).first_at, now_ms())
-    intake = OffsetTracker(topic, BatchSizer(Bounds(4_000, 10**12, 1.0)), cut)
-    intake.take_in(topic.begins(), first=True)
+    offset_tracker = OffsetTracker(topic, BatchSizer(BatchLimits(4_000, 10**12, 1.0)), cut)
+    offset_tracker.track_partitions(topic.begins(), first=True)
     in_batch_order, sizes = [], []
-    while (ranges := intake.next(topic.stable_ends())) is not None:
+    while (ranges := offset_tracker.next(topic.stable_ends())) is not None:
         in_batch_order += sorted(filter(None, (at for r in ranges for at in times[r.partition][r.start : r.end])))
         sizes.append(count_offsets(ranges))
-        intake.stands(Planned(len(sizes), "h", ranges))
+        offset_tracker.advance_to(Planned(len(sizes), "h", ranges))
     assert sorted(filter(None, (at for some in times.values() for at in some))) == in_batch_order
     assert all(3_200 <= size <= 4_000 for size in sizes[:-1]), sizes
 
@@ -77,7 +77,7 @@ def test_old_timestamps_are_found_after_transaction_markers(kafka, unique):
             producer.produce(unique, b"x", partition=int(n % 4 == 0), timestamp=BEGIN_MS + n)
         producer.commit_transaction(60)
     topic = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
-    topic.look()
+    topic.refresh_metadata()
     # Each transaction takes 76 and 26 offsets, with its marker.
     assert {0: 167, 1: 57} == topic.first_at(BEGIN_MS + 220, {0: 76, 1: 26}, 1_000)
 
@@ -115,7 +115,7 @@ class GivenTopic:
         (r,) = ranges
         values = pa.array([b'{"at":%d}' % at for at in self.times[r.partition][r.start : r.end]])
         offsets = pa.array(range(r.start, r.end))
-        return [GivenPart((GivenRecords(r.partition, pa.nulls(r.offsets, pa.binary()), values, offsets, offsets),))]
+        return [InMemoryPart((GivenRecords(r.partition, pa.nulls(r.offsets, pa.binary()), values, offsets, offsets),))]
 
 
 def shortened(times, end, most):

@@ -5,13 +5,13 @@ from unittest.mock import patch
 
 import pytest
 
-from pipelines.engine.attempt import ServedAttempts
+from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch, internal_branch
 from pipelines.engine.class_archive_job import train
-from pipelines.engine.exchange import Exchange
 from pipelines.engine.program import Branch, Program, Routing, SparkSegment
 from pipelines.engine.runners import ProgramRunner
 from pipelines.engine.spark_job import SparkJob
+from pipelines.engine.state_access import StateAccess
 from pipelines.operators.base import BatchTime
 from pipelines.plan.stage import StageInput, StageOutput, stage_from_json
 from pipelines.sources.parts import KafkaPart, SourcePart
@@ -36,9 +36,9 @@ def test_a_stage_round_trips_through_json():
 def test_two_stages_in_memory():
     first = replace(word_stage(["in"], "mid", name="first"), output=StageOutput("mid", internal=True))
     second = replace(word_stage([], "out"), inputs=(StageInput("mid"),), upstream="first")
-    hand_on = Program((Branch((0,), words, WORDS, forward=1),), Routing.SOURCE, internal=True)
+    forward_rows = Program((Branch((0,), words, WORDS, forward=1),), Routing.SOURCE, internal=True)
     count = replace(word_count(spark=False), branches=(internal_branch(WORDS, port=1),))
-    query = MemoryQuery([(first, hand_on), (second, count)])
+    query = MemoryQuery([(first, forward_rows), (second, count)])
     outputs = [query.run([Message("in", None, w.encode(), partition=i % 3) for i, w in enumerate(b)]) for b in BATCHES]
     assert RESULTS == sorted((message.key, message.value) for output in outputs for message in output.messages)
 
@@ -74,7 +74,7 @@ class Served:
         return Batch((self.source,), parts, BatchTime(1_700_000_000_000))
 
     def attempts(self, number):
-        return ServedAttempts(Exchange("q", self.epoch, number, (self.address,) * 2), self.world.kafka)
+        return ServerAttempts(StateAccess("q", self.epoch, number, (self.address,) * 2), self.world.kafka)
 
     def commit(self, number, staged):
         for each in staged.results:
@@ -100,7 +100,7 @@ def test_state_and_results_commit_together(served, spark, way):
     for number, texts in enumerate(BATCHES):
         batch, attempts = served.batch(texts), served.attempts(number)
         if way == "driver":
-            staged = runner.run_locally(batch, attempts, attempt=-1, most_bytes=1 << 20, at=lambda _, work: work())
+            staged = runner.run_locally(batch, attempts, attempt=-1, max_bytes=1 << 20, at=lambda _, work: work())
         else:
             staged = runner.run(spark, batch, attempts)
         assert staged.records == len(texts)

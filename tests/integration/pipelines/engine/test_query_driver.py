@@ -38,9 +38,9 @@ def chain_of(tmp_path, kafka):
             return StagedBatch(0, 0, ())
 
         servers = driver.services.servers
-        servers.figures, servers.ensure = lambda _query: figures, nothing
-        driver.tasks.epoch, driver.stager.stage, driver.stager.compared = 1, stage, None
-        driver.journal = SimpleNamespace(
+        servers.task_metrics, servers.ensure = lambda _query: figures, nothing
+        driver.tasks.epoch, driver.batch_runner.stage, driver.batch_runner.compared = 1, stage, None
+        driver.batch_log = SimpleNamespace(
             hash="plan",
             epoch=1,
             require_newest=nothing,
@@ -52,7 +52,7 @@ def chain_of(tmp_path, kafka):
             done=lambda part, *told: seen["done"].append((part.request, *told)),
         )
         chain._backfills = BackfillTurns(driver, requests, limit=100)
-        driver.sources = SimpleNamespace(begins=dict, stable_ends=dict, deleted=lambda *_: (), cut_off=lambda *_: ())
+        driver.sources = SimpleNamespace(begins=dict, stable_ends=dict, deleted=lambda *_: (), truncated=lambda *_: ())
         return chain
 
     return make
@@ -81,7 +81,7 @@ def test_an_abort_reports_no_commits_only_when_that_is_certain(chain_of, figures
         raise Unavailable("store server has exited", task="q-1")
 
     (driver,) = chain_of(figures).stages
-    driver.stager.stage = lambda _planned: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
+    driver.batch_runner.stage = lambda _planned: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
     driver.services.servers.commit, driver.services.servers.commit_load = commit, lambda *_, **__: 0.0
     with pytest.raises(Unavailable) as given_up:
         driver.run(PLANNED)
@@ -99,9 +99,9 @@ def test_a_stopped_task_is_reopened_without_a_new_batch(chain_of, state, times):
         figures[1]["state"] = "running"
 
     driver.services.servers.ensure = ensure
-    driver.sources = SimpleNamespace(look=nothing, partitions=0)
-    chain._upkeep()
-    chain._upkeep()
+    driver.sources = SimpleNamespace(refresh_metadata=nothing, partitions=0)
+    chain._maintain()
+    chain._maintain()
     assert [chain.name] * times == opened
 
 
@@ -183,15 +183,15 @@ def test_an_error_while_planning_the_prefetch_does_not_fail_the_staged_batch(cha
 
     chain = chain_of([task(6)])
     (driver,) = chain.stages
-    driver.intake.next_whole = gone
+    driver.offset_tracker.next_full = gone
     chain._lockstep._prefetch({0: 20}, set())
-    assert driver.ahead.planned is None
+    assert driver.prefetcher.planned is None
 
 
 def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unacknowledged(chain_of, monkeypatch):
     short = replace(PLANNED, ranges=(Range("s", "id", 0, 0, 5),))
     searches, log = iter([short, PLANNED]), [PLANNED]
-    monkeypatch.setattr(stage_module, "without_refused", lambda *_, **__: next(searches))
+    monkeypatch.setattr(stage_module, "without_poison_records", lambda *_, **__: next(searches))
 
     def plan(planned):
         log.append(planned)
@@ -199,8 +199,8 @@ def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unackn
             raise Unavailable("driver could not commit to the batches topic")
 
     (driver,) = chain_of(NONE_COMMITTED).stages
-    driver.journal.plan = plan
+    driver.batch_log.plan = plan
     with pytest.raises(Unavailable):
-        driver._refuse(PLANNED)
+        driver._exclude_poison_records(PLANNED)
     # The logged plan must match what the tasks commit, because the next driver resumes after it.
-    assert PLANNED == driver._refuse(PLANNED) == log[-1]
+    assert PLANNED == driver._exclude_poison_records(PLANNED) == log[-1]

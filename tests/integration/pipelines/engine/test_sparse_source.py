@@ -2,7 +2,7 @@
 
 import confluent_kafka as ck
 
-from pipelines.sources.batch_sizer import BatchSizer, Bounds
+from pipelines.sources.batch_sizer import BatchLimits, BatchSizer
 from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.topic import SourceTopic
 from statestore.config import KafkaConfig
@@ -29,15 +29,15 @@ def test_a_few_records_over_many_offsets_take_few_batches(kafka, unique):
         producer.flush(60)
         end(60)
     topic = SourceTopic(unique, KafkaConfig(kafka), accept_loss=False)
-    topic.look()
-    pace = BatchSizer(Bounds(4_000_000, 512 * 2**20, 1.0))
-    intake = OffsetTracker(topic, pace)
-    intake.take_in(topic.begins(), first=True)
+    topic.refresh_metadata()
+    sizer = BatchSizer(BatchLimits(4_000_000, 512 * 2**20, 1.0))
+    offset_tracker = OffsetTracker(topic, sizer)
+    offset_tracker.track_partitions(topic.begins(), first=True)
     batches = []
-    while (ranges := intake.next(topic.stable_ends())) is not None and len(batches) < 20:
+    while (ranges := offset_tracker.next(topic.stable_ends())) is not None and len(batches) < 20:
         values = sum(len(block) for part in topic.parts(ranges) for block in part.records())
-        pace.took(offsets=count_offsets(ranges), values=values, read_bytes=7 * values, seconds=0.1)
-        intake.stands(Planned(len(batches), "h", ranges))
+        sizer.record_batch(offsets=count_offsets(ranges), values=values, read_bytes=7 * values, seconds=0.1)
+        offset_tracker.advance_to(Planned(len(batches), "h", ranges))
         batches.append(values)
     assert 51 == sum(batches)
     assert len(batches) <= 5, batches

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from pipelines.console.explain import explain_rows
-from pipelines.engine.backfill_job import Compared, Period, run_backfill
+from pipelines.engine.backfill_job import ComparisonCounts, Period, run_backfill
 from pipelines.engine.batch_input import Batch, BranchReader, uncounted
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.runners import runner_of
@@ -24,7 +24,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.plan import query_from_json
 from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.plan.stage import stage_of
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 from pipelines.testing.memory import Message
 from tests.integration.pipelines.engine.test_program import Served, served  # noqa: F401
 from tests.support.sql_run import SqlRun, query_of, record
@@ -144,7 +144,7 @@ def test_one_spark_task_serves_several_tasks_and_shows_no_kafka_setting(served, 
     served.commit(0, staged)
     assert [b'{"N":3}'] * 8 == [each.value for each in served.records(served.output)]
     staged, compared = run_backfill(stage, Period(0, DAY_MS), spark, batch, served.attempts(1))
-    assert ((), Compared(2, 24, keys=8, equal=8)) == (staged.results, compared)
+    assert ((), ComparisonCounts(2, 24, keys=8, equal=8)) == (staged.results, compared)
 
 
 def routed(query, values, *, text_routing):
@@ -153,7 +153,7 @@ def routed(query, values, *, text_routing):
     records = GivenRecords(
         1, pa.nulls(count, pa.binary()), pa.array(values), pa.array(range(count)), pa.array([9] * count)
     )
-    parts = (SourcePart(0, 1, GivenPart((records,))),)
+    parts = (SourcePart(0, 1, InMemoryPart((records,))),)
     reader, rest = BranchReader.of(runner_of(stage_of(query))._job._program, 0)
     assert not rest
     (rows,) = reader.rows(Batch((query.source.topic,), parts, text_routing=text_routing), parts, uncounted)
@@ -189,7 +189,7 @@ def commit_distinct(world, number, batch, window=""):
     stream = STREAM.replace("'json'", "'json', timestamp='b'")
     sql = f"{stream} CREATE TABLE q AS SELECT k, COUNT_DISTINCT(t) AS n FROM s {window} GROUP BY k;"
     run = runner_of(stage_of(query_of(sql))).run_locally
-    world.commit(number, run(batch, world.attempts(number), attempt=-1, most_bytes=1 << 30, at=lambda _, work: work()))
+    world.commit(number, run(batch, world.attempts(number), attempt=-1, max_bytes=1 << 30, at=lambda _, work: work()))
     return sum(task["keys"] for task in world.client.act("figures")["tasks"])
 
 
@@ -209,7 +209,7 @@ def test_a_million_distinct_values_of_one_key_are_counted_exactly(served):  # no
         numbers = range(max(0, number * 200_000 - 1000), (number + 1) * 200_000)
         values = pa.array([b'{"k":"k","b":1,"t":"%032x"}' % (n * 0x9E3779B97F4A7C15 % 2**64) for n in numbers])
         offsets = pa.array(numbers)
-        part = GivenPart((GivenRecords(0, pa.nulls(len(values), pa.binary()), values, offsets, offsets),))
+        part = InMemoryPart((GivenRecords(0, pa.nulls(len(values), pa.binary()), values, offsets, offsets),))
         stored = commit_distinct(served, number, Batch(("s",), (SourcePart(0, 0, part),), BatchTime(1_700_000_000_000)))
     assert [200_000 * n for n in range(1, 6)] == [json.loads(each.value)["N"] for each in served.records(served.output)]
     assert 1_000_001 == stored

@@ -174,7 +174,7 @@ def test_one_problem_starts_one_run_despite_restarts(
 
 def test_several_alerts_for_one_problem_start_one_run_at_a_time(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales", desired=RUNNING)
-    Incidents(world.registry.engine, ROUTES).take_in([task_down(number) for number in range(2)], complete=False)
+    Incidents(world.registry.engine, ROUTES).record_alerts([task_down(number) for number in range(2)], complete=False)
     [first] = tick(instance).run_requests or []
     run = instance.create_run_for_job(recover_pipeline, run_config=first.run_config, tags=first.tags)
     assert not tick(instance).run_requests
@@ -187,11 +187,11 @@ def test_a_resolved_alert_starts_no_run_and_keeps_one_that_began(world: World, i
     world.deploy("sales", desired=RUNNING)
     incidents = Incidents(world.registry.engine, ROUTES)
     began, late = task_down(0), task_down(1)
-    incidents.take_in([began], complete=False)
+    incidents.record_alerts([began], complete=False)
     [request] = tick(instance).run_requests or []
     run = instance.create_run_for_job(recover_pipeline, run_config=request.run_config, tags=request.tags)
-    incidents.take_in([late], complete=False)
-    incidents.take_in([replace(alert, ended_at=time.time()) for alert in (began, late)], complete=False)
+    incidents.record_alerts([late], complete=False)
+    incidents.record_alerts([replace(alert, ended_at=time.time()) for alert in (began, late)], complete=False)
     assert not tick(instance).run_requests
     told = {row["fingerprint"]: (row["run_id"], row["outcome"]) for row in incidents.newest()}
     assert {"f0": (run.run_id, ""), "f1": ("", "was over before a run could begin")} == told

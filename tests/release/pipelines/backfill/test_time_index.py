@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.formats.records import GivenRecords
-from pipelines.sources.parts import GivenPart
+from pipelines.sources.parts import InMemoryPart
 from pipelines.sql import parse_pipeline
 from tests.support.backfill.visits import DAY_MS, FIRST_MS, HOUR_MS
 
@@ -47,6 +47,6 @@ def test_extents_span_the_records_of_each_time(spark: SparkSession, query: str, 
     count = len(DAYS)
     values, offsets = pa.array(map(value, DAYS), pa.binary()), pa.array(range(10, 10 + count), pa.int64())
     records = GivenRecords(3, pa.nulls(count, pa.binary()), values, offsets, pa.array([1] * count, pa.int64()))
-    found = find_extents(planned, spark, (GivenPart((records,)),), from_ms=FIRST_MS, to_ms=FIRST_MS + 2 * DAY_MS)
+    found = find_extents(planned, spark, (InMemoryPart((records,)),), from_ms=FIRST_MS, to_ms=FIRST_MS + 2 * DAY_MS)
     first_ms = FIRST_MS + within_day_ms
     assert [Extent(first_ms, 3, 11, 15, 2), Extent(first_ms + DAY_MS, 3, 12, 16, 2)] == sorted(found)

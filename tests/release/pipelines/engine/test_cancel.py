@@ -2,7 +2,7 @@
 
 import pytest
 
-from pipelines.spark.background import beside
+from pipelines.spark.background import run_in_background
 from tests.support.chains import idle_chain
 from tests.support.waiting import await_
 
@@ -15,14 +15,14 @@ CREATE TABLE totals AS SELECT shop, COUNT(*) AS n FROM sales GROUP BY shop EMIT 
 @pytest.mark.full
 def test_a_cancel_ends_the_querys_running_job(settings, spark):
     chain = idle_chain(settings, SQL)
-    stager = chain.stages[0].stager
-    stager._session = spark
+    batch_runner = chain.stages[0].batch_runner
+    batch_runner._session = spark
 
     def run():
-        with stager._own_session() as session:
+        with batch_runner._own_session() as session:
             session.range(1, numPartitions=1).selectExpr("reflect('java.lang.Thread', 'sleep', 20000L)").collect()
 
-    job = beside("job", run)
+    job = run_in_background("job", run)
     await_("the job", lambda: spark.sparkContext.statusTracker().getActiveJobsIds() or job.done(), 60)
     chain.cancel_job()
     assert "SPARK_JOB_CANCELLED" in str(job.exception(60))

@@ -26,7 +26,7 @@ def test_incidents_show_alert_run_and_outcome(world: World) -> None:
     assert "No incidents." in shown("incidents")
     world.deploy("sales")
     incidents = Incidents(world.registry.engine, ROUTES)
-    incidents.take_in([STALLED], complete=False)
+    incidents.record_alerts([STALLED], complete=False)
     [row] = incidents.waiting()
     incidents.link(row["id"], run_id="r1", url="/runs/r1")
     incidents.finish(row["id"], "run succeeded after 9.1 s")

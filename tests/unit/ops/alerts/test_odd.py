@@ -47,7 +47,7 @@ def test_odd_alerts_over_http(world: World, webhook: str) -> None:
     http.headers["Authorization"] = f"Bearer {TOKEN}"
     # As an earlier version stored it.
     stored = replace(STALLED, fingerprint="old", annotations={"summary": "a\ud800b", "\udfff": ""})
-    Incidents(world.registry.engine, ROUTES).take_in([stored], complete=False)
+    Incidents(world.registry.engine, ROUTES).record_alerts([stored], complete=False)
     assert 202 == post({"alerts": [*odd_alerts(), GOOD], "\ud800": "\ud800"}).status_code
     assert {400} == {post(payload).status_code for value in VALUES[:2] for payload in (value, {"alerts": [value]})}
     foreign = GOOD | {"fingerprint": "foreign", "labels": {**STALLED.labels, "service": "staging"}}
@@ -67,7 +67,7 @@ def test_odd_alerts_over_http(world: World, webhook: str) -> None:
 def test_a_stored_surrogate_does_not_keep_its_run_from_starting(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales", desired=RUNNING)
     stored = replace(STALLED, annotations={"summary": "a\ud800b"})
-    Incidents(world.registry.engine, ROUTES).take_in([stored], complete=False)
+    Incidents(world.registry.engine, ROUTES).record_alerts([stored], complete=False)
     [request] = tick(instance).run_requests or []
     assert "alert RollforwardCommitStalled: a\ufffdb" == request.run_config["ops"]["recover"]["config"]["reason"]
 
@@ -76,7 +76,7 @@ def test_a_stored_surrogate_does_not_keep_its_run_from_starting(world: World, in
 def test_postgres_stores_odd_alerts(database: str) -> None:
     engine, alerts = open_database(database), from_webhook({"alerts": odd_alerts()})
     incidents = Incidents(engine, ROUTES)
-    incidents.take_in(alerts, complete=False)
+    incidents.record_alerts(alerts, complete=False)
     assert {a.fingerprint for a in alerts if a.ended_at is None} == {r["fingerprint"] for r in incidents.newest(1000)}
     assert ["a\ufffdb"] == [row["pipeline"] for row in incidents.newest(pipeline="a\0b")]
     engine.dispose()

@@ -91,7 +91,7 @@ def test_a_staging_alert_does_not_restart_production(
 def test_a_foreign_incident_of_an_earlier_version_starts_no_run(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("orders", desired=RUNNING)
     incidents = Incidents(world.registry.engine, ROUTES)
-    incidents.take_in(from_api([entry("staging", STALLED | {"service": "staging"})]), complete=False)
+    incidents.record_alerts(from_api([entry("staging", STALLED | {"service": "staging"})]), complete=False)
     assert not tick(instance).run_requests
     assert ["the alert belongs to another service"] == [row["outcome"] for row in incidents.newest()]
 

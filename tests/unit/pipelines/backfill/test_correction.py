@@ -6,7 +6,7 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from pipelines.engine.backfill_job import Compared, Period, backfill_program
+from pipelines.engine.backfill_job import ComparisonCounts, Period, backfill_program
 from pipelines.engine.record_size import ResultLimit
 from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.testing.memory import MemoryQuery
@@ -26,7 +26,7 @@ def backfill(run, records, period):
     query.stages[0].tasks, query.stages[0].results = run.tasks, run.memory.stages[0].results
     output = query.run(records, NOW_MS + 1)
     assert [] == output.dead_letters
-    compared = Compared(*map(sum, zip(*map(astuple, reports.values()), strict=True)))
+    compared = ComparisonCounts(*map(sum, zip(*map(astuple, reports.values()), strict=True)))
     return compared, {each.key: each.value and json.loads(each.value)["N"] for each in output.messages}
 
 
@@ -43,12 +43,12 @@ def test_only_what_differs_in_the_period_is_changed(call):
     missed = [record(key, HOUR_MS + 2, t=t) for key, t in (("more", "c"), ("more", "d"), ("hidden", "c"), ("new", "a"))]
     source, period = [*both, *later, *missed, replace(both[0], value=b"bad")], Period(HOUR_MS, 2 * HOUR_MS)
     compared, results = backfill(run, source, period)
-    assert Compared(2, 0, keys=4, equal=1, changed=2, added=1, removed=1) == compared
+    assert ComparisonCounts(2, 0, keys=4, equal=1, changed=2, added=1, removed=1) == compared
     expected = {b"more": 4, b"hidden": None, b"new": 1, b"surplus": None}
     assert {in_hour(key, 1): value for key, value in expected.items()} == results
     assert not [key for key in run.entries if b"surplus" in key]
     entries = run.entries
-    assert (Compared(2, 0, keys=4, equal=4), {}) == backfill(run, source, period)
+    assert (ComparisonCounts(2, 0, keys=4, equal=4), {}) == backfill(run, source, period)
     assert entries == run.entries
 
 
@@ -62,7 +62,7 @@ def test_a_backfill_fills_in_an_added_aggregate_and_compares_values_not_layouts(
     assert (2, {in_hour(key, 1): 2 for key in (b"x", b"y")}) == (compared.changed, results)
     replace_sql(run, first)
     run.stage = run.memory.stages[0].stage
-    assert (Compared(2, 0, keys=2, equal=2), {}) == backfill(run, records, period)
+    assert (ComparisonCounts(2, 0, keys=2, equal=2), {}) == backfill(run, records, period)
 
 
 def test_the_stream_continues_from_corrected_elements():
@@ -78,7 +78,7 @@ def test_windows_that_have_expired_are_left_as_they_are():
     run = SqlRun(STREAM + WINDOWED % "COUNT_DISTINCT(t)", tasks=1)
     run.batch([record("k", 10 * DAY_MS, t="a")])
     entries = run.entries
-    assert (Compared(1, 0, keys=1, expired=1), {}) == backfill(run, [record("k", 1, t="a")], Period(0, DAY_MS))
+    assert (ComparisonCounts(1, 0, keys=1, expired=1), {}) == backfill(run, [record("k", 1, t="a")], Period(0, DAY_MS))
     assert entries == run.entries
 
 
@@ -87,4 +87,4 @@ def test_a_record_whose_result_is_too_large_is_left_out_as_the_stream_left_it_ou
     run.memory.stages[0].results = ResultLimit("q", compressed=4096)
     records = [record("k", 1, t="a"), record("k", 2, t="z" + random.Random(1).randbytes(8000).hex())]
     run.batch(records)
-    assert (Compared(2, 0, keys=1, equal=1), {}) == backfill(run, records, Period(0, HOUR_MS))
+    assert (ComparisonCounts(2, 0, keys=1, equal=1), {}) == backfill(run, records, Period(0, HOUR_MS))

@@ -11,7 +11,7 @@ import pytest
 
 from ops.actions import backfill
 from pipelines.config.settings import Settings
-from pipelines.driver.backfills import Requests
+from pipelines.driver.backfills import BackfillRequests
 from pipelines.driver.chain import Chain
 from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.stage import BatchAborted
@@ -42,8 +42,8 @@ def ask(rows: Recomputes, *, dry_run: bool = True) -> str:
     return rows.ask("sales", "cities", from_ms=0, to_ms=3_600_000, dry_run=dry_run)
 
 
-def requests_of(rows: Recomputes) -> Requests:
-    return Requests(rows, "sales", "cities", lambda: True)
+def requests_of(rows: Recomputes) -> BackfillRequests:
+    return BackfillRequests(rows, "sales", "cities", lambda: True)
 
 
 def state(rows: Recomputes, request: str) -> str:
@@ -66,7 +66,7 @@ def test_a_request_to_an_earlier_pipeline_of_the_same_name_is_rejected(rows: Rec
     request, begun = ask(rows, dry_run=False), ask(rows, dry_run=False)
     row = present(requests_of(rows).next())
     assert request == row.id
-    anew = Requests(rows, "sales", "cities", lambda: True, since=time.time() + 1)
+    anew = BackfillRequests(rows, "sales", "cities", lambda: True, since=time.time() + 1)
     for _each in (request, begun):
         assert anew.next() is None
     for each in (request, begun):
@@ -77,7 +77,7 @@ def test_a_request_to_an_earlier_pipeline_of_the_same_name_is_rejected(rows: Rec
 def test_a_request_from_a_clock_behind_the_deployments_is_accepted(rows: Recomputes) -> None:
     deployed_at = time.time() + 120
     asked = rows.ask("sales", "cities", from_ms=0, to_ms=3_600_000, dry_run=True, deployed_at=deployed_at)
-    requests = Requests(rows, "sales", "cities", lambda: True, since=deployed_at)
+    requests = BackfillRequests(rows, "sales", "cities", lambda: True, since=deployed_at)
     assert asked == present(requests.next()).id
 
 
@@ -149,7 +149,7 @@ def test_a_withdrawn_request_is_not_requeued(rows: Recomputes) -> None:
     request, requests = ask(rows), requests_of(rows)
     taken = present(requests.next())
     assert rows.withdraw(request)
-    requests.put_back(taken)
+    requests.release(taken)
     assert (WITHDRAWN, 1) == (state(rows, request), present(rows.get(request)).taken)
 
 

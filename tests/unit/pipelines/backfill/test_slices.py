@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pipelines.config.settings import Settings
-from pipelines.driver.backfill_slices import Slices
+from pipelines.driver.backfill_slices import SlicePlanner
 from pipelines.engine.time_index import Extent
 from pipelines.metastore.database import open_database
 from pipelines.metastore.recomputes import DONE, RUNNING, RecomputeRow, Recomputes
@@ -57,7 +57,7 @@ class Topic:
 
     def backfill(self, *, live: bool = False, limit: int = LIMIT) -> Iterator[Recompute]:
         source: Any = self
-        slices = Slices(QUERY, source, self.locate, limit=limit)
+        slices = SlicePlanner(QUERY, source, self.locate, limit=limit)
         row = RecomputeRow(id="r", from_ms=0, to_ms=self.hours * HOUR_MS, state=RUNNING)
         while row.next_ms < row.to_ms:
             if live:

@@ -44,7 +44,7 @@ class Brokers(Log):
             at_time=lambda name, time_ms, partitions: self.left(time_ms),
         )
         self.source._admin, self.source._ahead = admin, TimesAhead(self.read)
-        self.source.look()
+        self.source.refresh_metadata()
 
     def read(self, partition: int, start: int, end: int) -> list[Timed]:
         self.reads += 1
@@ -60,9 +60,9 @@ class Brokers(Log):
             for times in [self.partitions[number]]
         }
 
-    def first_at(self, time_ms: int, starts: Any, most: int, _ends: Any = None) -> dict[int, int]:
+    def first_at(self, time_ms: int, starts: Any, max_offsets: int, _ends: Any = None) -> dict[int, int]:
         self.asked += 1
-        return self.source.first_at(time_ms, starts, most)
+        return self.source.first_at(time_ms, starts, max_offsets)
 
 
 class Shortened(Brokers):
@@ -88,19 +88,19 @@ def config(tmp_path: Path) -> ObjectsConfig:
 
 
 @pytest.mark.parametrize("begins", [{0: 1_000, 1: 100}, {0: 617, 1: 0}, {0: 0, 1: 33}])
-@pytest.mark.parametrize("most", [15, 110, 700])
+@pytest.mark.parametrize("max_offsets", [15, 110, 700])
 def test_the_record_order_matches_that_of_the_complete_log(
-    config: ObjectsConfig, begins: dict[int, int], most: int
+    config: ObjectsConfig, begins: dict[int, int], max_offsets: int
 ) -> None:
     whole = uneven()
     times = list(whole.partitions[0])
     # Some timestamps go backwards and some records are missing, including a whole file.
     times[300:303], times[400:520] = [times[200], None, times[310]], [None] * 120
     whole = Log(times, whole.partitions[1])
-    one = [record for ranges in batches(whole, most) for record in in_order(inputs(whole, ranges))]
+    one = [record for ranges in batches(whole, max_offsets) for record in in_order(inputs(whole, ranges))]
     short = Shortened(whole, begins, config, 60)
-    assert one == [record for ranges in batches(short, most) for record in in_order(inputs(whole, ranges))]
-    assert 0 == dropped(whole, batches(short, most))
+    assert one == [record for ranges in batches(short, max_offsets) for record in in_order(inputs(whole, ranges))]
+    assert 0 == dropped(whole, batches(short, max_offsets))
 
 
 def test_passed_archive_files_are_evicted_and_later_ones_are_not_read(
@@ -129,13 +129,13 @@ def test_records_archived_later_are_found(config: ObjectsConfig) -> None:
     assert 150 == log.first_at(middle, {0: 0, 1: 0}, 500)[0]
 
 
-@pytest.mark.parametrize("most", [300, 1_000])
-def test_an_already_read_record_with_a_future_timestamp_holds_nothing_back(most: int) -> None:
+@pytest.mark.parametrize("max_offsets", [300, 1_000])
+def test_an_already_read_record_with_a_future_timestamp_holds_nothing_back(max_offsets: int) -> None:
     hours = [[NOW_MS - 2 * HOUR_MS + n * 1_000 for n in range(7_200)] for _ in range(2)]
     # An outlier as far ahead as brokers accept, at an offset that was already consumed.
     hours[0][3_000] += 55 * MINUTE_MS
     log = Brokers(Log(*hours), {0: 0, 1: 0})
-    cut = batches(log, most, begin=3_600)
+    cut = batches(log, max_offsets, begin=3_600)
     assert 0 == dropped(log, cut)
     for ranges in cut[:-1]:
         assert abs(ranges[0].offsets - ranges[1].offsets) <= 2

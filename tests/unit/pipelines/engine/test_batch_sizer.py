@@ -10,18 +10,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipelines.plan import Window
-from pipelines.sources.batch_sizer import BatchSizer, Bounds, shares
+from pipelines.sources.batch_sizer import BatchLimits, BatchSizer, shares
 
 
 def settled(
-    records_per_s: float, overhead_s: float, bounds: Bounds, record_bytes: int = 100, noise: float = 0.0, seed: int = 1
+    records_per_s: float,
+    overhead_s: float,
+    bounds: BatchLimits,
+    record_bytes: int = 100,
+    noise: float = 0.0,
+    seed: int = 1,
 ) -> tuple[int, float]:
     """Size and time of a batch after forty full ones, the first of them slow as on a cold machine."""
-    pace, chance = BatchSizer(bounds), random.Random(seed)
+    sizer, chance = BatchSizer(bounds), random.Random(seed)
     for number in range(40):
-        taken = pace.offsets
+        taken = sizer.offsets
         seconds = (overhead_s + taken / records_per_s) * chance.uniform(1 - noise, 1 + noise)
-        pace.took(
+        sizer.record_batch(
             offsets=taken,
             values=taken,
             read_bytes=taken * record_bytes,
@@ -33,29 +38,29 @@ def settled(
 @pytest.mark.parametrize("records_per_s", [20_000.0, 300_000.0, 2_000_000.0])
 @pytest.mark.parametrize("overhead_s", [0.0, 0.3])
 def test_full_batches_converge_on_the_target_duration(records_per_s: float, overhead_s: float) -> None:
-    _, seconds = settled(records_per_s, overhead_s, Bounds(10**9, 10**12, 1.0))
+    _, seconds = settled(records_per_s, overhead_s, BatchLimits(10**9, 10**12, 1.0))
     assert 0.9 <= seconds <= 1.1
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_noise_does_not_make_the_batch_size_diverge(seed: int) -> None:
-    _, seconds = settled(300_000.0, 0.3, Bounds(10**9, 10**12, 1.0), noise=0.2, seed=seed)
+    _, seconds = settled(300_000.0, 0.3, BatchLimits(10**9, 10**12, 1.0), noise=0.2, seed=seed)
     assert 0.6 <= seconds <= 2.0
 
 
 @pytest.mark.parametrize(("overhead_s", "expected_s"), [(0.45, 1.0), (0.9, 1.4), (2.0, 2.5), (4.0, 4.5)])
 def test_with_a_high_fixed_cost_records_still_get_half_of_the_target_time(overhead_s: float, expected_s: float) -> None:
-    _, seconds = settled(20_000.0, overhead_s, Bounds(10**9, 10**12, 1.0))
+    _, seconds = settled(20_000.0, overhead_s, BatchLimits(10**9, 10**12, 1.0))
     assert seconds == pytest.approx(expected_s, rel=0.1)
 
 
 def behind_a_backlog(catch_up_s: float, left_s: float) -> float:
     """The duration on which batches converge."""
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0, catch_up_s))
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0, catch_up_s))
     for _ in range(40):
-        taken = pace.offsets
+        taken = sizer.offsets
         seconds = 0.2 + taken / 300_000
-        pace.took(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=int(left_s * taken / seconds))
+        sizer.record_batch(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=int(left_s * taken / seconds))
     return seconds
 
 
@@ -74,64 +79,64 @@ def test_with_a_long_backlog_batches_may_last_up_to_the_catch_up_limit(left_s: f
 @pytest.mark.parametrize("seed", range(5))
 def test_a_query_catches_up_although_the_fixed_time_exceeds_the_target(fixed_s, noise, seed):
     """Input arrives at a quarter of the processing rate, on top of ten minutes of backlog."""
-    pace, chance = BatchSizer(Bounds(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
+    sizer, chance = BatchSizer(BatchLimits(10**9, 10**12, 1.0, 10.0)), random.Random(seed)
     left = 600 * 25_000
     for _ in range(150):
-        taken = min(left, pace.offsets)
+        taken = min(left, sizer.offsets)
         seconds = (fixed_s + taken / 100_000) * chance.uniform(1 - noise, 1 + noise)
         left -= taken
         if not left:
             return
-        pace.took(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=left)
+        sizer.record_batch(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=left)
         left += int(25_000 * seconds)
     pytest.fail(f"{left} records are left, and a batch takes {taken}")
 
 
 def test_a_slow_start_on_a_backlog_does_not_make_batches_small() -> None:
     """Cost grows sublinearly with batch size when keys repeat. The curve was measured with 500,000 keys."""
-    pace = BatchSizer(Bounds(1_000_000, 10**12, 1.0, 4.0))
+    sizer = BatchSizer(BatchLimits(1_000_000, 10**12, 1.0, 4.0))
     warm_up = [5.6, 1.2, 1.1, 1.0]
     for number in range(30):
-        taken = pace.offsets
+        taken = sizer.offsets
         seconds = 0.4 + 3.2e-4 * taken**0.66 if number >= len(warm_up) else warm_up[number]
-        pace.took(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=6_000_000)
+        sizer.record_batch(offsets=taken, values=0, read_bytes=0, seconds=seconds, left=6_000_000)
     assert taken > 500_000
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_sublinear_costs_do_not_make_the_batch_size_diverge(seed: int) -> None:
     """Repeating keys after a slow start, as measured with 500,000 keys. A linear fit would overestimate the fixed cost."""
-    pace, chance = BatchSizer(Bounds(2_000_000, 10**12, 1.0)), random.Random(seed)
+    sizer, chance = BatchSizer(BatchLimits(2_000_000, 10**12, 1.0)), random.Random(seed)
     warm_up, lasted = [5.6, 1.2, 1.1, 1.0], []
     for number in range(60):
-        taken = pace.offsets
+        taken = sizer.offsets
         seconds = (0.3 + 2.4e-4 * taken**0.66) * chance.uniform(0.8, 1.2)
         lasted.append(warm_up[number] if number < len(warm_up) else seconds)
-        pace.took(offsets=taken, values=0, read_bytes=0, seconds=lasted[-1], left=6_000_000)
+        sizer.record_batch(offsets=taken, values=0, read_bytes=0, seconds=lasted[-1], left=6_000_000)
     assert 0.8 <= mean(lasted[-20:]) <= 1.5
 
 
 def test_records_and_bytes_bound_a_batch_however_fast_it_is() -> None:
-    assert settled(1e9, 0.0, Bounds(70_000, 10**12, 1.0))[0] == 70_000
-    assert settled(1e9, 0.0, Bounds(10**9, 5_000_000, 1.0), record_bytes=100)[0] == 50_000
-    assert settled(1e9, 0.0, Bounds(3, 10**12, 1.0))[0] == 3
+    assert settled(1e9, 0.0, BatchLimits(70_000, 10**12, 1.0))[0] == 70_000
+    assert settled(1e9, 0.0, BatchLimits(10**9, 5_000_000, 1.0), record_bytes=100)[0] == 50_000
+    assert settled(1e9, 0.0, BatchLimits(3, 10**12, 1.0))[0] == 3
 
 
 def test_a_batch_is_never_empty_and_a_partial_batch_does_not_change_the_size() -> None:
-    pace = BatchSizer(Bounds(10**9, 1, 1.0))
-    before = pace.offsets
-    pace.took(offsets=10, values=0, read_bytes=0, seconds=50.0)
-    assert pace.offsets == before
-    pace.took(offsets=10, values=10, read_bytes=10_000, seconds=0.1)
-    assert pace.offsets == 1
+    sizer = BatchSizer(BatchLimits(10**9, 1, 1.0))
+    before = sizer.offsets
+    sizer.record_batch(offsets=10, values=0, read_bytes=0, seconds=50.0)
+    assert sizer.offsets == before
+    sizer.record_batch(offsets=10, values=10, read_bytes=10_000, seconds=0.1)
+    assert sizer.offsets == 1
 
 
 def test_one_batch_moves_the_bound_by_a_factor_of_two_at_most() -> None:
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
-    pace.took(offsets=pace.offsets, values=0, read_bytes=0, seconds=100.0)
-    before = pace.offsets
-    pace.took(offsets=before, values=0, read_bytes=0, seconds=100.0)
-    assert pace.offsets == before // 2
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0))
+    sizer.record_batch(offsets=sizer.offsets, values=0, read_bytes=0, seconds=100.0)
+    before = sizer.offsets
+    sizer.record_batch(offsets=before, values=0, read_bytes=0, seconds=100.0)
+    assert sizer.offsets == before // 2
 
 
 def test_partitions_share_a_batch_in_proportion_to_their_lag() -> None:
@@ -143,60 +148,60 @@ def test_partitions_share_a_batch_in_proportion_to_their_lag() -> None:
 @pytest.mark.parametrize(("size_ms", "advance_ms", "first"), [(60, 60, 50_000), (60, 25, 16_666), (86_400, 60, 34)])
 def test_overlapping_windows_make_the_first_batch_smaller(size_ms: int, advance_ms: int, first: int) -> None:
     overlap = Window("hopping", size_ms, advance_ms, 0, size_ms).overlap
-    assert first == BatchSizer(Bounds(10**9, 10**12, 1.0), rows=overlap).offsets
-    assert min(10, first) == BatchSizer(Bounds(10, 10**12, 1.0), rows=overlap).offsets
+    assert first == BatchSizer(BatchLimits(10**9, 10**12, 1.0), rows=overlap).offsets
+    assert min(10, first) == BatchSizer(BatchLimits(10, 10**12, 1.0), rows=overlap).offsets
 
 
 def test_with_overlapping_windows_small_batches_converge_on_the_target_duration() -> None:
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0), rows=1440)
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0), rows=1440)
     for _ in range(20):
-        taken = pace.offsets
-        pace.took(offsets=taken, values=0, read_bytes=0, seconds=0.2 + taken / 250)
+        taken = sizer.offsets
+        sizer.record_batch(offsets=taken, values=0, read_bytes=0, seconds=0.2 + taken / 250)
     assert 150 <= taken <= 250
 
 
 def test_the_first_spark_job_is_ignored_even_after_batches_without_spark() -> None:
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
-    pace.took(offsets=100, values=0, read_bytes=0, seconds=0.05, by_spark=False)
-    before = pace.offsets
-    pace.took(offsets=before, values=0, read_bytes=0, seconds=6.0)
-    assert before == pace.offsets
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0))
+    sizer.record_batch(offsets=100, values=0, read_bytes=0, seconds=0.05, by_spark=False)
+    before = sizer.offsets
+    sizer.record_batch(offsets=before, values=0, read_bytes=0, seconds=6.0)
+    assert before == sizer.offsets
 
 
 def test_full_batches_without_spark_make_the_next_one_larger() -> None:
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0))
-    before = pace.offsets
-    pace.took(offsets=before, values=0, read_bytes=0, seconds=0.1, by_spark=False)
-    assert pace.offsets > before
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0))
+    before = sizer.offsets
+    sizer.record_batch(offsets=before, values=0, read_bytes=0, seconds=0.1, by_spark=False)
+    assert sizer.offsets > before
 
 
 def test_a_large_batch_is_a_guess_until_the_record_size_is_known() -> None:
-    pace = BatchSizer(Bounds(1_000_000, 512 * 1024 * 1024, 1.0))
-    assert not pace.is_guess(512) and pace.is_guess(513)
-    pace.expect(100_000.0)
-    assert pace.offsets == 512 * 1024 * 1024 // 100_000 and not pace.is_guess(10**6)
-    pace.expect(None)
-    assert pace.offsets == 512
+    sizer = BatchSizer(BatchLimits(1_000_000, 512 * 1024 * 1024, 1.0))
+    assert not sizer.is_guess(512) and sizer.is_guess(513)
+    sizer.expect(100_000.0)
+    assert sizer.offsets == 512 * 1024 * 1024 // 100_000 and not sizer.is_guess(10**6)
+    sizer.expect(None)
+    assert sizer.offsets == 512
     # A measured batch overrides the sample.
-    pace.took(offsets=512, values=512, read_bytes=512, seconds=0.1)
-    assert pace.offsets > 1_000 and not pace.is_guess(10**6)
+    sizer.record_batch(offsets=512, values=512, read_bytes=512, seconds=0.1)
+    assert sizer.offsets > 1_000 and not sizer.is_guess(10**6)
     # A batch of nulls gives no size, since large records may follow. A sample of nulls does count as a sample.
-    pace.took(offsets=512, values=0, read_bytes=0, seconds=0.1)
-    assert pace.offsets > 1_000 and pace.is_guess(10**6)
-    pace.expect(0.0)
-    assert pace.offsets > 1_000 and not pace.is_guess(10**6)
+    sizer.record_batch(offsets=512, values=0, read_bytes=0, seconds=0.1)
+    assert sizer.offsets > 1_000 and sizer.is_guess(10**6)
+    sizer.expect(0.0)
+    assert sizer.offsets > 1_000 and not sizer.is_guess(10**6)
 
 
 def after(batches: int, part: float, offsets_per_s: float) -> BatchSizer:
     """The sizer after `batches` full batches in which the fraction `part` of offsets has a 10 kB value."""
-    pace = BatchSizer(Bounds(4_000_000, 512 * 1024 * 1024, 1.0))
-    pace.expect(10_000.0)
+    sizer = BatchSizer(BatchLimits(4_000_000, 512 * 1024 * 1024, 1.0))
+    sizer.expect(10_000.0)
     for _ in range(batches):
-        offsets = pace.offsets
+        offsets = sizer.offsets
         values = int(offsets * part)
         seconds = 0.2 + offsets / offsets_per_s
-        pace.took(offsets=offsets, values=values, read_bytes=values * 10_000, seconds=seconds, left=10**9)
-    return pace
+        sizer.record_batch(offsets=offsets, values=values, read_bytes=values * 10_000, seconds=seconds, left=10**9)
+    return sizer
 
 
 @pytest.mark.parametrize("part", [0.01, 0.5, 1.0])
@@ -206,42 +211,42 @@ def test_a_sparse_range_does_not_make_batches_too_large_for_a_dense_one(part: fl
 
 
 def test_one_batch_at_most_halves_the_estimated_value_size() -> None:
-    pace = after(3, 1.0, 10**7)
-    assert 10_000 == pace.bytes_of(1)
-    pace.took(offsets=10, values=1, read_bytes=1, seconds=0.1)
-    assert 5_000 == pace.bytes_of(1)
+    sizer = after(3, 1.0, 10**7)
+    assert 10_000 == sizer.bytes_of(1)
+    sizer.record_batch(offsets=10, values=1, read_bytes=1, seconds=0.1)
+    assert 5_000 == sizer.bytes_of(1)
     # The same holds for nulls. They trigger a new sample, which wins if it is larger.
-    pace.took(offsets=10, values=0, read_bytes=0, seconds=0.1)
-    assert pace.is_guess(10**6)
-    pace.expect(0.0)
-    assert 2_500 == pace.bytes_of(1)
-    pace.expect(20_000.0)
-    assert 20_000 == pace.bytes_of(1)
+    sizer.record_batch(offsets=10, values=0, read_bytes=0, seconds=0.1)
+    assert sizer.is_guess(10**6)
+    sizer.expect(0.0)
+    assert 2_500 == sizer.bytes_of(1)
+    sizer.expect(20_000.0)
+    assert 20_000 == sizer.bytes_of(1)
 
 
 def test_with_unbounded_state_batches_start_small_and_grow_to_the_target() -> None:
-    pace = BatchSizer(Bounds(10**9, 10**12, 1.0), fixed_states=False)
-    assert 1_000 == pace.offsets
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0), fixed_states=False)
+    assert 1_000 == sizer.offsets
     for _ in range(12):
-        pace.took(offsets=pace.offsets, values=1, read_bytes=1, seconds=0.2 + pace.offsets / 100_000)
-    assert pytest.approx(80_000, rel=0.01) == pace.offsets
+        sizer.record_batch(offsets=sizer.offsets, values=1, read_bytes=1, seconds=0.2 + sizer.offsets / 100_000)
+    assert pytest.approx(80_000, rel=0.01) == sizer.offsets
 
 
 @pytest.mark.parametrize(("fixed_s", "records_per_s", "largest"), [(0.1, 25, 250), (2.0, 100_000, 50_000)])
 def test_batches_grow_again_after_a_shrink_unless_the_records_are_slow(
     fixed_s: float, records_per_s: int, largest: int
 ) -> None:
-    pace, sizes = BatchSizer(Bounds(10**9, 10**12, 1.0)), []
-    pace.begin_with(125)
+    sizer, sizes = BatchSizer(BatchLimits(10**9, 10**12, 1.0)), []
+    sizer.lower_limit(125)
     for _ in range(30):
-        sizes.append(pace.offsets)
-        pace.took(offsets=sizes[-1], values=1, read_bytes=1, seconds=fixed_s + sizes[-1] / records_per_s)
+        sizes.append(sizer.offsets)
+        sizer.record_batch(offsets=sizes[-1], values=1, read_bytes=1, seconds=fixed_s + sizes[-1] / records_per_s)
     assert 125 == sizes[0]
     assert pytest.approx(largest, rel=0.01) == max(sizes)
 
 
 @given(st.lists(st.integers(0, 50), max_size=30), st.integers(1, 200))
-def test_a_batch_reaches_its_limit_with_any_number_of_partitions(lefts: list[int], most: int) -> None:
-    taken = shares(dict(enumerate(lefts)), most)
+def test_a_batch_reaches_its_limit_with_any_number_of_partitions(lefts: list[int], max_offsets: int) -> None:
+    taken = shares(dict(enumerate(lefts)), max_offsets)
     assert all(min(1, left) <= taken[partition] <= left for partition, left in enumerate(lefts))
-    assert min(most, sum(lefts)) <= sum(taken.values()) <= most + len(lefts)
+    assert min(max_offsets, sum(lefts)) <= sum(taken.values()) <= max_offsets + len(lefts)

@@ -43,7 +43,7 @@ def test_waiting_callers_are_released_when_the_server_is_abandoned() -> None:
     waiting.start()
     assert asked.wait(10)
     assert waiting.is_alive()
-    away.give_up()
+    away.abandon()
     await_("the end of the waiting", lambda: not waiting.is_alive(), 10)
     never.set()
     assert "store server is not responding" in str(failed[0])

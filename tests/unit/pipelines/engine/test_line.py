@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pipelines.config.settings import Settings
-from pipelines.spark.job_queue import Line
+from pipelines.spark.job_queue import JobQueue
 from tests.support.engine.line_child import QUERIES
 
 
@@ -47,7 +47,7 @@ class Given:
 
 
 def test_a_new_round_waits_for_the_jobs_of_the_previous_one() -> None:
-    context, line, ended = Given(), Line(pools=2), threading.Event()
+    context, line, ended = Given(), JobQueue(pools=2), threading.Event()
     spark: Any = context
 
     def next_round() -> None:

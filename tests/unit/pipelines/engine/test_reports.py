@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from ops.drivers.control import is_of
 from pipelines.driver import heartbeat as heart
 from pipelines.driver.heartbeat import Heartbeat
-from pipelines.driver.reporter import Reports
+from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import DriverRow, Registry
 from tests.support.waiting import await_
@@ -24,7 +24,7 @@ from tests.support.waiting import await_
 
 def test_reports_are_written_in_order_and_an_error_does_not_stop_later_ones() -> None:
     made: list[int] = []
-    reports = Reports("p")
+    reports = ReportQueue("p")
     for number in range(100):
         reports.put(lambda number=number: made.append(number))  # type: ignore[misc]
         reports.put(lambda: 1 // 0)
@@ -36,7 +36,7 @@ def test_reports_are_written_in_order_and_an_error_does_not_stop_later_ones() ->
 
 def test_an_unresponsive_database_blocks_no_caller() -> None:
     answers = threading.Event()
-    reports = Reports("p", most=3)
+    reports = ReportQueue("p", max_pending=3)
     # Blocks until the end of the test, so a `put` or `close` that waited for it would never return.
     reports.put(answers.wait)
     with capture_logs() as logged:
@@ -67,7 +67,7 @@ def test_a_running_driver_recreates_its_row_after_the_database_was_lost(registry
     assert (os.getpid(), 7) == (row.pid, row.metrics_port)
     # Another driver's row is left alone, even if it has the same pid in another container.
     registry.driver_started("p", pid=os.getpid(), process_started=0.0, host="there")
-    beats._show()
+    beats._write_heartbeat()
     row = registry.driver("p")
     assert row is not None
     assert ("there", "starting") == (row.host, row.state)

@@ -20,7 +20,7 @@ def test_shrinking_keeps_every_partition_and_drops_exclusions_past_the_new_end()
 
 def test_a_windowed_query_chooses_where_its_shrunk_batch_ends() -> None:
     planned = Planned(7, "plan", ranges(810, 810))
-    assert ranges(210, 10) == shortened(planned, lambda _ranges, most: ranges(10 + most, 10)).ranges
+    assert ranges(210, 10) == shortened(planned, lambda _ranges, max_offsets: ranges(10 + max_offsets, 10)).ranges
 
 
 def test_the_largest_batch_shrinks_to_the_minimum_before_the_pipeline_fails() -> None:

@@ -102,13 +102,13 @@ def test_spark_starts_once_and_reports_it_once() -> None:
         return session
 
     found = SparkStart(start)
-    assert (None, False) == (found.news(), found.is_awaited)
+    assert (None, False) == (found.poll(), found.is_awaited)
     found.ask()
     found.ask()
-    assert (None, True) == (found.news(), found.is_awaited)
+    assert (None, True) == (found.poll(), found.is_awaited)
     may_start.set()
     assert found.session() is session
-    assert (session, None, False) == (found.news(), found.news(), found.is_awaited)
+    assert (session, None, False) == (found.poll(), found.poll(), found.is_awaited)
     assert [1] == starts
 
 
@@ -117,20 +117,20 @@ def test_callers_get_the_error_of_a_failed_start() -> None:
         raise Unavailable("no java")
 
     found = SparkStart(start)
-    for waits in (found.session, found.session, found.news):
+    for waits in (found.session, found.session, found.poll):
         with pytest.raises(Unavailable, match="no java"):
             waits()
-    assert found.news() is None
+    assert found.poll() is None
 
 
 def test_a_start_that_takes_too_long_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spark, "_START_S", 0.0)
     may_end = threading.Event()
     found = SparkStart(lambda: MagicMock(may_end.wait(20)))
-    for waits in (found.session, found.news):
+    for waits in (found.session, found.poll):
         with pytest.raises(SparkNotStarted, match="timed out"):
             waits()
-    assert (None, False) == (found.news(), found.is_awaited)
+    assert (None, False) == (found.poll(), found.is_awaited)
     may_end.set()
 
 
@@ -140,7 +140,7 @@ def test_an_aborted_start_releases_waiting_callers() -> None:
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(found.session)
         await_("the start", lambda: found.is_awaited, 10)
-        found.give_up()
+        found.abort()
         with pytest.raises(SparkNotStarted, match="the driver is shutting down"):
             waiting.result(10)
     may_end.set()
@@ -149,7 +149,7 @@ def test_an_aborted_start_releases_waiting_callers() -> None:
 def test_spark_does_not_start_after_an_abort() -> None:
     starts: list[int] = []
     found = SparkStart(lambda: MagicMock(starts.append(1)))
-    found.give_up()
+    found.abort()
     with pytest.raises(SparkNotStarted):
         found.session()
     assert [] == starts

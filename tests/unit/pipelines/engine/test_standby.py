@@ -19,8 +19,8 @@ from tests.support.waiting import await_
 LAUNCHER = """
 import sys, time
 from pathlib import Path
-from pipelines.driver.servers.warm_pool import Standby
-standby = Standby(Path(sys.argv[1]))
+from pipelines.driver.servers.warm_pool import WarmPool
+standby = WarmPool(Path(sys.argv[1]))
 standby.keep(1)
 print("launched", flush=True)
 time.sleep(60)

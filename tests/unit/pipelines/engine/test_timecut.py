@@ -10,9 +10,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from pipelines.driver.poison_records import without_refused
+from pipelines.driver.poison_records import without_poison_records
 from pipelines.plan import Window
-from pipelines.sources.batch_sizer import FULL, BatchSizer, Bounds
+from pipelines.sources.batch_sizer import FULL, BatchLimits, BatchSizer
 from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.time_alignment import TimeCut
 from statestore.log.batch_log import Planned, Range, count_offsets
@@ -34,7 +34,7 @@ class Log:
         self.partitions = partitions
         self.asked = 0
 
-    def first_at(self, time_ms: int, starts: Mapping[int, int], most: int, _ends: object) -> dict[int, int]:
+    def first_at(self, time_ms: int, starts: Mapping[int, int], max_offsets: int, _ends: object) -> dict[int, int]:
         assert time_ms >= 0
         self.asked += 1
         return {
@@ -54,17 +54,17 @@ class Log:
         return {number: len(times) for number, times in enumerate(self.partitions)}
 
 
-def batches(log: Log, most: int, *, by_time: bool = True, begin: int = 0) -> list[tuple[Range, ...]]:
-    """The ranges of successive batches of at most `most` records, from `begin` to the end of the log."""
+def batches(log: Log, max_offsets: int, *, by_time: bool = True, begin: int = 0) -> list[tuple[Range, ...]]:
+    """The ranges of successive batches of at most `max_offsets` records, from `begin` to the end of the log."""
     source: Any = log
-    intake = OffsetTracker(
-        source, BatchSizer(Bounds(most, 10**12, 1.0)), TimeCut(log.first_at, NOW_MS) if by_time else None
+    offset_tracker = OffsetTracker(
+        source, BatchSizer(BatchLimits(max_offsets, 10**12, 1.0)), TimeCut(log.first_at, NOW_MS) if by_time else None
     )
-    intake.take_in(dict.fromkeys(log.ends, begin), first=True)
+    offset_tracker.track_partitions(dict.fromkeys(log.ends, begin), first=True)
     taken: list[tuple[Range, ...]] = []
-    while (ranges := intake.next(log.ends)) is not None:
+    while (ranges := offset_tracker.next(log.ends)) is not None:
         assert any(r.offsets for r in ranges), "a batch of nothing"
-        intake.stands(Planned(len(taken), "h", ranges))
+        offset_tracker.advance_to(Planned(len(taken), "h", ranges))
         taken.append(ranges)
     return taken
 
@@ -136,23 +136,23 @@ def in_order(records: list[Input]) -> list[Input]:
 
 
 @settings(deadline=None)
-@example(log=Log([5] * 100, [5] * 7, []), most=10)
-@example(log=Log([-1] * 30, [-1] * 30), most=7)
-@example(log=Log([2**63 - 1] * 30, [0] * 30), most=7)
-@given(log=logs(), most=st.integers(1, 50))
-def test_every_record_is_in_one_batch_and_batches_are_full_while_records_remain(log: Log, most: int) -> None:
-    taken = batches(log, most)
+@example(log=Log([5] * 100, [5] * 7, []), max_offsets=10)
+@example(log=Log([-1] * 30, [-1] * 30), max_offsets=7)
+@example(log=Log([2**63 - 1] * 30, [0] * 30), max_offsets=7)
+@given(log=logs(), max_offsets=st.integers(1, 50))
+def test_every_record_is_in_one_batch_and_batches_are_full_while_records_remain(log: Log, max_offsets: int) -> None:
+    taken = batches(log, max_offsets)
     for number, end in log.ends.items():
         spans = [(r.start, r.end) for ranges in taken for r in ranges if r.partition == number and r.offsets]
         assert list(range(end)) == [offset for start, stop in spans for offset in range(start, stop)]
     for ranges in taken[:-1]:
         # Shares are rounded, and each partition gets at least one record.
-        assert FULL * most - len(ranges) <= sum(r.offsets for r in ranges) <= most + len(ranges)
+        assert FULL * max_offsets - len(ranges) <= sum(r.offsets for r in ranges) <= max_offsets + len(ranges)
 
 
 @settings(deadline=None)
-@given(log=logs(), most=st.integers(20, 60))
-def test_small_batches_give_the_record_order_of_a_single_batch(log: Log, most: int) -> None:
+@given(log=logs(), max_offsets=st.integers(20, 60))
+def test_small_batches_give_the_record_order_of_a_single_batch(log: Log, max_offsets: int) -> None:
     everything = in_order(inputs(log, tuple(log.range(number, 0, end) for number, end in log.ends.items())))
     # The records of any one timestamp fit into a batch.
     heads: dict[int, int] = {}
@@ -161,8 +161,10 @@ def test_small_batches_give_the_record_order_of_a_single_batch(log: Log, most: i
         for time in times:
             heads[number] = max(heads.get(number, -1), -1 if time is None else time)
             at_once[heads[number]] = at_once.get(heads[number], 0) + 1
-    if max(at_once.values(), default=0) <= most:
-        assert everything == [record for ranges in batches(log, most) for record in in_order(inputs(log, ranges))]
+    if max(at_once.values(), default=0) <= max_offsets:
+        assert everything == [
+            record for ranges in batches(log, max_offsets) for record in in_order(inputs(log, ranges))
+        ]
 
 
 def test_at_a_steady_record_rate_brokers_are_queried_once_per_batch() -> None:
@@ -182,17 +184,17 @@ def test_records_with_equal_timestamps_need_few_broker_queries() -> None:
     assert log.asked <= 3 * len(taken)
 
 
-def poisoned(log: Log, most: int) -> list[tuple[Range, ...]]:
+def poisoned(log: Log, max_offsets: int) -> list[tuple[Range, ...]]:
     """Successive batches, each cut because it fails above a number of records, as an overflowing sum does."""
     cut, at, taken = TimeCut(log.first_at, NOW_MS), dict.fromkeys(log.ends, 0), []
     while at != log.ends:
         planned = Planned(0, "h", tuple(log.range(number, at[number], end) for number, end in log.ends.items()))
 
         def failure(_planned: Planned, part: tuple[Range, ...]) -> str | None:
-            return "sum" if count_offsets(part) > most else None
+            return "sum" if count_offsets(part) > max_offsets else None
 
-        left = without_refused(planned, failure, most=9, cut=cut.shortened)
-        assert 0 < count_offsets(left.ranges) <= most
+        left = without_poison_records(planned, failure, max_records=9, cut=cut.shortened)
+        assert 0 < count_offsets(left.ranges) <= max_offsets
         assert not left.refused
         taken.append(left.ranges)
         at = {r.partition: r.end for r in left.ranges}

@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Any
 
-from pipelines.driver.watchdog import Watch
+from pipelines.driver.watchdog import Watchdog
 from tests import ROOT
 from tests.support.waiting import await_
 
@@ -22,7 +22,7 @@ class Servers:
     def __init__(self) -> None:
         self.looks = 0
 
-    def end_silent(self) -> None:
+    def kill_unresponsive(self) -> None:
         self.looks += 1
 
 
@@ -40,9 +40,9 @@ class SilentJvm:
 
 def test_servers_are_still_checked_after_an_unresponsive_jvm_is_killed() -> None:
     servers, gateway = Servers(), SilentJvm()
-    watch = Watch(servers, answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
+    watch = Watchdog(servers, answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
     try:
-        watch.also_jvm(gateway)
+        watch.watch_jvm(gateway)
         watch.start()
         await_("the end of the jvm", lambda: gateway.proc.poll() is not None, 30)
         looks = servers.looks
@@ -56,7 +56,7 @@ def test_servers_are_still_checked_after_an_unresponsive_jvm_is_killed() -> None
 
 SLEEPER = """
 import sys, time
-from tests.unit.pipelines.engine.test_watch import Servers, SilentJvm, Watch
+from tests.unit.pipelines.engine.test_watch import Servers, SilentJvm, Watchdog
 
 class SlowJvm(SilentJvm):
     @property
@@ -68,8 +68,8 @@ class SlowJvm(SilentJvm):
             time.sleep(0.1)
 
 servers, gateway = Servers(), SlowJvm()
-watch = Watch(servers, answer_timeout_s=2)
-watch.also_jvm(gateway)
+watch = Watchdog(servers, answer_timeout_s=2)
+watch.watch_jvm(gateway)
 watch.start()
 while servers.looks < 3:
     time.sleep(0.05)

@@ -19,7 +19,7 @@ from pipelines.plan.editions import ALL_ORIGINAL, NONE_DEPLOYED
 from pipelines.plan.sink import SinkPlan, columns_of
 from pipelines.plan.stage import stage_from_json, stage_of
 from pipelines.reads.result_table import newest_records
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import MemoryQuery, Message
 from statestore.columnar.murmur2 import partitions_of
@@ -113,7 +113,7 @@ class TestATableWhoseKeysMove:
 
     def test_a_sink_gets_each_rows_last_change(self, form, seed):
         (records, expected), plan = moving(form, seed), SinkPlan("db", "t", self.source(form), is_table=True)
-        parts = [SourcePart(0, block.partition, GivenPart((block,))) for block in blocks_of(records)]
+        parts = [SourcePart(0, block.partition, InMemoryPart((block,))) for block in blocks_of(records)]
         rows, _ = read_changes(plan, columns_of(plan), parts, lambda *_: None)
         kept = {(row["a"], row["b"]): (row["v"],) for row in rows.to_pylist() if not row["__DELETED"]}
         assert (12, expected) == (len(rows), kept)

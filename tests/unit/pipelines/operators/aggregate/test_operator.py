@@ -12,7 +12,7 @@ from pipelines.engine.batch_input import Batch, BranchReader, uncounted
 from pipelines.formats.records import GivenRecords
 from pipelines.operators.aggregate import keying, update
 from pipelines.plan import EVERY_RECORD, ON_COMMIT, Window
-from pipelines.sources.parts import GivenPart, SourcePart
+from pipelines.sources.parts import InMemoryPart, SourcePart
 from statestore.columnar.murmur3 import task_of
 from tests.support.aggregate.model import Input, Model
 from tests.support.sql_run import SqlRun, record
@@ -129,7 +129,7 @@ def shuffled(run, blocks):
         )
         given.append(GivenRecords(0, pa.array(keys, pa.binary()), values, offsets, pa.array(times)))
         start += len(block)
-    parts = (SourcePart(0, 0, GivenPart(tuple(given))),)
+    parts = (SourcePart(0, 0, InMemoryPart(tuple(given))),)
     return list(BranchReader.of(run.program, 0)[0].rows(Batch(("s",), parts), parts, uncounted))
 
 

@@ -9,8 +9,8 @@ from statestore.server.client import Reading, StoreClient
 
 
 @dataclass(frozen=True)
-class Exchange:
-    """The store server addresses and request parameters of one batch. This is state I/O, not a shuffle.
+class StateAccess:
+    """The store server addresses and request parameters of one batch.
 
     - `sockets[n]`: the address of the server that owns task n.
     - `epoch`: the driver's epoch. A server rejects requests from the workers of a fenced driver.
