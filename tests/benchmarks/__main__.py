@@ -35,7 +35,7 @@ DOCS = Path("docs/reference")
 
 
 def parser() -> argparse.ArgumentParser:
-    """The options."""
+    """The command-line options."""
     parser = argparse.ArgumentParser(
         prog="make bench", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -60,7 +60,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, keep the rows after each workload, and make the tables."""
+    """Measure, save the rows after each workload, and write the tables."""
     options = parser().parse_args(arguments)
     failed: list[str] = []
     if not options.tables:
@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def measure(options: argparse.Namespace, folder: Path, arguments: str) -> list[str]:
-    """Each workload on a broker in `folder`; rows are written when a workload is complete. Gives what failed."""
+    """Run each workload on a broker in `folder`, saving its rows when it completes. Returns the failures."""
     failed: list[str] = []
     command = f"make bench BENCH='{arguments}'" if arguments else "make bench"
     path = options.docs / "benchmarks.json"
@@ -92,7 +92,7 @@ def measure(options: argparse.Namespace, folder: Path, arguments: str) -> list[s
 
 
 def run_one(name: str, broker: Broker, options: argparse.Namespace, folder: Path) -> tuple[Found, Mapping[str, str]]:
-    """The figures of one workload and their units."""
+    """The metrics of one workload, and their units."""
     systems = [SYSTEMS[system] for system in options.system or default_systems(name)]
     if name in WORKLOADS:
         workload = WORKLOADS[name]
@@ -132,11 +132,11 @@ def shared_versions() -> dict[str, str]:
 
 
 def tell(line: str) -> None:
-    """One line of progress."""
+    """Print one line of progress."""
     print(f"{time.strftime('%H:%M:%S')} {line}", file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":
-    # What was started is ended, too, when somebody else ends this.
+    # On SIGTERM, exit normally so that child processes are stopped too.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     main()

@@ -1,8 +1,8 @@
-"""The bids that most workloads read: made from a seed, produced to a topic, and their results by pandas.
+"""The seeded bids that most workloads read, and their expected results, computed with pandas.
 
-A value is `{"auction","price","bidder","dateTime"}`; the key is the text of what the workload groups by, joined by
-colons. That places a key's records in one partition, so that Kafka Streams and Quix need no repartition topic; ours
-and Spark shuffle all the same. The record's time is `dateTime`. Bids are numbered by their times: no two are equal.
+A value is `{"auction","price","bidder","dateTime"}`. The key is the workload's grouping columns, joined by colons. That
+keeps a key in one partition, so Kafka Streams and Quix need no repartition topic; ours and Spark shuffle anyway. The
+record timestamp is `dateTime`, which is unique per bid.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ DAY_MS = 86_400_000
 
 @dataclass(frozen=True)
 class Draw:
-    """How many of each there are, drawn evenly, and the time between two bids; `days` spreads all bids over so many."""
+    """The number of distinct auctions, bidders and prices, drawn uniformly. `days` spreads the bids over that many
+    days.
+    """
 
     auctions: int
     bidders: int = 100_000
@@ -97,7 +99,7 @@ def last_per_key(bids: pd.DataFrame) -> Rows:
 
 
 def auction_days(bids: pd.DataFrame) -> Rows:
-    """Ten aggregates of price per auction and day, five of them over a part of the prices."""
+    """Ten aggregates of price per auction and day, five of them filtered by price."""
     price = bids["price"]
     two, three = (price >= 10_000) & (price < 1_000_000), price >= 1_000_000
     marked = bids.assign(
@@ -115,13 +117,13 @@ def auction_days(bids: pd.DataFrame) -> Rows:
 
 
 def high_bids(bids: pd.DataFrame) -> pa.Table:
-    """Bids of 5,000 and more, projected; a stream's result is a table, whose order does not count."""
+    """Projected bids of 5,000 and more. A stream's result is an Arrow table, compared in any order."""
     high = bids[bids["price"] >= 5_000]
     columns = {"AUCTION": high["auction"], "AT": high["dateTime"], "DOUBLED": high["price"] * 2}
     return pa.table(columns)
 
 
 def rows(found: pd.DataFrame) -> Rows:
-    """A frame by its keys' text, as the outputs are read."""
+    """A frame's rows by key text, the form in which outputs are read."""
     keys = [":".join(map(str, key)) if isinstance(key, tuple) else str(key) for key in found.index]
     return dict(zip(keys, found.to_dict("records"), strict=True))

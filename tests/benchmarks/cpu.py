@@ -7,22 +7,22 @@ from pathlib import Path
 
 import psutil
 
-# The first mark that a command line holds names its kind.
+# The first marker found in a command line gives the kind of process.
 KINDS = (("jvm", "java"), ("servers", "statestore.server"), ("workers", "worker_daemon"), ("workers", "pyspark.daemon"))
 
 
 def processes(root: int) -> Iterator[psutil.Process]:
-    """The process and all below it."""
+    """The process and all its descendants."""
     parent = psutil.Process(root)
     yield parent
     yield from parent.children(recursive=True)
 
 
 class CpuMeter:
-    """Counts from when it is made.
+    """Measures the CPU time of a process tree since the meter was created.
 
-    By process, since those that end, as Spark's idle workers do after a minute, take all that they ever spent out of a sum.
-    What they spent of the time that counts is missing.
+    It tracks each process separately. Otherwise one that exits, as Spark's idle workers do after a minute, would
+    subtract its whole lifetime's CPU from the sum. What an exited process used during the measurement is not counted.
     """
 
     def __init__(self, root: int) -> None:
@@ -56,10 +56,10 @@ def _by_process(root: int) -> dict[psutil.Process, tuple[str, float]]:
 
 
 def allocated_bytes(root: int) -> dict[int, int]:
-    """By process: resident memory that it has allocated; what it shares by a fork is divided among those that do.
+    """Anonymous resident memory by process. Pages shared after a fork are divided among the processes.
 
-    Pages of files (libraries, class archives) are not in it: how many others use them, and so its share, changes with
-    what else runs on the machine.
+    File-backed pages (libraries, class archives) are excluded, because a process's share of them depends on what else
+    runs on the machine.
     """
     found: dict[int, int] = {}
     for process in processes(root):

@@ -52,7 +52,7 @@ def measure(home: Path, pipelines: int, rounds: int) -> tuple[float, dict[str, f
 
 
 def main() -> int:
-    """Print the figures as JSON."""
+    """Print the results as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pipelines", type=int, default=200)
     parser.add_argument("--rounds", type=int, default=3)

@@ -42,7 +42,7 @@ HEADINGS = {
 
 
 def update(docs: Path) -> None:
-    """Write tables and plots anew. Raises ValueError if the document has no markers."""
+    """Regenerate tables and plots. Raises ValueError if the document has no markers."""
     rows = report.read(docs / "benchmarks.json")
     images = plots.draw(rows, docs / "images")
     document = docs / "benchmarks.md"
@@ -61,7 +61,7 @@ def update(docs: Path) -> None:
 
 
 def goals_table(rows: Sequence[Row]) -> str:
-    """Every goal with what was found."""
+    """Every goal with its measured value."""
     lines = []
     for goal in GOALS:
         found = goal.found(rows)
@@ -73,7 +73,7 @@ def goals_table(rows: Sequence[Row]) -> str:
 
 
 def sections(rows: Sequence[Row]) -> list[str]:
-    """One section for each workload that has figures, in the order of their definition."""
+    """One section per measured workload, in definition order."""
     found = []
     for name, workload in WORKLOADS.items():
         if of := [row for row in rows if row["workload"] == name]:
@@ -85,7 +85,7 @@ def sections(rows: Sequence[Row]) -> list[str]:
 
 
 def recovery_sections(rows: Sequence[Row]) -> list[str]:
-    """Of `make bench-recovery`, whose workloads have the number of keys in their names."""
+    """The sections for `make bench-recovery`, whose workloads have the number of keys in their names."""
     found = []
     for name in dict.fromkeys(row["workload"] for row in rows if row["workload"].startswith("recover-")):
         of = [row for row in rows if row["workload"] == name]
@@ -95,7 +95,7 @@ def recovery_sections(rows: Sequence[Row]) -> list[str]:
 
 
 def throughput_table(rows: Sequence[Row]) -> str:
-    """Systems down, figures across."""
+    """One row per system and one column per metric."""
     lines = []
     for system in systems(rows):
         value = {row["metric"]: row for row in rows if row["system"] == system}
@@ -123,7 +123,7 @@ def first_minute(value: dict[str, Row]) -> str:
 
 
 def scenario_table(rows: Sequence[Row], order: Sequence[str] = ()) -> str:
-    """Systems down, the scenario's own metrics across."""
+    """One row per system and one column per metric of the scenario."""
     metrics = list(dict.fromkeys(row["metric"] for row in rows if row["value"] is not None))
     units = {row["metric"]: row["unit"] for row in rows}
     lines = []
@@ -134,7 +134,7 @@ def scenario_table(rows: Sequence[Row], order: Sequence[str] = ()) -> str:
 
 
 def remarks(rows: Sequence[Row]) -> list[str]:
-    """Who cannot, and how it was measured."""
+    """Notes on systems that could not run, and on how the results were measured."""
     cannot = [f"{row['system']}: {row['note']}." for row in rows if row["value"] is None]
     how = dict.fromkeys(f"`{row['command']}`, {_when(row['versions'])}" for row in rows)
     return [*cannot, f"Measured on {rows[0]['versions']['cores']} cores with {'; '.join(how)}."]
@@ -145,13 +145,13 @@ def _when(versions: Mapping[str, str]) -> str:
 
 
 def systems(rows: Sequence[Row]) -> list[str]:
-    """The systems that have figures, in the order of their definition."""
+    """The measured systems, in definition order."""
     measured = {row["system"] for row in rows if row["value"] is not None}
     return [system for system in SYSTEMS if system in measured]
 
 
 def shown(value: dict[str, Row], metric: str, unit: str = "") -> str:
-    """A figure for people."""
+    """A metric formatted for display."""
     if metric not in value:
         return "–"
     number = value[metric]["value"]
@@ -159,7 +159,7 @@ def shown(value: dict[str, Row], metric: str, unit: str = "") -> str:
 
 
 def ratio(value: dict[str, Row], metric: str) -> str:
-    """Ours divided by this."""
+    """Our value divided by this system's."""
     found = value.get(metric, {}).get("ratio_ours_to_this")
     return "–" if found is None else f"{found:.2f}"
 
@@ -174,6 +174,6 @@ def heading(metric: str) -> str:
 
 
 def table(heads: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    """Markdown."""
+    """A Markdown table."""
     rule = ["---", *("---:" for _ in heads[1:])]
     return "\n".join("| " + " | ".join(cells) + " |" for cells in (heads, rule, *lines))

@@ -12,9 +12,9 @@ from tests.benchmarks.workloads import DEFAULT
 
 @dataclass(frozen=True)
 class Goal:
-    """`field` is the row's `value` or `ratio_ours_to_this`; the bound is inclusive, from below where `at_least`.
+    """A bound on the row's `value` or `ratio_ours_to_this` (`field`): inclusive, and a lower bound if `at_least`.
 
-    `needs` is a metric of the same workload and system and its least value, without which the figure says nothing.
+    `needs` names another metric of the same workload and system, and the minimum at which the result is meaningful.
     """
 
     text: str
@@ -27,7 +27,7 @@ class Goal:
     needs: tuple[str, float] | None = None
 
     def found(self, rows: Sequence[Row]) -> float | None:
-        """The figure; None where it has not been measured, or not as it has to be."""
+        """The measured value, or None if it is missing or `needs` is not met."""
         if self.needs is not None:
             metric, least = self.needs
             there = self._row(rows, metric)
@@ -37,7 +37,7 @@ class Goal:
         return None if row is None else row.get(self.field)
 
     def rounds(self, rows: Sequence[Row]) -> int:
-        """How many rounds the figure is the median of."""
+        """The number of rounds that the value is the median of."""
         row = self._row(rows, self.metric)
         return 0 if row is None else len(row.get("rounds", ()))
 
@@ -46,7 +46,7 @@ class Goal:
         return next((row for row in rows if wanted == (row["workload"], row["system"], row["metric"])), None)
 
     def met(self, found: float) -> bool:
-        """Whether the figure keeps the bound."""
+        """Whether the value is within the bound."""
         return found >= self.bound if self.at_least else found <= self.bound
 
 
@@ -68,7 +68,7 @@ class AgainstPeer:
     at_least = True
 
     def found(self, rows: Sequence[Row]) -> float | None:
-        """The figure; None unless every workload has been measured."""
+        """The summary, or None unless every workload has been measured."""
         ratios = [ratio for workload in self.workloads if (ratio := peer_ratio(rows, workload))]
         return round(self.summary(ratios), 2) if len(ratios) == len(self.workloads) else None
 
@@ -77,25 +77,25 @@ class AgainstPeer:
         return min(len(row["rounds"]) for row in rows if row["workload"] in self.workloads and "rounds" in row)
 
     def met(self, found: float) -> bool:
-        """Whether the figure keeps the bound."""
+        """Whether the value is within the bound."""
         return found >= self.bound
 
 
 def below(text: str, workload: str, metric: str, bound: float, needs: tuple[str, float] | None = None) -> Goal:
-    """A figure of ours is no larger."""
+    """An upper bound on one of our metrics."""
     return Goal(text, workload, OURS, metric, "value", bound, at_least=False, needs=needs)
 
 
 def sooner(
     text: str, workload: str, system: str, metric: str, times: float, needs: tuple[str, float] | None = None
 ) -> Goal:
-    """Ours takes a part of another's time."""
+    """A goal that we are `times` as fast as another system."""
     bound = round(1 / times, 3)
     return Goal(text, workload, system, metric, "ratio_ours_to_this", bound, at_least=False, needs=needs)
 
 
 def recovered(keys: int) -> tuple[Goal, ...]:
-    """An empty disk of so many keys is back."""
+    """The goals for restoring `keys` keys to an empty disk."""
     size, folder, s3 = f"{keys // 1_000_000} M keys", *(f"recover-empty-disk-{keys}-{at}" for at in ("local", "s3"))
     return (
         sooner(f"restore time ÷ Kafka Streams', {size}, folder", folder, "kafka-streams", "seconds", 10),
@@ -133,6 +133,6 @@ GOALS = (
     below("store server kill to first result (s)", "restart", "server_first_s", 2, _LARGE),
     *recovered(1_000_000),
     *recovered(10_000_000),
-    # A hundredth of what the processes hold would be 15 MB: less than that in an hour is flat.
+    # 15 MB is about 1% of the processes' memory. Less than that per hour counts as flat.
     below("memory growth in the soak test (MB per hour)", "soak", "growth_mb_per_hour", 15, ("minutes", 30)),
 )

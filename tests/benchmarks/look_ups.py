@@ -62,7 +62,7 @@ def main() -> None:
             stack = Stack(folder / "stack")
             cleanup.callback(stack.down, wipe=True)
             bootstrap = stack.up(components=["kafka"]).bootstrap_servers
-        # No JVM warms up beside the look-ups.
+        # Keep JVM warm-up from running during the look-ups.
         settings = settings_for(folder / "home", bootstrap, spark_start="when-needed", small_batch_records=2 * keys)
         records = [(None, b'{"auction":%d,"price":%d}' % (key, 3 * key)) for key in range(keys)]
         load(records, name, settings, partitions=4, sent=lambda _count: None)

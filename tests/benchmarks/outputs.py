@@ -1,7 +1,7 @@
-"""Reading what a system has put out, as `read_committed`, and comparing it with what is right.
+"""Reads a system's output with `read_committed` and compares it with the expected result.
 
-A table's result is by key: the newest record of a key counts. A stream's is all of its rows, in any order, as an Arrow
-table, since there are millions. Values are compared as a whole, so a missing, extra or wrong column is a difference as well.
+For a table, the newest record of each key counts. For a stream, all rows count in any order; they are held in an Arrow
+table because there are millions. Values are compared whole, so a missing, extra or wrong column is a difference too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SHOWN = 5
 
 
 class WrongResult(AssertionError):
-    """A system's outputs differ from the model: its figures do not count."""
+    """A system's output differs from the model, so its timings are invalid."""
 
 
 def messages(bootstrap: str, topic: str) -> Iterator[ck.Message]:
@@ -57,7 +57,7 @@ def table(bootstrap: str, topic: str, key_text: Callable[[bytes], str]) -> Rows:
 
 
 def stream(bootstrap: str, topic: str) -> pa.Table:
-    """Every row; a column that a row has not is null there."""
+    """All rows, with null for a missing column."""
     values = [present(message.value()) for message in messages(bootstrap, topic)]
     text = pa.py_buffer(b"\n".join(values))
     table = pj.read_json(pa.BufferReader(text)) if values else pa.table({})

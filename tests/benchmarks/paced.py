@@ -1,13 +1,14 @@
-"""A process that produces bids at a steady rate, each with the time at which it was due.
+"""A process that produces bids at a fixed rate, each timestamped with the time at which it was due.
 
     python -m tests.benchmarks.paced BOOTSTRAP TOPIC RATE SECONDS KEYS FILE
 
-It creates no topic. Prices are 1 and times in the values the same, auctions are drawn evenly from KEYS. SIGTERM ends it early. The file (numpy) has a
-row (auction, time in ms) for each record, each key's in the order of sending, and is complete when the process has ended with 0.
+The topic must exist. All prices are 1, all `dateTime` values are equal, and auctions are drawn uniformly from KEYS.
+SIGTERM stops it early. FILE (numpy) gets a row (auction, time in ms) per record, in sending order within each key, and
+is complete once the process has exited with 0.
 
-What is measured needs the machine's cores. So batches of records are encoded and compressed before the clock starts, and sent
-again and again: all records of one have the same time, which stands in the batch's head, outside of what is compressed. Only
-the head's checksum is new each time. A record's time is when it was due: where the broker does not keep up, it counts as late.
+To leave the CPU to the system under test, record batches are encoded and compressed in advance and then sent
+repeatedly. All records of a batch share the timestamp in its uncompressed header, so only that and the checksum change.
+Timestamps are due times, so any delay at the broker counts as latency.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ from tests.benchmarks import bids
 from tests.benchmarks.topics import PARTITIONS
 
 Auctions = npt.NDArray[np.int64]
-# Every partition gets one batch each time, so often where that is a record at least.
+# Each partition gets one batch per tick. At low rates the tick is stretched to hold at least one record.
 TICK_S = 0.01
-# Records that are made, in batches of each partition between so many.
+# The number of records to pre-encode, and the minimum and maximum number of batches per partition.
 MADE = 800_000
 MADE_BATCHES = (32, 4_096)
 IN_FLIGHT = 16
 _LZ4 = 3
-# Of a record batch (format 2): where its checksum lies, what it covers, and where its first and last time lie.
+# Byte offsets in a version 2 record batch: the checksum, the start of the bytes it covers, and the two timestamps.
 _CRC, _COVERED, _TIMES = 17, 21, 27
 
 
@@ -71,7 +72,7 @@ class Batch:
         return cls(auctions, bytearray(builder.build()))
 
     def at(self, time_ms: int) -> bytes:
-        """It, with this time for all its records."""
+        """The encoded batch, with this timestamp for all its records."""
         struct.pack_into(">qq", self.encoded, _TIMES, time_ms, time_ms)
         struct.pack_into(">I", self.encoded, _CRC, calc_crc32c(memoryview(self.encoded)[_COVERED:]))
         return bytes(self.encoded)
@@ -87,11 +88,11 @@ class Supply:
 
     @classmethod
     def of(cls, rate: float, keys: int) -> Supply:
-        """For so many records a second in all."""
+        """A supply for a total of `rate` records per second."""
         size = max(1, round(rate * TICK_S / PARTITIONS))
         least, most = MADE_BATCHES
         count = min(max(MADE // (PARTITIONS * size), least), most)
-        # A fifth more than is needed: partitions do not get the same share.
+        # Draw a fifth more than needed, since partitions do not get equal shares.
         drawn = np.random.default_rng(2).integers(0, keys, int(1.2 * PARTITIONS * count * size) + 1_000)
         frame = pd.DataFrame({"auction": drawn, "price": 1, "bidder": 0, "dateTime": bids.FIRST_MS})
         records = bids.records(frame, ["auction"])
@@ -108,7 +109,7 @@ class Supply:
 
 
 def _batches(auctions: Auctions, records: pa.RecordBatch, size: int, most: int) -> list[Batch]:
-    """Batches of so many records each, as many as there are whole ones, up to `most`."""
+    """Up to `most` full batches of `size` records."""
     starts = range(0, min(len(auctions) // size, most) * size, size)
     return [Batch.of(auctions[at : at + size], records.slice(at, size)) for at in starts]
 
@@ -122,18 +123,18 @@ def main() -> None:
 
 
 async def run(bootstrap: str, topic: str, supply: Supply, *, seconds: float) -> tuple[Auctions, Auctions]:
-    """Produce; gives what was sent."""
+    """Produce, and return the auctions and times that were sent."""
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     client = AIOKafkaClient(bootstrap_servers=bootstrap)
     await client.bootstrap()
     (leader,) = client.cluster.brokers()
-    # Requests that wait for the connection would be overtaken by the first that finds it.
+    # Connect first. Requests that wait for the connection could be overtaken by a later one.
     await client.ready(leader.nodeId)
     sent: list[tuple[Auctions, int]] = []
     flying: set[asyncio.Task[None]] = set()
     start, turns = time.time(), int(seconds / supply.period_s)
-    # One request that fails ends them all, and this.
+    # One failed request cancels the others and raises.
     async with asyncio.TaskGroup() as sending:
         for turn in range(turns):
             due = start + turn * supply.period_s
@@ -162,7 +163,7 @@ async def _send(client: AIOKafkaClient, node: int, request: ProduceRequest) -> N
 
 
 class Paced:
-    """The process, and what it has sent when it has ended."""
+    """Runs the producer process, and reads what it sent after it has exited."""
 
     def __init__(self, bootstrap: str, topic: str, *, rate: float, seconds: float, keys: int, file: Path) -> None:
         self._file = file
@@ -177,14 +178,14 @@ class Paced:
         return self._process.poll() is None
 
     def sent(self) -> pd.DataFrame:
-        """End it if it runs, and give `auction` and `ms` of every record in their order."""
+        """Stop the process, and return `auction` and `ms` of every record in order."""
         self._process.terminate()
         code = self._process.wait(120)
         assert code == 0, f"the producing process ended with {code}"
         return pd.DataFrame(np.load(self._file), columns=["auction", "ms"])
 
     def kill(self) -> None:
-        """End it without asking what it has sent."""
+        """Kill the process without reading what it sent."""
         self._process.kill()
         self._process.wait()
 

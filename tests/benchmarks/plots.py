@@ -1,4 +1,4 @@
-"""Bar charts of the throughput workloads as SVG, the same bytes for the same figures."""
+"""SVG bar charts of the throughput workloads. The same results give the same bytes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BAR_CM = 0.45
 
 
 def draw(rows: Sequence[Row], folder: Path) -> list[tuple[str, str]]:
-    """Draw what there are figures for; gives title and file name of each chart."""
+    """Draw the measured workloads. Returns each chart's title and file name."""
     folder.mkdir(parents=True, exist_ok=True)
     drawn = []
     for metric, title, file in CHARTS:

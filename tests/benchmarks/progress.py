@@ -1,7 +1,7 @@
-"""How far a system is, measured in the same way for all: the input that it has committed.
+"""Measures every system's progress in the same way: by the input that it has committed.
 
-Whoever commits in Kafka (ours, Kafka Streams, Quix) shows it in its consumer groups; Spark shows it in its checkpoint.
-Steady state is what lies between two commits: the first after the warm-up, and the last. So only committed work counts.
+Ours, Kafka Streams and Quix show it in their consumer groups, and Spark in its checkpoint. Steady state runs from the
+first commit after the warm-up to the last commit, so only committed work counts.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ NOT_READY = {
 
 
 class Groups:
-    """The committed offsets of topics in consumer groups; the slowest pair of group and topic tells how far."""
+    """The committed offsets of (group, topic) pairs. The slowest pair determines the progress."""
 
     def __init__(self, bootstrap: str, pairs: list[tuple[str, str]]) -> None:
-        # A consumer that never subscribes only asks: it is no member of the group.
+        # A consumer that never subscribes can read the group's offsets without joining it.
         self._readers = [
             (
                 ck.Consumer({"bootstrap.servers": bootstrap, "group.id": group}),
@@ -40,7 +40,7 @@ class Groups:
             )
             for group, topic in pairs
         ]
-        # When each offset was first seen committed, by who asks for it and partition.
+        # When each offset was first seen committed, by consumer and partition.
         self._seen: defaultdict[tuple[ck.Consumer, int], dict[int, float]] = defaultdict(dict)
 
     def committed(self) -> int:
@@ -64,9 +64,9 @@ class Groups:
         return [max(0, each.offset) for each in reader.committed(partitions, timeout=20)]
 
     def interval_s(self) -> float | None:
-        """The median time between two commits of one partition, as `committed` has seen them; None without two.
+        """The median time between two commits of one partition, as seen by `committed`. None with fewer than two.
 
-        Threads that commit in turns move the sum more often than any partition.
+        It is per partition because threads that commit alternately change the sum more often.
         """
         times = ([at for offset, at in seen.items() if offset >= 0] for seen in self._seen.values())
         between = [later - earlier for each in times for earlier, later in pairwise(each)]

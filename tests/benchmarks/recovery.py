@@ -51,7 +51,7 @@ Figures = dict[str, float]
 
 
 def value() -> bytes:
-    """Half of it compresses, as rows of counters and texts do."""
+    """A value that compresses by half, as rows of counters and strings do."""
     return os.urandom(VALUE // 2) + b"x" * (VALUE // 2)
 
 
@@ -69,12 +69,12 @@ class Stores:
         self.worlds[0].admin.create(f"{NAME}-in", partitions=TASKS, settings={})
 
     def fill(self) -> None:
-        """Commit the keys in random order, as a stream meets them."""
+        """Commit the keys in random order, as they would arrive in a stream."""
         for world, keys in zip(self.worlds, self.keys, strict=True):
             self._commit(world, random.Random(1).sample(keys, len(keys)))
 
     def change(self, share: float) -> None:
-        """Commit new values of so many of the keys."""
+        """Commit new values for this share of the keys."""
         for world, keys in zip(self.worlds, self.keys, strict=True):
             self._commit(world, random.Random(2).sample(keys, int(len(keys) * share)))
 
@@ -99,7 +99,7 @@ class Stores:
         )
         opened: list[dict[str, Any]] = []
         servers.on_opened = lambda _cause, one: opened.append({**one, "ended": time.monotonic()})
-        # Servers that have nothing to own yet are up before the clock starts.
+        # Start the servers without tasks first, so that their startup is not timed.
         servers.ensure("bench")
         servers.assign([world.spec for world in self.worlds], self.worlds[0].start_driver())
         servers.ensure("bench")
@@ -109,9 +109,9 @@ class Stores:
             servers.close()
 
     def recovered(self, objects: ObjectsConfig | None, way: Way) -> Figures:
-        """Recover on an empty disk; every task must go the way."""
+        """Recover on an empty disk. Every task must use the strategy `way`."""
         for world in self.worlds:
-            # The speeds that were measured stay: a machine knows them when it loses its stores.
+            # Keep the measured restore rates: a machine still has them after losing its stores.
             shutil.rmtree(world.spec.folder)
         with self.served(objects) as (_, opened):
             assert {one["way"] for one in opened} == {way.value}, opened
@@ -120,7 +120,7 @@ class Stores:
         return {"seconds": seconds, "estimated_seconds": estimate}
 
     def snapshot(self, objects: ObjectsConfig) -> tuple[float, float]:
-        """Take one of every task; gives the bytes uploaded and the bytes named."""
+        """Snapshot every task. Returns the bytes uploaded and the bytes referenced."""
         with self.served(objects) as (servers, _):
             taken = servers.snapshot()
         assert len(taken) == TASKS
@@ -128,7 +128,7 @@ class Stores:
 
 
 def loss_percent(stores: Stores, folder: Path) -> float:
-    """By how much slower a task commits while a snapshot of it is taken, of two servers' worth of cores."""
+    """How much slower a task commits while it is being snapshotted, in percent of two servers' cores."""
     objects = ObjectsConfig(folder.as_uri())
     config = SnapshotConfig(objects, interval_s=0, changelog_records=0)
     world = TaskWorld(stores.kafka, NAME, stores.folder / "state", config, number=0, tasks=TASKS, rocks=RocksConfig())
@@ -143,7 +143,7 @@ def loss_percent(stores: Stores, folder: Path) -> float:
 
     alone, beside = [], []
     for number in range(15):
-        # An empty storage each time: all bytes are uploaded.
+        # Start with empty storage each time, so that all bytes are uploaded.
         shutil.rmtree(folder, ignore_errors=True)
         alone += [commit() for _ in range(4)]
         taking = threading.Thread(target=world.snapshot, name=f"snapshot-{number}")
@@ -168,7 +168,7 @@ def kafka_streams(stores: Stores, command: list[str]) -> Figures:
 
 
 def measure(keys: int, rounds: int, folder: Path, stack: Stack) -> dict[str, dict[str, list[Figures]]]:
-    """All figures, by workload and system."""
+    """All results, by workload and system."""
     status = stack.status()
     s3 = ObjectsConfig(
         "s3://rollforward/bench",
@@ -189,7 +189,7 @@ def measure(keys: int, rounds: int, folder: Path, stack: Stack) -> dict[str, dic
         f"recover-empty-disk-{keys}-{name}": {"rollforward": [], "full-replay": [], "kafka-streams": []}
         for name in places
     }
-    # One more than is counted: the first measures the speeds that later estimates use.
+    # One extra round comes first, to measure the rates that later estimates use.
     for number in range(rounds + 1):
         tell(f"round {number} of {rounds}")
         both = {"full-replay": stores.recovered(None, Way.FULL_REPLAY), "kafka-streams": kafka_streams(stores, command)}

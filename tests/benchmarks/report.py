@@ -25,7 +25,7 @@ Rounds = Mapping[str, "list[dict[str, float]] | str"]
 def rows_of(
     workload: str, found: Rounds, *, units: Mapping[str, str], command: str, versions: Mapping[str, dict[str, str]]
 ) -> list[Row]:
-    """The rows of one workload from the figures of each round by system."""
+    """The rows of one workload, from each system's results per round."""
     medians = {system: _medians(rounds) for system, rounds in found.items() if not isinstance(rounds, str)}
     rows: list[Row] = []
     for system, rounds in found.items():
@@ -57,7 +57,7 @@ def rows_of(
 
 
 def unit_of(metric: str, units: Mapping[str, str]) -> str:
-    """The unit of the longest known name that the metric begins with: `cpu_us_per_record_jvm` has that of its whole."""
+    """The unit of the metric's longest known prefix: `cpu_us_per_record_jvm` has that of `cpu_us_per_record`."""
     fitting = [name for name in units if metric.startswith(name)]
     return units[max(fitting, key=len)] if fitting else ""
 
@@ -81,7 +81,7 @@ def write(path: Path, rows: Sequence[Row]) -> None:
 
 
 def machine() -> dict[str, str]:
-    """What the figures depend on beside the systems' versions."""
+    """The date, commit and machine on which the results were measured."""
     return {
         "date": time.strftime("%Y-%m-%d"),
         **commit_of(Path(__file__).parent),
@@ -105,7 +105,7 @@ def commit_of(folder: Path) -> dict[str, str]:
 
 
 def rounded(value: float) -> float:
-    """Four digits, or whole where there are more."""
+    """Round to four significant digits, or to an integer from 1,000 on."""
     return float(f"{value:.4g}") if abs(value) < 1_000 else float(round(value))
 
 

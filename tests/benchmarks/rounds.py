@@ -1,7 +1,7 @@
-"""Rounds: every system once, then every system again, so that a change of the machine's mood meets them all.
+"""Runs the systems in interleaved rounds, so that changes in the machine's load affect them all.
 
-Each round's order is the one before it turned round: what runs first after the input was made finds another broker than
-what runs last.
+Each round reverses the order of the previous one, because the first run after the input was produced finds the broker
+in a different state than the last.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from tests.benchmarks.systems import NotPossible, System
 
 Figures = dict[str, float]
-# Per system the figures of its rounds, or in one sentence why there are none.
+# By system: the results of its rounds, or a sentence that says why there are none.
 Found = dict[str, list[Figures] | str]
 Tell = Callable[[str], None]
 FAILED = "failed: "
@@ -22,9 +22,9 @@ FAILED = "failed: "
 def interleaved(
     what: str, kinds: Sequence[type[System]], rounds: int, one: Callable[[type[System], str], Figures], tell: Tell
 ) -> Found:
-    """Calls `one(system, name of the run)`. A system that cannot or that fails has no figures and no further rounds.
+    """Calls `one(system, run name)`. A system that is unsupported or fails gets no results and no further rounds.
 
-    A failure, a wrong result among them, does not end the others' rounds; `failures` finds it in what is returned.
+    A failure, including a wrong result, does not stop the other systems. `failures` extracts it from the return value.
     """
     found: Found = {}
     for number in range(rounds):

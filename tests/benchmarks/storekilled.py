@@ -1,6 +1,6 @@
-"""Processes that `stores` fills stores with and kills, and how long their stores take to open.
+"""Fills stores in a child process, kills it, and measures how long the stores take to open. Used by `stores`.
 
-As a module it is that process: `python -m tests.benchmarks.storekilled <folder> <system> <keys> <what>`.
+Run as a module, it is that child: `python -m tests.benchmarks.storekilled <folder> <system> <keys> <what>`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ from tests.benchmarks.storework import BATCH, SYSTEMS, VALUE, Keys, Meter, entri
 
 ALL, PUT, COPY = "all", "put and commit", "copy"
 Figures = dict[str, tuple[float, float]]
-# The changes of the commit that is killed when half of it is copied.
+# The number of changes in the commit that is killed halfway through its copy.
 COPIED = 1_000_000
 
 
 def lived(count: int, system: str, what: str) -> tuple[Figures, dict[str, object]]:
-    """CPU and wall seconds of each work of a process that was killed with a batch open, and what opening it took.
+    """Run operations in a process that is killed with a batch open. Returns their timings and that of reopening.
 
-    `what` is `ALL` of the work, or `PUT`, which is needed to have something to open. Plain rocksdict is not opened.
+    `what` is `ALL` operations, or only `PUT`, which is needed to have something to open. Plain rocksdict is not
+    reopened.
     """
     with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder:
         figures = json.loads(_killed(Path(folder), count, system, what, {}))
@@ -39,7 +40,7 @@ def lived(count: int, system: str, what: str) -> tuple[Figures, dict[str, object
 
 
 def in_copy(count: int = COPIED) -> dict[str, object]:
-    """Opens a secondary store whose process was killed when half of a commit of so many changes was copied."""
+    """Time the opening of a secondary store that was killed halfway through copying a commit of `count` changes."""
     with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as name:
         folder, points = Path(name, "task"), Path(name, "points")
         points.mkdir()
@@ -75,7 +76,7 @@ def _opened(folder: Path, system: str, committed: int) -> dict[str, object]:
 
 
 def work(folder: Path, system: str, count: int, what: str) -> Figures:
-    """Do it and say what it took; of our stores a batch stays open."""
+    """Run the operations and return their timings. Our stores are left with an open batch."""
     keys, figures = Keys(count), {}
     made = make(system, folder, keys)
     for name, run in made.work.items():

@@ -31,7 +31,7 @@ Row = dict[str, object]
 
 
 def measure(keys: Keys, rounds: int) -> Best:
-    """Per system and work: CPU and wall seconds of the round with the least CPU."""
+    """By system and operation: CPU and wall seconds of the round with the least CPU."""
     best: Best = {}
     for number in range(rounds):
         for system in [PLAIN, *SYSTEMS]:
@@ -47,12 +47,12 @@ def measure(keys: Keys, rounds: int) -> Best:
 
 
 def recovered(system: str, work: str, opened: dict[str, object]) -> list[Row]:
-    """Its row, if it was opened."""
+    """The row for reopening a store, if it was reopened."""
     return [{"system": system, "work": work, **opened}] if opened else []
 
 
 def rows_of(keys: Keys, rounds: int) -> list[Row]:
-    """Every work, and recovery of what a process killed after putting has left."""
+    """Rows for every operation, and for recovery after a process was killed following its puts."""
     rows = report(measure(keys, rounds), keys.count)
     for system in SYSTEMS:
         if SYSTEMS[system] is not None:
@@ -61,7 +61,7 @@ def rows_of(keys: Keys, rounds: int) -> list[Row]:
 
 
 def large_rows(count: int) -> list[Row]:
-    """Every work and recovery of many keys, in one round."""
+    """Rows for every operation and for recovery with many keys, in one round."""
     best: Best = {}
     opened: list[Row] = []
     for system in [PLAIN, *SYSTEMS]:
@@ -71,14 +71,14 @@ def large_rows(count: int) -> list[Row]:
 
 
 def replay_row(keys: Keys, rounds: int) -> Row:
-    """A changelog of one record a key, from Kafka into a new database."""
+    """The row for replaying a changelog of one record per key from Kafka into a new database."""
     cpu, wall = replayed(keys, rounds)
     rate = round(keys.count / cpu)
     return {"system": REPLAY, "work": REPLAY, "cpu_s": round(cpu, 3), "wall_s": round(wall, 3), "per_cpu_second": rate}
 
 
 def table(rows: list[Row]) -> str:
-    """Markdown: a line a system, a column a kind of work."""
+    """A Markdown table with a row per system and a column per operation."""
     works = list(dict.fromkeys(str(row["work"]) for row in rows))
     lines = ["| | " + " | ".join(works) + " |", "|---" * (len(works) + 1) + "|"]
     for system in dict.fromkeys(str(row["system"]) for row in rows):
@@ -88,7 +88,7 @@ def table(rows: list[Row]) -> str:
 
 
 def report(best: Best, count: int) -> list[Row]:
-    """Rows with figures, ratios of CPU to plain, and what the table shows."""
+    """Rows with timings, CPU ratios to plain rocksdict, and the text for the table."""
     done = done_by(count)
     rows: list[Row] = []
     for system, works in best.items():
@@ -105,7 +105,7 @@ def report(best: Best, count: int) -> list[Row]:
 
 
 def small_commit_ms(system: str, commits: int) -> float:
-    """CPU of the process, all threads, for one put and its commit to the local store: the mean of so many."""
+    """The mean process CPU time of one put and its commit to the local store, over `commits` commits."""
     with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder:
         context, store = TaskStores(Path(folder)), KeyValue("s", mechanism=SYSTEMS[system], logged=False)
         store.init(context)
@@ -149,7 +149,7 @@ def section(rows: list[Row], note: str) -> str:
 
 
 def write(docs: Path, result: dict[str, object], text: str) -> None:
-    """Figures and table."""
+    """Write the JSON results and the table."""
     (docs / "benchmarks-stores.json").write_text(json.dumps(result, indent=2) + "\n")
     write_table(docs / "stores.md", text)
 

@@ -1,7 +1,7 @@
-"""What `stores` measures: the kinds of work, done by a mechanism and by plain rocksdict, and the keys they are done with.
+"""The operations that `stores` measures, for each mechanism and for plain rocksdict, and their keys.
 
-Keys are of 16 bytes, values of 100, batches of 10,000. No list of all keys is ever made, so that ten million of them fit
-beside the databases; what making a batch takes is not counted.
+Keys have 16 bytes, values 100, and batches 10,000 entries. The keys are never all in one list, so ten million fit into
+memory next to the databases. Generating a batch is not timed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ SYSTEMS: dict[str, TransactionalMechanism | None] = {
     "AUTO": TransactionalMechanism.AUTO,
     "SECONDARY_STORE": TransactionalMechanism.SECONDARY_STORE,
 }
-# One in so many keys is read, or has windows: a read costs more than a write, and its cost does not depend on how many.
+# One in this many keys is read, has windows or is restored. A read costs more than a write, and its cost does not
+# depend on the number of reads.
 GET_SHARE, WINDOW_SHARE, RESTORE_SHARE = 5, 10, 5
 WINDOWS = 10
 _DIGITS = 16
@@ -45,7 +46,7 @@ T = TypeVar("T")
 
 
 class Meter:
-    """CPU and wall seconds of what is done inside, without what `apart` spends: RocksDB's threads count all the time."""
+    """Measures a block's CPU and wall seconds, excluding `apart`. RocksDB's background threads always count."""
 
     def __enter__(self) -> Self:
         self._apart_cpu = self._apart_wall = 0.0
@@ -59,7 +60,7 @@ class Meter:
         )
 
     def apart(self, made: Iterator[T]) -> Iterator[T]:
-        """The same, made by this thread at nobody's cost."""
+        """Yield the items without counting the time that this thread takes to generate them."""
         while True:
             cpu, wall = time.thread_time(), time.monotonic()
             one = next(made, None)
@@ -72,7 +73,7 @@ class Meter:
 
 @dataclass(frozen=True)
 class Keys:
-    """`count` distinct keys. `share` of n gives every n-th of them, taken at random."""
+    """`count` distinct keys. A `share` of n selects a random n-th of them."""
 
     count: int
     numbers: npt.NDArray[np.int32] = field(init=False, repr=False, compare=False)
@@ -100,7 +101,7 @@ Work = dict[str, Callable[[Meter], None]]
 
 @dataclass(frozen=True)
 class Made:
-    """A system with its work, in the order in which it is done; `leave_open` writes a batch and does not commit it."""
+    """A system and its operations, in running order. `leave_open` writes a batch without committing it."""
 
     work: Work
     leave_open: Callable[[], None]
@@ -108,7 +109,7 @@ class Made:
 
 
 def done_by(count: int) -> dict[str, int]:
-    """Kind of work -> how many entries, keys, windows or records it is, of so many keys."""
+    """By operation: the number of entries, keys, windows or records that it handles for `count` keys."""
     return {
         "put and commit": count,
         "sorted get": count // GET_SHARE,
@@ -137,12 +138,12 @@ def _count(found: Iterator[object], expected: int) -> None:
 
 
 def plain(folder: Path, keys: Keys) -> Made:
-    """The same work by hand, with the options of our stores."""
+    """The same operations on plain rocksdict, with the options of our stores."""
     config = RocksConfig()
     options = rocks_options(config, rd.Cache(config.block_cache_bytes))
-    # RocksDB bounds the log of a database only where it has several families, as every one of ours has.
+    # RocksDB limits the WAL size only in a database with several column families, which all of ours have.
     second = {"second": rocks_options(config, rd.Cache(config.block_cache_bytes))}
-    # Its types let a key be a number, too.
+    # Typed as Any, because rocksdict's types also allow numeric keys.
     databases: list[Any] = [
         rd.Rdict(str(folder / name), options, column_families=second) for name in ("values", "windows")
     ]

@@ -11,7 +11,8 @@ from tests.benchmarks.rounds import Figures, Found, Tell, interleaved
 from tests.benchmarks.systems import Broker, System
 from tests.benchmarks.workloads import Workload
 
-# Of each run's records; young JVMs take three times as long for the first million as for the third.
+# The share of each run's records that is warm-up. A fresh JVM takes three times as long for the first million as for
+# the third.
 WARM_UP_SHARE = 0.4
 RUN_TIMEOUT_S = 3_600.0
 # Longer than any commit interval here.
@@ -31,7 +32,7 @@ UNITS = {
 
 
 def measure(system: System, records: int, run_s: float) -> Figures:
-    """One run over the topic's `records`, for about `run_s` at most. Its results are checked before it has figures."""
+    """One run over the topic's `records`, for about `run_s` at most. Its output is checked before metrics are returned."""
     workload = system.workload
     may_stop = workload.expected_up_to is not None and system.stops_cleanly
     system.prepare()
@@ -66,7 +67,7 @@ def measure(system: System, records: int, run_s: float) -> Figures:
 
 
 class PeakMemory:
-    """The most memory that a system's processes had allocated together, sampled every two seconds."""
+    """The peak memory of a system's processes together, sampled every two seconds."""
 
     def __init__(self, system: System) -> None:
         self.most = 0
@@ -93,7 +94,7 @@ def steady_figures(window: Window) -> Figures:
 
 
 def await_settled(system: System, timeout_s: float = 120) -> None:
-    """Wait until nothing comes out any more, for systems whose progress over two stages is known to a few records."""
+    """Wait until output stops. Needed for two-stage systems, whose progress is only known to within a few records."""
     deadline = time.monotonic() + timeout_s
     before = -1
     while before != (now := topics.end_offsets(system.broker.bootstrap, system.run)):
@@ -138,7 +139,7 @@ def run_workload(
     folder: Path,
     tell: Tell,
 ) -> Found:
-    """Figures of each round by system, or why there are none."""
+    """Each system's results per round, or why there are none."""
     source = Input(broker.bootstrap, workload, records, tell)
 
     def one(kind: type[System], run: str) -> Figures:

@@ -16,7 +16,7 @@ from statestore.kafka.librdkafka import queue_but
 
 PARTITIONS = 4
 QUEUED_MAX = 500_000
-# Records that are made at a time.
+# The number of records generated at a time.
 CHUNK = 100_000
 
 
@@ -40,7 +40,7 @@ def delete_all_of(bootstrap: str, part: str) -> None:
 
 
 def end_offsets(bootstrap: str, part: str) -> int:
-    """The ends of all topics that have `part` in their names, added up: markers of transactions count as well."""
+    """The sum of the end offsets of all topics whose names contain `part`, including transaction markers."""
     consumer = ck.Consumer({"bootstrap.servers": bootstrap, "group.id": "benchmark-reader"})
     try:
         return sum(
@@ -68,7 +68,7 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch], parti
     producer = ck.Producer(settings)
     for batch in records:
         for key, value, time_ms, _ in queue_but(producer, topic, batch, partition):
-            # Records keep their time, however long the broker needs.
+            # The local queue is full: wait for the broker, and keep the records' timestamps.
             while len(producer) > QUEUED_MAX:
                 producer.poll(0.1)
             producer.produce(topic, value, key, partition, None, None, time_ms)
@@ -76,7 +76,7 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch], parti
 
 
 def in_batches(records: Iterable[Timed]) -> Iterator[pa.RecordBatch]:
-    """Records one by one as `produce` takes them."""
+    """Group single records into the batches that `produce` takes."""
     rest = iter(records)
     while some := list(islice(rest, CHUNK)):
         yield records_of(some)

@@ -96,7 +96,7 @@ class Workload:
     expected_up_to: Callable[[int, list[int]], dict[str, Expected]] | None = None
 
     def records(self, asked: int) -> int:
-        """How many records it takes of those asked for."""
+        """The number of records that it uses when `asked` are requested."""
         return asked
 
 
@@ -179,7 +179,7 @@ def flights_expected(records: int) -> dict[str, Expected]:
 
 @dataclass(frozen=True)
 class Flights(Workload):
-    """The demo's pipeline over the year's flights: again and again up to five million, or a part of the year."""
+    """The demo's pipeline over the year's flights, repeated up to five million records or cut to a part of the year."""
 
     def records(self, asked: int) -> int:
         year = len(demo_flights.load_flights())

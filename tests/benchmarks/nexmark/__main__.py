@@ -113,7 +113,7 @@ def run_all(options: argparse.Namespace, broker: Broker, folder: Path, results: 
 def run_one(
     kind: type[QueryRun], broker: Broker, query: Query, backlog: Backlog, cap_s: float, folder: Path, logs: Path | None
 ) -> dict[str, Any]:
-    """A run's figures, or why it failed. A failure does not end the other runs."""
+    """A run's metrics, or why it failed. A failure does not stop the other runs."""
     name = run_name(query.name, kind.name, 0)
     try:
         with ExitStack() as cleanup:

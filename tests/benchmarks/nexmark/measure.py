@@ -63,7 +63,7 @@ class QueryRun(Run, ABC):
         """The results of a stopped run, with the model's columns."""
 
     def own_figures(self) -> Figures:
-        """What only this system reports about a stopped run."""
+        """The metrics of a stopped run that only this system reports."""
         return {}
 
     def close(self) -> None:
@@ -72,7 +72,7 @@ class QueryRun(Run, ABC):
 
 
 def measure(run: QueryRun, cap_s: float) -> Figures:
-    """Run to the end of the backlog, or for `cap_s`. Raises `WrongResult` instead of reporting figures."""
+    """Run to the end of the backlog, or for `cap_s`. Raises `WrongResult` if the output is wrong."""
     began = time.time()
     run.start()
     memory, sampled = 0, began

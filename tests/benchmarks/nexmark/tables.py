@@ -11,7 +11,7 @@ from tests.benchmarks.nexmark.queries import JOIN_STATE, QUERIES
 
 BEGIN = "<!-- nexmark: written by make bench-nexmark -->"
 END = "<!-- end of nexmark -->"
-# By query and system: a run's figures and `versions`, or why it `failed`.
+# By query and system: a run's metrics and `versions`, or why it `failed`.
 Results = dict[str, dict[str, dict[str, Any]]]
 _SYSTEMS = ("rollforward", "flink")
 _RATES = {"steady_records_per_s": "without start-up", "records_per_s": "with start-up"}

@@ -96,7 +96,7 @@ def route_day_row(state: list[Any]) -> Value:
 
 
 def folded(fold: Fold, row: Callable[[list[Any]], Value]) -> Callable[[Value, State], Value]:
-    """One state a key: a list under one name, read, changed and written for every record."""
+    """Keeps one list per key as state, and reads, updates and writes it for every record."""
 
     def step(value: Value, state: State) -> Value:
         new = fold(value, state.get("s"))

@@ -1,4 +1,4 @@
-"""Measurements beside throughput, each a workload of its own name."""
+"""Measurements other than throughput, each a named workload."""
 
 from tests.benchmarks.scenarios import idle, latency, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario

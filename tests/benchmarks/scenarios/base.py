@@ -24,7 +24,7 @@ TIMEOUT_S = 600.0
 
 @dataclass(frozen=True)
 class Options:
-    """What is asked for; `peaks` gives the records per second that systems have reached with 10,000 keys."""
+    """The scenario's options. `peaks` has the records per second that each system reached with 10,000 keys."""
 
     rounds: int = 1
     rate: int | None = None
@@ -40,7 +40,7 @@ class Options:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A measurement of its own kind. `measure` makes one run of one system; `slow` ones run only when named.
+    """One kind of measurement. `measure` does one run of one system; `slow` scenarios run only when named.
 
     `interval_s` is the commit interval of every system.
     """
@@ -56,7 +56,7 @@ class Scenario:
     interval_s: float = 1.0
 
     def run(self, broker: Broker, systems: list[type[System]], options: Options, folder: Path, tell: Tell) -> Found:
-        """Figures of each round by system, or why there are none."""
+        """Each system's results per round, or why there are none."""
         broker = replace(broker, interval_s=self.interval_s)
 
         def one(kind: type[System], run: str) -> Figures:
@@ -91,7 +91,7 @@ def await_(what: str, condition: Callable[[], bool], system: System, timeout_s: 
 
 
 def await_committed(system: System, records: int) -> None:
-    """Wait until the system has committed so many records of its source."""
+    """Wait until the system has committed `records` source records."""
     await_(f"commit of {records} records", lambda: system.committed() >= records, system)
 
 

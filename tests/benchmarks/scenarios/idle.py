@@ -1,4 +1,4 @@
-"""What a system costs that has nothing to do: CPU of its processes, and records that it writes all the same."""
+"""The cost of an idle system: its CPU use, and the records that it still writes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.benchmarks.scenarios.base import Options, await_committed
 from tests.benchmarks.systems import System
 
 KEYS = 10_000
-# A start costs what it costs: compilers have settled by then, and our spare store server has been launched.
+# Excludes startup: by then JIT compilers have settled and our spare store server has been launched.
 SETTLE_S = 45.0
 UNITS = {"cpu_percent_of_a_core": "%", "records_written": "records"}
 
 
 def measure(system: System, options: Options) -> Figures:
-    """One run: the input is read, compilers have settled, then the time asked for without input."""
+    """One run: process the input, let the system settle, and measure it without input."""
 
     def written() -> int:
         return topics.end_offsets(system.broker.bootstrap, system.run)

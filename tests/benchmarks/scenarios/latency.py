@@ -1,11 +1,11 @@
-"""End-to-end latency: from a record's time to the moment when a `read_committed` consumer has its effect.
+"""End-to-end latency: from a record's timestamp until a `read_committed` consumer sees its effect.
 
-Records come at a steady rate on 10,000 keys. A result's count says which of its key's records are in it, so every
-record is measured, also where one result stands for many.
+Records arrive at a steady rate on 10,000 keys. A result's count tells which of its key's records it includes, so every
+record is measured even if one result covers many.
 
-First as much is produced as the system can take from a topic that is full already. That is more than it can take here,
-since broker and producer are on the same cores now: what it does meanwhile is its peak with live input. Then, when all of
-that is committed, records come at half of this peak, and those of the second half of the time count.
+The run first produces at the system's backlog throughput. That overloads it, since broker and producer now share its
+cores, so its commit rate is its peak with live input. Once all of that is committed, records arrive at half of this
+peak, and those of the second half of the run are measured.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tests.benchmarks.scenarios.base import Options, Tail, await_committed, expe
 from tests.benchmarks.systems import System
 
 KEYS = 10_000
-# A system that commits once a second has no median below half of one.
+# With one commit per second, the median latency could not be below half a second.
 INTERVAL_S = 0.25
-# How long the peak is looked for, and from when on it is measured.
+# The duration of the peak phase, and the time from which it is measured.
 PEAK_S, PEAK_FROM_S = 25.0, 10.0
 UNITS = {"p50_ms": "ms", "p99_ms": "ms", "max_ms": "ms", "rate_per_s": "records/s", "live_peak_per_s": "records/s"}
 LATE_S = 120.0
@@ -63,7 +63,7 @@ def measure(system: System, options: Options) -> Figures:
 
 
 def live_peak(system: System, options: Options) -> tuple[pd.DataFrame, float]:
-    """What was sent, all of which is committed now, and the records a second that were committed while it was sent."""
+    """Overload the system. Returns the records sent, now all committed, and the commit rate while they were sent."""
     paced = _paced(system, "before", rate=options.peak_of(type(system)), seconds=PEAK_S)
     try:
         began = time.monotonic()
@@ -91,7 +91,7 @@ def _paced(system: System, name: str, *, rate: float, seconds: float) -> Paced:
 
 
 def _results(system: System, tail: Tail, paced: Paced, known: Counts) -> pd.DataFrame:
-    """Every result with the time at which it was read, until all that was sent is in them; `known` are the counts before."""
+    """All results with their read times, until they cover everything sent. `known` has the earlier counts."""
     chunks: list[pd.DataFrame] = []
     counts = known.copy()
     ended_at = None
@@ -101,7 +101,7 @@ def _results(system: System, tail: Tail, paced: Paced, known: Counts) -> pd.Data
         results = tail.read(0.2)
         if results:
             chunks.append(pd.DataFrame(results, columns=["auction", "count"]).assign(ms=time.time() * 1000))
-            # Of a key that comes twice the last counts, as numpy assigns.
+            # If a key occurs twice, numpy assigns the last value.
             counts[chunks[-1]["auction"]] = chunks[-1]["count"]
         if total is None and not paced.running:
             total, ended_at = len(paced.sent()), time.monotonic()
@@ -111,9 +111,10 @@ def _results(system: System, tail: Tail, paced: Paced, known: Counts) -> pd.Data
 
 
 def latencies_ms(sent: pd.DataFrame, seen: pd.DataFrame, known: Counts) -> npt.NDArray[np.float64]:
-    """For each record in the order of sending, how long until a result counted it. `seen` is in the order of reading.
+    """Each record's time until a result counted it, in sending order. `seen` is in reading order.
 
-    `known[auction]` records of a key were there before: the n-th sent one is in the first result whose count is n more.
+    A key had `known[auction]` records before, so its n-th new record is in the first result whose count is at least n
+    higher.
     """
     auctions, ms = sent["auction"].to_numpy(), sent["ms"].to_numpy()
     by_auction = np.argsort(auctions, kind="stable")

@@ -18,7 +18,7 @@ WORKLOAD = dataclasses.replace(TOTALS, sql=TOTALS.sql.replace("FROM bids", "FROM
 
 
 def measure(system: System, options: Options) -> Figures:
-    """One run; the driver's own figures of the batches behind the warm-up, medians."""
+    """One run. Returns the medians of the driver's own batch metrics after the warm-up."""
     assert isinstance(system, Rollforward)
     system.start()
     await_("first batch", lambda: system.pipeline.batches() > 0, system)

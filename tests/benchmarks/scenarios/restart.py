@@ -83,7 +83,7 @@ def _mark(system: System, marks: pd.DataFrame) -> None:
 
 
 def _steady(tail: Tail) -> None:
-    """Let it run under the trickle: results come, compilers settle."""
+    """Let the system run under the trickle until its JIT compilers have settled."""
     end = time.monotonic() + STEADY_S
     while time.monotonic() < end:
         tail.read(0.2)

@@ -14,8 +14,8 @@ from tests.benchmarks.systems import System
 
 KEYS = 10_000
 SAMPLE_S = 5.0
-# Memtables, which rise by some 40 MB a server until they are flushed, are left out where a system tells them. What they
-# were made of is given back a little later, and what does not tell rises and falls: in less than this.
+# Memtables grow by about 40 MB per server until flushed, and are subtracted if the system reports them. Their memory is
+# freed a little later, and unreported memtables rise and fall. Both cycles are shorter than this.
 CYCLE_S = 300.0
 RATE = 20_000
 # Seconds since the beginning, and bytes by process.
@@ -24,7 +24,7 @@ UNITS = {"memory_start_mb": "MB", "memory_end_mb": "MB", "growth_mb_per_hour": "
 
 
 def measure(system: System, options: Options) -> Figures:
-    """One run. The first third is left out: caches fill and compilers work. See `growth` for the rest."""
+    """One run. The first third, in which caches fill and JIT compilers work, is left out. See `growth` for the rest."""
     rate = options.rate or RATE
     system.start()
     await_committed(system, KEYS)
@@ -42,7 +42,7 @@ def measure(system: System, options: Options) -> Figures:
         while paced.running:
             system.require_alive()
             resident = cpu.allocated_bytes(system.pid)
-            # After it: what is flushed in between counts too much, and no low is one of that.
+            # Read memtables second: a flush in between then overestimates memory, which cannot distort a minimum.
             held = system.memtables()
             samples.append((time.monotonic() - began, {pid: size - held.get(pid, 0) for pid, size in resident.items()}))
             time.sleep(SAMPLE_S)
@@ -55,10 +55,10 @@ def measure(system: System, options: Options) -> Figures:
 
 
 def growth(samples: list[Sample]) -> Figures:
-    """Figures of samples (seconds, bytes by process): of every process the least in each cycle counts.
+    """Memory growth from samples (seconds, bytes by process), using each process's minimum per cycle.
 
-    What rises and falls within a cycle is no growth, and over so few of them a line through all samples would have the
-    slope of where it begins and ends.
+    A rise and fall within a cycle is not growth. With so few cycles, a line through all samples would depend on the
+    phase at which it starts and ends.
     """
     rest = samples[len(samples) // 3 :]
     began, lasted = rest[0][0], rest[-1][0] - rest[0][0]

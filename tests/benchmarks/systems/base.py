@@ -1,6 +1,6 @@
-"""What the benchmark needs of a system: start it on a workload, see how far it is, read its results, end it.
+"""The interface of a benchmarked system: start it on a workload, track its progress, read its results, stop it.
 
-One object is one run. Every run has a name of its own, which is that of its topics, groups and folders.
+One object is one run. Each run has a unique name, which its topics, groups and directories use.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from tests.benchmarks.workloads import Workload
 
 @dataclass(frozen=True)
 class Broker:
-    """What every run shares: the broker and Java (`found`), and settings of the run.
+    """What all runs share: the broker, Java (`found`) and the benchmark's settings.
 
-    `batch` bounds a batch in records where a system has such a bound, or is None for its default;
-    `interval_s` is between commits; None is our default, and one second for the peers.
+    `batch` limits a batch's records in systems that have such a limit; None is their default. `interval_s` is the
+    commit interval; None is our default, and one second for the peers.
     """
 
     found: Settings
@@ -44,7 +44,7 @@ class Broker:
 
 
 class NotPossible(Exception):
-    """A system cannot run the workload or is not to be had on this machine; the message says why."""
+    """A system cannot run the workload or is not available on this machine. The message says why."""
 
 
 class Run:
@@ -111,7 +111,7 @@ class Run:
 
 
 class System(Run, ABC):
-    """One run of a system. `most` is how many records it is given at the most: slow ones get fewer."""
+    """One run of a system. `most` limits the number of records that a slow system is given."""
 
     guarantee: ClassVar[str] = "exactly-once"
     most: ClassVar[int | None] = None
@@ -134,12 +134,12 @@ class System(Run, ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start its process and return at once; after `kill` it goes on where it was."""
+        """Start its process and return at once. After `kill` it resumes from its last commit."""
 
     def committed(self) -> int:
-        """Records of the source that it has committed, through all its stages.
+        """The number of source records that it has committed through all its stages.
 
-        Topics of its own between the stages hold markers of transactions too, so it may come out larger by a few.
+        Internal topics also hold transaction markers, so the number may be slightly too large.
         """
         return self._groups.committed()
 
@@ -165,7 +165,7 @@ class System(Run, ABC):
         return cpu.CpuMeter(self.pid)
 
     def memtables(self) -> dict[int, int]:
-        """Bytes by process that are in RocksDB's memtables now; empty where the system does not tell."""
+        """The current bytes in RocksDB's memtables by process, or empty if the system does not report them."""
         return {}
 
     def output_topics(self) -> dict[str, str]:
@@ -188,7 +188,7 @@ class System(Run, ABC):
             outputs.require_equal(f"{self.name} {table}", rows, found)
 
     def stop(self) -> list[int]:
-        """SIGTERM; gives the offsets that it has committed when it has ended."""
+        """SIGTERM the system and wait for its exit. Returns its committed offsets."""
         assert self.process is not None
         self.process.terminate()
         self.process.wait(300)

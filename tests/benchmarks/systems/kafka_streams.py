@@ -11,7 +11,7 @@ GROUPINGS = ("carriers", "routes")
 
 
 class KafkaStreams(System):
-    """Two threads, static membership; twice the heap of ours: with one gigabyte it can run out of it at ten million keys."""
+    """Two threads with static membership, and twice our heap: one gigabyte can run out at ten million keys."""
 
     name = "kafka-streams"
     stops_cleanly = True

@@ -19,7 +19,7 @@ GROUPINGS = ("carriers", "routes")
 
 
 class QuixStreams(System):
-    """One process with one thread, as it is; it has no second one."""
+    """One single-threaded process, since Quix Streams has no processing threads."""
 
     name = "quix-streams"
     most = 300_000

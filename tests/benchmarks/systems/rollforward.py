@@ -91,7 +91,7 @@ class Rollforward(System):
 
 
 class RollforwardHalfCpu(Rollforward):
-    """The same beside busy loops that take half of the cores."""
+    """Rollforward with busy loops that occupy half of the cores."""
 
     name = "rollforward-half-cpu"
 

@@ -28,7 +28,7 @@ class Spark(System):
     guarantee = "at-least-once"
     most = 3_000_000
     kind: ClassVar[str] = "aggregation"
-    # Of the records that a batch may hold: its own takes all it may, so that a second or two of work are one batch.
+    # The share of the batch limit that Spark gets. It always fills its limit, so this keeps batches at a second or two.
     batch_share: ClassVar[float] = 0.125
 
     @classmethod
@@ -71,7 +71,7 @@ class Spark(System):
         self.spawn([sys.executable, str(PROGRAM), *self.arguments()], environment)
 
     def arguments(self) -> list[str]:
-        """Of the script."""
+        """The script's arguments."""
         batch = max(1, int((self.broker.batch or 4_000_000) * self.batch_share))
         return [
             self.workload.peer,

@@ -117,5 +117,5 @@ def test_every_row_of_spark_and_no_more_duplicates(seed, defaults, unique, tmp_p
     assert [] == sorted(expected.keys() - actual.keys(), key=repr), "rows are missing"
     assert {} == actual - expected, "rows are there more often than on Spark"
     if case.sink != "history":
-        # The floor allows fewer copies of a row than Spark has only where Spark's kill has repeated it.
+        # A row may have fewer copies than on Spark only if Spark's kill duplicated it.
         assert {} == expected - repeated - actual, "equal rows are missing"

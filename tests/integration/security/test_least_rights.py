@@ -1,4 +1,4 @@
-"""A broker with passwords and authorisation on: the documented rights are enough, less is told, and no secret is written."""
+"""On a broker with SASL and ACLs, the documented ACLs suffice, a missing one is reported, and no secret is written."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ BROKER = {
     "sasl.mechanism.inter.broker.protocol": "PLAIN",
     "listener.name.clients.plain.sasl.jaas.config": JAAS,
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-    # The controller's listener knows no users and is this machine's own.
+    # The controller's listener is local and has no authentication.
     "super.users": "User:admin;User:ANONYMOUS",
 }
 TYPES = {"topic": ResourceType.TOPIC, "group": ResourceType.GROUP, "transactional-id": ResourceType.TRANSACTIONAL_ID}
@@ -55,7 +55,7 @@ OPERATIONS = {"DescribeConfigs": AclOperation.DESCRIBE_CONFIGS, "AlterConfigs": 
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[str]:
-    """Bootstrap servers of a broker that asks everybody for a password and allows only what is granted."""
+    """Bootstrap servers of a broker that requires a password and denies whatever is not granted."""
     java = find_java(jars.default_cache())
     folder = tmp_path / "broker"
     broker = Broker(folder / "kafka", folder / "kafka.log", folder / "kafka.json", BROKER)
@@ -78,9 +78,10 @@ def grant(admin: AdminClient, granted: list[Access]) -> None:
 
 
 class Commands:
-    """The command line of a user whose password is the canary; keeps everything that it prints.
+    """The CLI of a user whose password is the canary. Records all output.
 
-    What starts a driver is a process of its own; other commands run in this one, since each would import for seconds.
+    Commands that start a driver run as separate processes. The others run in this one, which saves seconds of imports
+    each.
     """
 
     def __init__(self, home: Path, bootstrap: str, settings: Settings) -> None:
@@ -119,7 +120,7 @@ def with_canary(*roots: Path) -> list[Path]:
     return found
 
 
-def test_results_with_names_of_their_own_are_granted_too() -> None:
+def test_result_topics_with_custom_names_get_their_own_acls() -> None:
     found = {a.name: a for a in accesses("shop", ["ctas_totals"], ["clicks"], ["TOTALS", "ctas_totals-other"])}
     assert not found["TOTALS"].prefixed
     assert {"Create", "Write", "DescribeConfigs"} <= set(found["TOTALS"].operations)
@@ -133,7 +134,7 @@ def test_kafka_writes_in_a_callback_need_their_own_prefix() -> None:
 
 
 @pytest.mark.timeout(600)
-def test_the_documented_rights_are_enough_and_no_secret_is_written(
+def test_the_documented_acls_are_enough_and_no_secret_is_written(
     guarded: str, machine: Settings, tmp_path: Path
 ) -> None:
     home = tmp_path / "home"
@@ -159,7 +160,7 @@ def test_the_documented_rights_are_enough_and_no_secret_is_written(
     healthy = json.loads(run("doctor", "--json").stdout)
     assert [] == [finding for finding in healthy["findings"] if finding["level"] == "error"]
 
-    # Every command that shows plans, definitions, logs and errors; then one right is taken away.
+    # Run every command that shows plans, definitions, logs or errors. Then revoke one ACL.
     for words in (
         *(
             ["status", "--json"],

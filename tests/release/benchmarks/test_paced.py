@@ -1,4 +1,4 @@
-"""The process that produces at a steady rate: what it says it has sent is what the broker has."""
+"""The fixed-rate producer: the records that it reports as sent are those on the broker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ RATE = 4_000.0
 KEYS = 100
 
 
-def test_the_topic_has_what_was_sent_at_its_time_and_in_its_order(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_the_topic_has_the_sent_records_with_their_timestamps_and_order(
+    kafka: str, unique: str, tmp_path: Path
+) -> None:
     topics.create(kafka, unique)
     paced = Paced(kafka, unique, rate=RATE, seconds=1.0, keys=KEYS, file=tmp_path / "sent.npy")
     await_("the end of its time", lambda: not paced.running)
@@ -32,7 +34,7 @@ def test_the_topic_has_what_was_sent_at_its_time_and_in_its_order(kafka: str, un
     assert expected(sent) == found(kafka, unique)
 
 
-def test_one_that_is_ended_early_says_what_it_has_sent(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_producer_that_is_stopped_early_reports_what_it_sent(kafka: str, unique: str, tmp_path: Path) -> None:
     topics.create(kafka, unique)
     paced = Paced(kafka, unique, rate=RATE, seconds=600, keys=KEYS, file=tmp_path / "sent.npy")
     await_("its first record", lambda: topics.end_offsets(kafka, unique))
@@ -57,7 +59,7 @@ def expected(sent: pd.DataFrame) -> dict[int, list[tuple[int, int]]]:
 
 
 def found(kafka: str, topic: str) -> dict[int, list[tuple[int, int]]]:
-    """The same of the topic; key and value name the same auction."""
+    """Like `expected`, but read from the topic. Also checks that key and value name the same auction."""
     records = defaultdict(list)
     for message in outputs.messages(kafka, topic):
         auction = int(present(message.key()))

@@ -1,4 +1,4 @@
-"""The benchmark of the stores: its keys, its clock, its work, and the processes that it kills."""
+"""The store benchmark's keys, timing, operations and killed processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.full
 COUNT = 20_000
 
 
-def test_keys_are_distinct_and_shares_of_them_are_some_of_them() -> None:
+def test_keys_are_distinct_and_a_share_is_a_subset() -> None:
     keys = Keys(COUNT)
     every = list(chain.from_iterable(keys.shuffled()))
     assert sorted(every) == list(chain.from_iterable(keys.ascending()))
@@ -25,7 +25,7 @@ def test_keys_are_distinct_and_shares_of_them_are_some_of_them() -> None:
     assert sorted(every[: COUNT // 5]) == list(chain.from_iterable(keys.ascending(5)))
 
 
-def test_what_is_made_apart_is_not_counted() -> None:
+def test_input_generation_is_not_timed() -> None:
     def made() -> list[int]:
         end = time.thread_time() + 0.2
         while time.thread_time() < end:
@@ -48,7 +48,7 @@ def test_every_system_does_all_of_the_work(tmp_path: Path, system: str) -> None:
     made.close()
 
 
-def test_a_killed_process_tells_what_its_work_took_and_leaves_a_store_that_opens() -> None:
+def test_a_killed_process_reports_its_timings_and_leaves_a_store_that_opens() -> None:
     plain, _ = lived(COUNT, PLAIN, ALL)
     ours, opened = lived(COUNT, "INDEXED_BATCH", ALL)
     rows = report({PLAIN: plain, "INDEXED_BATCH": ours}, COUNT)

@@ -1,7 +1,7 @@
 """The matrix's pipeline on a Spark standalone cluster with store servers over TLS: servers die, and their tasks move.
 
-Master, workers and servers are processes of their own, as they would be on machines of their own: they share no folder
-but the one that Spark's jars come from, and talk over TCP alone.
+Master, workers and servers are separate processes, as if on separate machines. They share only the directory of Spark's
+jars, and communicate only over TCP.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ REPOSITORY = ROOT
 
 
 class Processes:
-    """Started here, ended here."""
+    """Starts processes, and kills them all on `close`."""
 
     def __init__(self, folder: Path, environment: dict[str, str]) -> None:
         self.folder, self._environment = folder, environment
         self.running: list[subprocess.Popen[bytes]] = []
 
     def start(self, name: str, *command: str, **environment: str) -> subprocess.Popen[bytes]:
-        """A process in a session of its own, with its log in the folder, and more in its environment."""
+        """Start a process in its own session, with extra environment variables and its log in the folder."""
         with (self.folder / f"{name}.log").open("ab") as output:
             process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
@@ -103,13 +103,13 @@ class Cluster:
         return workers[number]
 
     def executors(self) -> list[str]:
-        """What lives, or lies in folders, beside the process of Spark's second worker itself."""
+        """The processes and executor directories that remain under Spark's second worker."""
         worker = self.worker(1)
         living = [one for one in members(worker.pid) if not one.startswith(f"{worker.pid} ")]
         return living + [str(path) for path in (self._folder / "local-1").rglob("executor-*")]
 
     def use_in(self, settings: Settings) -> Settings:
-        """Settings of a pipeline that runs here, and soon notices a server that is silent."""
+        """Settings for a pipeline on this cluster, with a short timeout for unresponsive servers."""
         changed = {
             "spark_master": f"spark://127.0.0.1:{self.master}",
             "spark_conf": {"spark.executor.memory": "600m", "spark.executor.cores": "1"},
@@ -121,7 +121,7 @@ class Cluster:
 
     @property
     def addresses(self) -> list[str]:
-        """Of the store servers."""
+        """The store servers' addresses."""
         return [f"tls://127.0.0.1:{port}" for port in self.ports]
 
     def serve(self, number: int) -> None:
@@ -132,7 +132,7 @@ class Cluster:
         self.servers[number] = server
 
     def sleeper(self) -> int | None:
-        """Which store server has been stopped."""
+        """The number of the store server that is paused, if any."""
         sleeping = (n for n, s in self.servers.items() if psutil.Process(s.pid).status() == psutil.STATUS_STOPPED)
         return next(sleeping, None)
 
@@ -166,7 +166,7 @@ def cluster(tmp_path: Path, points: Path, settings: Settings, monkeypatch: pytes
 
 
 def left_over(pipeline: PipelineUnderTest) -> list[str]:
-    """Sockets, folders and consumer groups of a pipeline whose driver has ended, but for the queries' own groups."""
+    """Sockets, directories and consumer groups left by an exited driver, except the queries' own groups."""
     settings, folder = pipeline.settings, names.socket_folder()
     assert pipeline.process is not None
     found = [*folder.glob(f"{names.socket_prefix(settings.states, pipeline.name)}-*.sock")]
@@ -178,7 +178,7 @@ def left_over(pipeline: PipelineUnderTest) -> list[str]:
 
 
 class Checked:
-    """The matrix's pipeline under the matrix's load, with its auditor at work all the time."""
+    """The matrix's pipeline under the matrix's load, with the auditor running throughout."""
 
     def __init__(self, kafka: str, name: str, settings: Settings) -> None:
         self.load = Workload(kafka, name, seed=7)
@@ -186,7 +186,7 @@ class Checked:
         self.auditor: Auditor | None = None
 
     def start(self) -> None:
-        """The driver, the input and the audit."""
+        """Start the driver, the input and the auditor."""
         self.pipeline.start()
         self.pipeline.await_running()
         self.load.resume()
@@ -194,7 +194,7 @@ class Checked:
         self.auditor = Auditor(pipeline.name, pipeline.settings, pipeline.registry, self.load)
 
     def await_batches(self, count: int = 2) -> None:
-        """Wait until each query has finished so many batches more."""
+        """Wait until each query has finished `count` more batches."""
         registry, name = self.pipeline.registry, self.pipeline.name
         mark = max((row.id for row in registry.newest_batches(name)), default=0)
 
@@ -239,7 +239,7 @@ class Checked:
 def test_tasks_of_a_lost_server_move_and_nothing_is_lost(
     kafka: str, unique: str, settings: Settings, cluster: Cluster, points: Path
 ) -> None:
-    # Every batch is Spark's.
+    # Spark computes every batch.
     checked = Checked(kafka, unique, cluster.use_in(settings).model_copy(update={"small_batch_records": 0}))
     pipeline = checked.pipeline
     try:
@@ -257,8 +257,8 @@ def test_tasks_of_a_lost_server_move_and_nothing_is_lost(
         recovered = pipeline.registry.recoveries(pipeline.name, since=killed_at)
         assert {"full replay"} == {row.plan["way"] for row in recovered if not row.plan["task"].startswith("cheap")}
 
-        # Back again, and the other one falls asleep in front of a commit: it is noticed by a time-out, and awake again it
-        # may commit nothing.
+        # Restart it, and pause the other one before a commit. A timeout detects that, and after resuming it must not
+        # commit.
         cluster.serve(0)
         sleeper = cluster.servers[1]
         arm(points, "commit.delivered", with_signal="SIGSTOP")
@@ -295,10 +295,10 @@ def test_tasks_of_a_lost_server_move_and_nothing_is_lost(
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_nobody_waits_for_a_server_that_never_answers(
+def test_the_driver_does_not_hang_on_an_unresponsive_server(
     kafka: str, unique: str, settings: Settings, cluster: Cluster, points: Path
 ) -> None:
-    """The driver's own questions, which nothing cancels: a small batch's rows, a commit, an opening."""
+    """Covers the driver's own requests, which no job cancellation interrupts: a small batch's rows, a commit, an open."""
     checked = Checked(kafka, unique, cluster.use_in(settings))
     pipeline = checked.pipeline
     try:
@@ -316,7 +316,7 @@ def test_nobody_waits_for_a_server_that_never_answers(
             checked.require_equal()
         assert "staged without spark" in pipeline.log.read_text()
 
-        # The tasks move, and the server that they move to falls silent while it opens them.
+        # The tasks move, and their new server hangs while it opens them.
         (home,) = checked.homes()
         last = cluster.addresses.index(home)
         arm(points, "own.after-init", with_signal="SIGSTOP")

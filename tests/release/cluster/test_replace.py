@@ -35,7 +35,7 @@ _PATIENCE_S = 600
 @pytest.mark.timeout(1800)
 def test_a_sql_pipeline_and_a_script_are_replaced_under_load(settings, cluster, unique, tmp_path):  # noqa: F811
     on_cluster = cluster.use_in(settings)
-    # Each pipeline gets one of the two workers and one of the two servers, and every batch is Spark's.
+    # Each pipeline gets one of the two workers and one of the two servers, and Spark computes every batch.
     changed = {"spark_conf": {**on_cluster.spark_conf, "spark.cores.max": "1"}, "small_batch_records": 0}
     world = ScriptWorld(on_cluster.model_copy(update={**changed, "answer_timeout_s": 120.0}), unique, tmp_path / "jobs")
     rounds, stopped, script = Rounds(world, keys=200), threading.Event(), f"{unique}_script"

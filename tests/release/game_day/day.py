@@ -1,8 +1,7 @@
-"""A day of faults with nobody touching it: input flows, things die, Dagster looks after them, the results are compared.
+"""Runs faults against an unattended pipeline that Dagster supervises, and then checks its results.
 
-For each fault it is measured for how long nothing new was committed, from the fault until the pipeline has settled. A
-fault waits until then, so that the figures are each fault's own. The report also lists every failed Dagster run that
-no fault explains: see `verdict.py`.
+For each fault it measures how long nothing was committed until the pipeline settled. The next fault waits until then,
+so the timings do not overlap. The report also lists every failed Dagster run that no fault explains: see `verdict.py`.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from tests.support.watched import Watched
 RECORDS_PER_S = 200
 DISK = "160m"
 QUERY = "totals"
-# A driver that lives for a minute is steady: the next fault is a new incident, not one more of the same.
+# After a minute a driver counts as steady, so the next fault is a new incident without back-off.
 SETTLE_S = STEADY_S + 3.0
 OUTPUT_S_MAX = 240.0
 # Dagster fails a run that never started after five minutes.
@@ -49,7 +48,7 @@ GOAL_MEDIAN_S = 30.0
 
 @dataclass(frozen=True)
 class Told:
-    """One fault: what was done, the longest time without new output from then on, the runs that Dagster started."""
+    """One fault's report: what was done, the longest gap in output afterwards, and the runs that Dagster started."""
 
     fault: str
     done: str
@@ -59,7 +58,7 @@ class Told:
 
 
 class Input(threading.Thread):
-    """Records at a steady rate until `end`; waits where the broker is away."""
+    """Sends records at a steady rate until `end`, waiting while the broker is down."""
 
     def __init__(self, feed: Feed) -> None:
         super().__init__(daemon=True, name="input")
@@ -82,7 +81,7 @@ class Input(threading.Thread):
 
 
 def print_now(line: str) -> None:
-    """A line that is seen when it is said, also in a file."""
+    """Print and flush, so that the line also appears at once in a file."""
     print(line, flush=True)
 
 
@@ -95,10 +94,10 @@ def live(
     settle_s: float = SETTLE_S,
     say: Callable[[str], None] = print_now,
 ) -> dict[str, Any]:
-    """Live one day in `home`; gives the report. Raises AssertionError where the pipeline does not come back or is wrong.
+    """Run one game day in `home` and return the report. Raises AssertionError on wrong results or a failed recovery.
 
-    Faults come `settle_s` after the one before is over; where that is shorter than a driver takes to be steady, the
-    sensor's back-off is in the figures.
+    Each fault starts `settle_s` after the previous one ends. If that is less than a driver needs to count as steady,
+    the timings include the sensor's back-off.
     """
     dice = random.Random(seed)
     stack, disk = Stack(home), SmallDisk.mounted(home.with_name("disk"), DISK)
@@ -139,7 +138,7 @@ def _morning(home: Path, stack: Stack, disk: SmallDisk, seed: int) -> Watched:
         tasks=2,
         store_servers=2,
         batch_interval_s=0.5,
-        # There has to be one that can be killed.
+        # So that there is a JVM to kill.
         spark_start="at-once",
         snapshot_url="s3://rollforward/day",
         snapshot_interval_s=30.0,

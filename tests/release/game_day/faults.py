@@ -1,4 +1,4 @@
-"""What may happen to a pipeline in a day: each fault is done to a running world and says in words what it did."""
+"""The game day's faults. Each is applied to the running system and returns a description of what it did."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.watched import Watched
 
 S3_AWAY_S = 35.0
 DISK_FULL_S = 15.0
-# A driver that began behind the alert does not end another one of it.
+# The alert does not restart a driver that started after it fired.
 ALERT_S = 30.0
 Fault = Callable[[Watched, Stack, random.Random], str]
 
@@ -86,7 +86,7 @@ def restart_broker(_world: Watched, stack: Stack, _dice: random.Random) -> str:
 
 
 def s3_outage(_world: Watched, stack: Stack, _dice: random.Random) -> str:
-    """The storage of the snapshots is away for longer than one of their intervals, then it is back."""
+    """The snapshots' S3 server is down for longer than a snapshot interval."""
     _kill(stack, S3)
     time.sleep(S3_AWAY_S)
     stack.up(components=[S3])
@@ -94,14 +94,14 @@ def s3_outage(_world: Watched, stack: Stack, _dice: random.Random) -> str:
 
 
 def disk_full(world: Watched, _stack: Stack, _dice: random.Random) -> str:
-    """The disk of the stores takes no byte, then it does again."""
+    """The stores' disk is full for a while."""
     with SmallDisk(world.settings.states.parent).full():
         time.sleep(DISK_FULL_S)
     return f"disk of the stores full for {DISK_FULL_S:.0f} s"
 
 
 def alert(world: Watched, stack: Stack, dice: random.Random) -> str:
-    """The driver hangs, and Alertmanager tells of it before its heartbeat is missed."""
+    """The driver hangs, and an alert reports it before its heartbeat goes stale."""
     text = hang_driver(world, stack, dice)
     now = datetime.now(UTC)
     told: dict[str, Any] = {
@@ -144,7 +144,7 @@ def _kill(stack: Stack, name: str) -> None:
 
 
 def _kill_and_await(pid: int) -> None:
-    """Kill what is started again: while it still dies, it would be found running."""
+    """Kill a process and wait for its exit. Otherwise a restart could find it still running."""
     victim = psutil.Process(pid)
     victim.kill()
     victim.wait(timeout=30)

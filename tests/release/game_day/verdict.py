@@ -40,5 +40,5 @@ class Outage:
 
 
 def unexpected(runs: Sequence[dict[str, Any]], outages: Sequence[Outage]) -> list[dict[str, Any]]:
-    """The red runs that no fault explains."""
+    """The failed runs that no fault explains."""
     return [run for run in runs if run["status"] in RED and not any(outage.explains(run) for outage in outages)]

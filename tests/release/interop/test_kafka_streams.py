@@ -1,5 +1,8 @@
-"""One application, turn by turn: we fill its stores, Kafka Streams restores them from our changelogs and goes on, and
-we restore what it wrote. Every sort of store, every entry compared with a model."""
+"""Changelog compatibility with Kafka Streams for every store type, with each entry compared with a model.
+
+We fill an application's stores, Kafka Streams restores them from our changelogs and continues, and we restore what it
+wrote.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +116,7 @@ def model(records: Input) -> list[str]:
 
 
 def some(first: int, last: int, base_ms: int) -> Input:
-    """Records with keys that come again, deletions, empty values, and letters of more than one byte."""
+    """Records with repeated keys, deletions, empty values and multi-byte characters."""
     found = []
     for number in range(first, last):
         value = "-" if number % 11 == 3 else "" if number % 13 == 5 else f"wert-{number}-é"
@@ -132,7 +135,9 @@ def send(config: KafkaConfig, topic: str, records: Input) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_kafka_streams_and_we_take_turns(kafka: str, unique: str, peer: list[str], tmp_path: Path) -> None:
+def test_kafka_streams_and_we_restore_each_others_changelogs(
+    kafka: str, unique: str, peer: list[str], tmp_path: Path
+) -> None:
     import time
 
     config = StreamConfig(unique, KafkaConfig(kafka), (f"{unique}-in",), 0, tmp_path / "ours")
@@ -146,7 +151,7 @@ def test_kafka_streams_and_we_take_turns(kafka: str, unique: str, peer: list[str
         ours.run()
         assert model(records) == ours.listed(keys)
 
-    # Its own input is new, so all that it lists besides is restored from our changelogs.
+    # Kafka Streams processes only the new input, so everything else that it lists was restored from our changelogs.
     more = some(150, 200, now_ms)
     send(config.kafka, config.inputs[0], more)
     command = [*peer, kafka, unique, str(tmp_path / "theirs"), str(len(more))]
@@ -154,7 +159,7 @@ def test_kafka_streams_and_we_take_turns(kafka: str, unique: str, peer: list[str
     assert 0 == done.returncode, done.stderr[-3000:]
     assert model(records + more) == sorted(done.stdout.splitlines())
 
-    # A store of ours from before, and an empty disk: both come to what it wrote, and the work goes on.
+    # Our old store and an empty disk both catch up with what it wrote, and processing continues.
     for disk in ("kept", "empty"):
         if disk == "empty":
             shutil.rmtree(config.folder)

@@ -1,4 +1,4 @@
-"""What is told where a Java program cannot be had; that they run is shown by the other tests here."""
+"""The errors when a Java program is missing or does not build. The other tests here show that the programs run."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tests.support.java import programs
 pytestmark = pytest.mark.full
 
 
-def test_a_program_that_is_not_there_is_named() -> None:
+def test_a_missing_program_is_named() -> None:
     with pytest.raises(InfraError, match=r"program=`Missing`.*src/main/java"):
         programs.command("Missing", cache=cache_folder())
 
 
-def test_a_failed_build_shows_maven_s_log_and_leaves_nothing(tmp_path: Path) -> None:
+def test_a_failed_build_shows_mavens_log_and_leaves_nothing(tmp_path: Path) -> None:
     project = tmp_path / "project"
     shutil.copytree(programs.PROJECT, project, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
     (project / programs.SOURCES / "Broken.java").write_text("final class Broken { int number = missing; }")
-    # Nothing is left that would be taken for a build.
+    # The second try shows that nothing was left that could be mistaken for a finished build.
     for _ in range(2):
         with pytest.raises(InfraError, match="missing cannot be resolved"):
             programs.command("Broken", cache=cache_folder(), project=project)

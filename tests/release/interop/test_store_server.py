@@ -1,7 +1,7 @@
-"""Changelogs of a query's store, as its store server writes and reads them, in turns with Kafka Streams, byte by byte.
+"""The store server and Kafka Streams read and write each other's changelogs, compared byte for byte.
 
-The server stands where its position says, so what another program wrote counts for it from the moment that a position
-names it: `adopt` writes that one.
+The server restores only up to its commit record. It sees another program's records once a commit record covers them,
+which `adopt` writes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Input = list[tuple[bytes, bytes, int]]
 
 
 class Peer:
-    """The Kafka Streams application of a pipeline's name, whose store is the pipeline's."""
+    """A Kafka Streams application with the pipeline's name, so that it shares the pipeline's changelog."""
 
     def __init__(self, world: TaskWorld, folder: Path, kind: str) -> None:
         self._world, self._folder, self._kind = world, folder, kind
@@ -62,7 +62,7 @@ def line(key: bytes, start: int | str, at_ms: int, value: bytes) -> str:
 
 
 def listed(world: TaskWorld, kind: str) -> list[str]:
-    """All that the task's store has, of which the first eight bytes are the time."""
+    """All entries of the task's store. The first eight bytes of each value are its timestamp."""
     lines = []
     for stored, state in world.running.entries(None, None, Isolation.READ_COMMITTED):
         key, start = unpack(stored)[:2] if kind == "windowed" else (stored, "-")
@@ -71,7 +71,7 @@ def listed(world: TaskWorld, kind: str) -> list[str]:
 
 
 def adopt(world: TaskWorld, order: Order | None) -> None:
-    """Commit a position behind all that the changelog holds now."""
+    """Write a commit record that covers the whole changelog."""
     world.close()
     before = world.log.position(0)
     assert before is not None
@@ -87,7 +87,7 @@ def adopt(world: TaskWorld, order: Order | None) -> None:
 
 
 def take_turns(world: TaskWorld, peer: Peer, kind: str, base_ms: int) -> None:
-    """Kafka Streams restores what the open task wrote and goes on; the task takes that, and goes on in its turn."""
+    """Kafka Streams restores what the open task wrote and adds to it. The task then restores that and continues."""
     ours = listed(world, kind)
     assert len(ours) > 50
     world.close()
@@ -113,7 +113,7 @@ def take_turns(world: TaskWorld, peer: Peer, kind: str, base_ms: int) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_query_s_changelog_is_kafka_streams_s(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_querys_changelog_is_compatible_with_kafka_streams(kafka: str, unique: str, tmp_path: Path) -> None:
     world = TaskWorld(kafka, unique, tmp_path / "ours", None)
     peer = Peer(world, tmp_path / "theirs", "timed")
     world.open()
@@ -131,7 +131,7 @@ def test_a_query_s_changelog_is_kafka_streams_s(kafka: str, unique: str, tmp_pat
 
 
 @pytest.mark.timeout(600)
-def test_a_windowed_query_s_changelog_is_kafka_streams_s(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_windowed_querys_changelog_is_compatible_with_kafka_streams(kafka: str, unique: str, tmp_path: Path) -> None:
     world = TaskWorld(kafka, unique, tmp_path / "ours", None)
     world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=HOUR_MS))
     peer = Peer(world, tmp_path / "theirs", "windowed")

@@ -1,4 +1,4 @@
-"""The harness: from end to end on few records, and the parts that could make a wrong figure look right."""
+"""The benchmark harness: end to end on a few records, and the parts that could make a wrong number look right."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def docs(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-def test_ours_and_kafka_streams_give_right_results_and_figures(docs: Path) -> None:
+def test_ours_and_kafka_streams_give_right_results_and_metrics(docs: Path) -> None:
     main([*RUN.split(), "--docs", str(docs)])
     rows = report.read(docs / "benchmarks.json")
     assert all(row["value"] is not None for row in rows), rows
@@ -86,7 +86,7 @@ input()
 """
 
 
-def test_a_process_that_ends_takes_nothing_away_from_what_others_have_spent() -> None:
+def test_a_process_that_exits_does_not_make_cpu_time_negative() -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", BUSY], stdin=pipe, stdout=pipe) as child:
         assert child.stdout is not None
@@ -103,7 +103,7 @@ def watched(steps, cpu, **limits):
     return watch(lambda: next(steps), meter, lambda: None, **limits)
 
 
-def test_steady_state_lies_between_two_commits_behind_the_warm_up() -> None:
+def test_steady_state_is_between_two_commits_after_the_warm_up() -> None:
     steady = watched([0, 10, 50, 80, 100], [1.0, 3.0, 4.0, 5.0]).steady
     assert (50, 2, {"jvm": 2.0}) == (steady.records, steady.commits, steady.cpu)
 
@@ -123,9 +123,9 @@ def test_latency_is_that_of_the_first_result_that_counts_a_record() -> None:
     assert [50.0, 59.0, 40.0, 70.0] == latencies_ms(sent, seen, known=np.ones(9, np.int64)).tolist()
 
 
-def test_growth_is_that_of_the_lows_behind_the_first_third() -> None:
+def test_growth_is_measured_on_the_minima_after_the_first_third() -> None:
     def of(at: int, phase: int) -> int:
-        # Rises for 280 s and falls: 500 MB at first, then a megabyte an hour behind that.
+        # 500 MB at first, then a 280 s sawtooth on a trend of one megabyte per hour.
         return int(1e6 * (500.0 if at < 1200 else 100 + at / 3600 + 40 * ((at + phase) % 280) / 280))
 
     samples = [(float(at), {1: of(at, 0), 2: of(at, 140)}) for at in range(0, 3600, 5)]
@@ -149,7 +149,7 @@ def test_a_failure_ends_a_systems_rounds_and_no_others() -> None:
     assert [{"records_per_s": 2.0}, {"records_per_s": 3.0}] == found["rollforward"]
 
 
-def test_who_ran_first_runs_last_in_the_next_round() -> None:
+def test_the_order_of_systems_reverses_each_round() -> None:
     runs: list[str] = []
 
     def one(kind: type[System], run: str) -> dict[str, float]:
@@ -160,7 +160,7 @@ def test_who_ran_first_runs_last_in_the_next_round() -> None:
     assert ["spark", "rollforward", "rollforward", "spark", "spark", "rollforward"] == runs
 
 
-def test_rows_hold_the_median_and_ours_against_it() -> None:
+def test_rows_hold_the_median_and_our_ratio_to_it() -> None:
     found = {"rollforward": [{"records_per_s": v} for v in (90.0, 300.0, 200.0)], "spark": [{"records_per_s": 50.0}]}
     versions = {"rollforward": {"v": "1"}, "spark": {"v": "2"}}
     ours, spark = report.rows_of("w", found, units={"records_per_s": "records/s"}, command="c", versions=versions)
@@ -170,7 +170,7 @@ def test_rows_hold_the_median_and_ours_against_it() -> None:
     )
 
 
-def test_figures_name_changed_code_and_do_not_take_themselves_for_it(tmp_path: Path) -> None:
+def test_the_commit_is_marked_as_changed_for_code_but_not_for_docs(tmp_path: Path) -> None:
     for name in ("docs", "tests", "pipelines"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "file").write_text("old")
@@ -192,7 +192,7 @@ def test_a_new_run_replaces_only_what_it_has_measured() -> None:
     }
 
 
-def test_plots_are_the_same_bytes_for_the_same_figures(docs: Path) -> None:
+def test_plots_are_the_same_bytes_for_the_same_results(docs: Path) -> None:
     rows = list(some_rows())
     (docs / "benchmarks.json").write_text(json.dumps(rows))
     document.update(docs)

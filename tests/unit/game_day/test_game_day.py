@@ -1,4 +1,4 @@
-"""The short form of `make game-day`: each kind of fault once at the most, three minutes, exact results."""
+"""The short form of `make game-day`: each kind of fault at most once, in three minutes, with exact results."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_short_day_ends_with_exact_results(tmp_path: Path) -> None:
         ("restart_broker", "recover_pipeline", "FAILURE", (21, 25), False),
     ],
 )
-def test_a_red_run_passes_only_if_a_fault_explains_it(
+def test_a_failed_run_passes_only_if_a_fault_explains_it(
     fault: str, job: str, status: str, times: tuple[int, int], passes: bool
 ) -> None:
     run = {"jobName": job, "status": status, "creationTime": times[0], "endTime": times[1]}

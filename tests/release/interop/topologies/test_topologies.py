@@ -17,7 +17,7 @@ from tests.support.java import programs
 
 pytestmark = pytest.mark.full
 
-# The number of records, and the most in a batch.
+# The number of records, and the maximum per batch.
 LATE = {"single": (50, 1), "batched": (300, 30)}
 OUTER = {"INNER": "", "LEFT": "s", "RIGHT": "u", "FULL": "su"}
 # For an as-of join that keeps 10 ms of history: the records, and the versions that Kafka Streams and we find.
