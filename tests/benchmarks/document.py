@@ -1,4 +1,4 @@
-"""Tables and plots of `docs/reference/benchmarks.md`, made from `docs/reference/benchmarks.json` between two markers; the prose is by hand."""
+"""Generates the marked tables and plots of `docs/reference/benchmarks.md` from `benchmarks.json` next to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The goals, each a bound on one figure of `docs/reference/benchmarks.json`."""
+"""The performance goals, each a bound on one metric in `docs/reference/benchmarks.json`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Rows of `docs/reference/benchmarks.json`: a list of {workload, system, metric, value, unit, ratio_ours_to_this, command, versions}.
+"""Reads and writes the rows of `docs/reference/benchmarks.json`.
 
-A value is the median of the rounds, which stand beside it. A system that cannot run a workload has one row with the
-value null and the reason. A new run replaces the rows of the workloads and systems that it has measured and leaves the
-others, so every row names the command and the versions that gave it.
+A row is {workload, system, metric, value, unit, ratio_ours_to_this, command, versions}. A value is the median of the
+rounds, which are stored with it. A system that cannot run a workload has one row with a null value and the reason. A
+new run replaces only the rows of the workloads and systems that it measured, so every row records its own command and
+versions.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""`make bench-stores`: every mechanism against plain rocksdict doing the same without transactions.
+"""`make bench-stores`: every transaction mechanism against plain rocksdict without transactions.
 
-Systems take turns; of each system's rounds the one with the least CPU counts, and every ratio is of CPU times of one run
-of this program. With `--large` all of it is done once more with so many keys, each system in one round and in a process
-of its own, which is killed at its end: its store is then opened. The tables go to `docs/reference/stores.md`, between their marks.
-`--small-commits` measures only the cost of a commit of one key, which takes about a minute.
+Systems alternate, each one's round with the least CPU counts, and all ratios are of CPU times from one run of this
+program. `--large` repeats everything with that many keys, in one round and one process per system; the process is then
+killed and its store reopened. The tables go between their markers in `docs/reference/stores.md`. `--small-commits`
+measures only the cost of committing one key, which takes about a minute.
 """
 
 from __future__ import annotations

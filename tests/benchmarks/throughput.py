@@ -32,7 +32,7 @@ UNITS = {
 
 
 def measure(system: System, records: int, run_s: float) -> Figures:
-    """One run over the topic's `records`, for about `run_s` at most. Its output is checked before metrics are returned."""
+    """One run over the topic's `records`, for about `run_s` at most. Its output is checked first."""
     workload = system.workload
     may_stop = workload.expected_up_to is not None and system.stops_cleanly
     system.prepare()

@@ -37,7 +37,7 @@ def commands(metastore: Metastore) -> list[Command]:
 
 
 def differences(found: list[Command], told: Iterable[Told]) -> list[str]:
-    """Problems found: duplicate statements, wrong responses, a CREATE of an existing name or a DROP of a missing one."""
+    """Finds duplicate statements, wrong responses, and CREATEs of existing or DROPs of missing names."""
     at = {command.key: command.sequence for command in found}
     problems = [] if len(at) == len(found) else ["a key is in the log twice"]
     problems += [f"sequences {[c.sequence for c in found]}"] * ([c.sequence for c in found] != list(range(len(found))))

@@ -298,7 +298,7 @@ def test_tasks_of_a_lost_server_move_and_nothing_is_lost(
 def test_the_driver_does_not_hang_on_an_unresponsive_server(
     kafka: str, unique: str, settings: Settings, cluster: Cluster, points: Path
 ) -> None:
-    """Covers the driver's own requests, which no job cancellation interrupts: a small batch's rows, a commit, an open."""
+    """Covers the driver's own requests, which nothing cancels: a small batch's rows, a commit, opening a task."""
     checked = Checked(kafka, unique, cluster.use_in(settings))
     pipeline = checked.pipeline
     try:

@@ -1,4 +1,4 @@
-"""`verify` on a table with one key and four tasks, beside a query without state."""
+"""`verify` on a pipeline with a stateless query and a table of one key and four tasks."""
 
 from __future__ import annotations
 

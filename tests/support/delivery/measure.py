@@ -1,4 +1,7 @@
-"""The figures in docs/reference/sinks.md: `python -m tests.support.delivery.measure`. Rounds alternate, and medians are printed."""
+"""Prints the numbers for docs/reference/sinks.md: `python -m tests.support.delivery.measure`.
+
+They are medians of alternating rounds.
+"""
 
 import tempfile
 import threading

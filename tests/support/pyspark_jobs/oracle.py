@@ -139,7 +139,7 @@ def results(query, messages):
 
 
 def on_our_engine(spark, script, batches, parts=1):
-    """Each batch of input is one trigger, which is split into so many `parts`."""
+    """Each batch of input is one trigger, which is split into `parts` batches."""
     with _restored(spark):
         query = compiled(*started(script))
     memory = MemoryQuery(query.stages, lambda: spark)

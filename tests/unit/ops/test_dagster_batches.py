@@ -73,7 +73,7 @@ def test_observation_metadata_is_numeric(world: World, instance: dg.DagsterInsta
     assert figures["offsets"].value == {"0": [0, 1]}
 
 
-def test_a_tick_is_bounded_and_the_next_goes_on_where_it_ended(world: World, instance: dg.DagsterInstance) -> None:
+def test_a_tick_is_bounded_and_the_next_continues_where_it_ended(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     world.add_batches("sales", BATCHES_PER_TICK_MAX + 5)
     cursor = tick(instance, None)

@@ -24,7 +24,7 @@ def nothing(*_, **__):
 
 @pytest.fixture
 def chain_of(tmp_path, kafka):
-    """Makes a chain of two tasks with the given metrics. Its backfills fail with `error`; `seen` records what it does."""
+    """Makes a chain of two tasks with the given metrics. Backfills fail with `error`; `seen` records its actions."""
 
     def make(figures, error=None):
         settings = Settings(home=tmp_path, bootstrap_servers=kafka, batch_attempts=2, small_batch_records=0)

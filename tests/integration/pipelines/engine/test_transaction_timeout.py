@@ -1,4 +1,4 @@
-"""One hot task that cannot commit in time, beside a small one that can: the batch is shortened before either commits."""
+"""A hot task that cannot commit in time, and a small one that can: the batch is shortened before either commits."""
 
 from dataclasses import replace
 

@@ -220,7 +220,7 @@ def server(alone: Settings, tmp_path: Path) -> Iterator[Server]:
 
 
 def await_settled(metastore: Metastore) -> None:
-    """The broker has written the end of every transaction: see docs/reference/faults.md for one that is killed before."""
+    """Wait until the broker has written all transaction markers. See docs/reference/faults.md for an earlier kill."""
     await_("settled", lambda: metastore.log.stable_end() == metastore.log.bounds()[1])
 
 
@@ -275,7 +275,7 @@ def test_a_server_with_all_statements_blocked_stays_live_and_stops_gracefully(
 
 
 def connected(pid: int) -> bool:
-    """Whether somebody has a connection to the process's listening port."""
+    """Whether any client is connected to the process's listening port."""
     mine: list[Any] = psutil.Process(pid).net_connections("tcp")
     ports = {one.laddr.port for one in mine if one.status == psutil.CONN_LISTEN}
     return any(one.laddr.port in ports for one in mine if one.status == psutil.CONN_ESTABLISHED)

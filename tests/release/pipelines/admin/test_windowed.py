@@ -102,7 +102,7 @@ class Windows(Written):
 
 @pytest.fixture
 def windows(kafka: str, unique: str, tmp_path: Path) -> Iterator[Windows]:
-    """Five batches, with a snapshot at the second. The keys belong to two tasks whose stream times advance separately."""
+    """Five batches, with a snapshot at the second. The keys are in two tasks with separate stream times."""
     windows = Windows(kafka, unique, tmp_path / "home")
     at = [BEGIN + n * MINUTE for n in range(6)]
     assert [0, 1] == sorted(task_of(key, 2) for key in (b"k0", b"k1"))

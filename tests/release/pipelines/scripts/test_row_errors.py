@@ -134,7 +134,7 @@ def totals_of(frame):
     return frame.groupBy("id").transformWithStateInPandas(Totals(), "id long, total long", "update", "None")
 
 
-def test_a_processor_behind_a_udf_gets_the_good_rows_of_the_key(later):
+def test_a_processor_after_a_udf_gets_the_good_rows_of_the_key(later):
     query = Query(totals_of(later))
     assert [(1, 1), (2, 7)] == sorted(query.run((1, 5), (1, -3), (1, -3), (2, 7), (1, -1), (3, -1)))
     assert [{"id": 1, "n": -3}, {"id": 3, "n": -1}] == sorted(query.letters, key=lambda row: row["id"])

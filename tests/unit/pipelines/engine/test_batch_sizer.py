@@ -105,7 +105,7 @@ def test_a_slow_start_on_a_backlog_does_not_make_batches_small() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_sublinear_costs_do_not_make_the_batch_size_diverge(seed: int) -> None:
-    """Repeating keys after a slow start, as measured with 500,000 keys. A linear fit would overestimate the fixed cost."""
+    """Repeating keys after a slow start, as measured with 500,000 keys. A fit overestimates the fixed cost."""
     sizer, chance = BatchSizer(BatchLimits(2_000_000, 10**12, 1.0)), random.Random(seed)
     warm_up, lasted = [5.6, 1.2, 1.1, 1.0], []
     for number in range(60):

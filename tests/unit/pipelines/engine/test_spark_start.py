@@ -82,7 +82,7 @@ def test_a_stop_does_not_wait_for_a_spark_that_hangs_as_it_starts(
     pipeline.settings = pipeline.settings.model_copy(update={"java_home": java.parents[1]})
     feed.send(3_000)
     pipeline.start()
-    # Meanwhile small batches go on.
+    # Small batches continue meanwhile.
     pipeline.await_("the backlog is processed", pipeline.caught_up(feed.sent))
     assert pipeline.process is not None
     started = [

@@ -88,7 +88,7 @@ def dropped(log: Log, taken: list[tuple[Range, ...]]) -> int:
 
 
 def uneven() -> Log:
-    """A thousand records over an hour beside a hundred of its last five minutes."""
+    """One partition with 1,000 records over an hour, and one with 100 in its last five minutes."""
     return Log(
         [NOW_MS - HOUR_MS + n * HOUR_MS // 1_000 for n in range(1_000)],
         [NOW_MS - 5 * MINUTE_MS + n * 5 * MINUTE_MS // 100 for n in range(100)],
@@ -119,7 +119,7 @@ TIMES = st.lists(st.integers(0, 6).map(lambda step: step * step), max_size=60).m
 
 @st.composite
 def logs(draw: st.DrawFn) -> Log:
-    """Partitions whose times go on and jump back, some records without a time or gone."""
+    """Partitions whose timestamps rise and jump back. Some records are missing or have no timestamp."""
     odd = st.sampled_from([None, -1, *[0] * 12, 30])
     partitions = []
     for times in draw(st.lists(TIMES, min_size=2, max_size=4)):

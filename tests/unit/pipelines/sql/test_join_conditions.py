@@ -1,4 +1,4 @@
-"""What ON may say beside the equality of two columns, and which column becomes the result's key."""
+"""Conditions in ON other than the equality of two columns, and which column becomes the result's key."""
 
 import json
 from collections import Counter

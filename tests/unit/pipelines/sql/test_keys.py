@@ -204,7 +204,7 @@ def test_columns_are_read_from_the_positions_that_they_were_written_to(form, sta
     assert {"C": "colour", "K": "key", "V": 1, "W": 2} == dict(zip(names, (*key, *value), strict=True))
 
 
-def test_a_result_that_its_format_cannot_hold_is_a_dead_letter_beside_the_others():
+def test_a_result_that_its_format_cannot_hold_is_a_dead_letter_and_the_others_are_written():
     sql = SOURCES.replace("v INT", "v ARRAY<INT>")
     sql += "CREATE STREAM r WITH (value_format='protobuf'{}) AS SELECT k, v FROM s;"
     records = [message("s", "p", 1, v=[None if n in (2, 5) else n]) for n in range(7)] + [message("s", "q", 1)]
