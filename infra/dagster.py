@@ -45,7 +45,7 @@ LOCATIONS_QUERY = """{ workspaceOrError { __typename
   ... on Workspace { locationEntries { name loadStatus locationOrLoadError { __typename ... on PythonError { message errorChain { error { message } } } } } } } }"""
 # By default Dagster fails a run whose process takes more than a minute to start, which happens on an overloaded machine
 # just when a recovery run is needed. Sensor ticks keep the default timeout, because the next tick retries.
-PATIENCE = {
+TIMEOUT_ENV = {
     "DAGSTER_GRPC_TIMEOUT_SECONDS": "240",
     "DAGSTER_SENSOR_GRPC_TIMEOUT_SECONDS": "60",
     "DAGSTER_SCHEDULE_GRPC_TIMEOUT_SECONDS": "60",
@@ -240,7 +240,7 @@ class Dagster:
         return ProcessSpec(
             name=name,
             command=command,
-            env={**inherited, **PATIENCE, "PYTHONUNBUFFERED": "1", **env, "DAGSTER_HOME": str(self.home)},
+            env={**inherited, **TIMEOUT_ENV, "PYTHONUNBUFFERED": "1", **env, "DAGSTER_HOME": str(self.home)},
             cwd=self.home,
             log=self.log(name),
             record=self.record(name),

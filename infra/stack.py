@@ -218,50 +218,50 @@ class Stack:
         for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API):
             process.require_own(self._record(name))
 
-    def _up_kafka(self, java: JavaHome, port: int | None, tell: Progress) -> list[str]:
+    def _up_kafka(self, java: JavaHome, port: int | None, report: Progress) -> list[str]:
         record = process.read_record(self._record(KAFKA))
         if record is not None and process.is_alive(record):
-            tell(KAFKA, f"already running on {self.broker.address}, pid {record.pid}")
+            report(KAFKA, f"already running on {self.broker.address}, pid {record.pid}")
             return []
         before = self.broker.port
-        files = jars.resolve("kafka", java, tell, cache=self.cache)
-        self.broker.start(java, files, port=port, on_step=lambda detail: tell(KAFKA, detail))
-        tell(KAFKA, f"ready on {self.broker.address}")
+        files = jars.resolve("kafka", java, report, cache=self.cache)
+        self.broker.start(java, files, port=port, on_step=lambda detail: report(KAFKA, detail))
+        report(KAFKA, f"ready on {self.broker.address}")
         if before not in (None, self.broker.port) and self._dagster.stop():
-            tell(DAGSTER, "stopped, as the broker's address has changed")
+            report(DAGSTER, "stopped, as the broker's address has changed")
         if before not in (None, self.broker.port):
             process.stop(self._record(API))
         return [KAFKA]
 
-    def _up_api(self, command: Sequence[str], env: Mapping[str, str], tell: Progress) -> list[str]:
+    def _up_api(self, command: Sequence[str], env: Mapping[str, str], report: Progress) -> list[str]:
         record = process.read_record(self._record(API))
         if record is not None and process.is_alive(record):
-            tell(API, f"already running on {self.api.url}, pid {record.pid}")
+            report(API, f"already running on {self.api.url}, pid {record.pid}")
             return []
         self.api.start(command, env)
-        tell(API, f"ready on {self.api.url}")
+        report(API, f"ready on {self.api.url}")
         return [API]
 
-    def _up_s3(self, java: JavaHome, port: int | None, tell: Progress) -> list[str]:
+    def _up_s3(self, java: JavaHome, port: int | None, report: Progress) -> list[str]:
         record = process.read_record(self._record(S3))
         if record is not None and process.is_alive(record):
-            tell(S3, f"already running on {self.s3.endpoint}, pid {record.pid}")
+            report(S3, f"already running on {self.s3.endpoint}, pid {record.pid}")
             return []
-        files = jars.resolve("s3proxy", java, tell, cache=self.cache)
-        self.s3.start(java, files, port=port, on_step=lambda detail: tell(S3, detail))
-        tell(S3, f"ready on {self.s3.endpoint}")
+        files = jars.resolve("s3proxy", java, report, cache=self.cache)
+        self.s3.start(java, files, port=port, on_step=lambda detail: report(S3, detail))
+        report(S3, f"ready on {self.s3.endpoint}")
         return [S3]
 
-    def _up_schema_registry(self, java: JavaHome, tell: Progress) -> list[str]:
+    def _up_schema_registry(self, java: JavaHome, report: Progress) -> list[str]:
         record = process.read_record(self._record(SCHEMA_REGISTRY))
         if record is not None and process.is_alive(record):
-            tell(SCHEMA_REGISTRY, f"already running on {self.schema_registry.url}, pid {record.pid}")
+            report(SCHEMA_REGISTRY, f"already running on {self.schema_registry.url}, pid {record.pid}")
             return []
         before = self.schema_registry.port
-        self.schema_registry.start(java, self.cache, lambda detail: tell(SCHEMA_REGISTRY, detail))
-        tell(SCHEMA_REGISTRY, f"ready on {self.schema_registry.url}")
+        self.schema_registry.start(java, self.cache, lambda detail: report(SCHEMA_REGISTRY, detail))
+        report(SCHEMA_REGISTRY, f"ready on {self.schema_registry.url}")
         if before not in (None, self.schema_registry.port):
-            tell(SCHEMA_REGISTRY, "its port has changed; stop and start the pipelines that use it")
+            report(SCHEMA_REGISTRY, "its port has changed; stop and start the pipelines that use it")
         return [SCHEMA_REGISTRY]
 
     def _optional(self) -> tuple[str, ...]:
@@ -269,19 +269,19 @@ class Stack:
         had = (name for name in (SCHEMA_REGISTRY, API) if (self.home / name).exists() or self._record(name).exists())
         return (*MONITORS, *had)
 
-    def _up_monitoring(self, monitored: Monitored, tell: Progress) -> list[str]:
-        started = self.monitoring.start(monitored, on_step=lambda detail: tell(MONITORING, detail))
+    def _up_monitoring(self, monitored: Monitored, report: Progress) -> list[str]:
+        started = self.monitoring.start(monitored, on_step=lambda detail: report(MONITORING, detail))
         urls = f"{self.monitoring.url(PROMETHEUS)} and {self.monitoring.url(ALERTMANAGER)}"
-        tell(MONITORING, f"{'ready' if started else 'already running'} on {urls}")
+        report(MONITORING, f"{'ready' if started else 'already running'} on {urls}")
         return started
 
     def _up_dagster(
-        self, module: str, config: Path, env: Mapping[str, str], port: int | None, tell: Progress
+        self, module: str, config: Path, env: Mapping[str, str], port: int | None, report: Progress
     ) -> list[str]:
         started = self._dagster.start(
-            module=module, config=config, env=env, port=port, on_step=lambda detail: tell(DAGSTER, detail)
+            module=module, config=config, env=env, port=port, on_step=lambda detail: report(DAGSTER, detail)
         )
-        tell(DAGSTER, f"ready on {self._dagster.url}" if started else f"already running on {self._dagster.url}")
+        report(DAGSTER, f"ready on {self._dagster.url}" if started else f"already running on {self._dagster.url}")
         return started
 
     def _env(self, java: JavaHome) -> dict[str, str]:

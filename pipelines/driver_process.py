@@ -60,7 +60,7 @@ def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
     The JVM is not launched here for a script, or if Spark is configured to start on demand.
     """
     settings = load_settings()
-    allocator.give_back_often()
+    allocator.trim_periodically()
     work = spark_folder(settings.home, require_name(name, "pipeline"))
     if settings.spark_start == AT_ONCE and not is_script:
         jvm.launch(settings, work)

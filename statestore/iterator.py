@@ -86,21 +86,21 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._closed_reason: str | None = None
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return chain.from_iterable(iter(self._reach, None))
+        return chain.from_iterable(iter(self._next_piece, None))
 
     def __next__(self) -> tuple[K, V]:
-        while (left := self._reach()) is not None:
+        while (left := self._next_piece()) is not None:
             for entry in left:
                 return entry
         raise StopIteration
 
     def has_next(self) -> bool:
         """Whether there is a further entry. Does not advance."""
-        return self._look() is not None
+        return self._peek() is not None
 
     def peek_next_key(self) -> K:
         """The key of the next entry. Does not advance. Raises `LookupError` at the end."""
-        entry = self._look()
+        entry = self._peek()
         if entry is None:
             raise LookupError("iterator is at its end")
         return entry[0]
@@ -132,7 +132,7 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._pieces = iter(())
         self._piece.clear()
 
-    def _reach(self) -> Iterator[tuple[K, V]] | None:
+    def _next_piece(self) -> Iterator[tuple[K, V]] | None:
         """An iterator over the rest of the current piece, or else over the next piece. None at the end."""
         while not length_hint(self._left):
             if self._closed_reason:
@@ -145,9 +145,9 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
                 piece.clear()
         return self._left
 
-    def _look(self) -> tuple[K, V] | None:
+    def _peek(self) -> tuple[K, V] | None:
         """Peek at the next entry. None at the end."""
-        while (left := self._reach()) is not None:
+        while (left := self._next_piece()) is not None:
             # A concurrent close may just have emptied the piece.
             with suppress(IndexError):
                 return self._piece[-length_hint(left)]
@@ -157,23 +157,23 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
 class _Mapped(StoreIterator[K2, V2], Generic[K, V, K2, V2]):
     """Maps another iterator's entries without buffering, so that closing the store takes effect at once."""
 
-    def __init__(self, beneath: StoreIterator[K, V], change: Callable[[K, V], tuple[K2, V2]]) -> None:
+    def __init__(self, inner: StoreIterator[K, V], change: Callable[[K, V], tuple[K2, V2]]) -> None:
         super().__init__(iter(()))
-        self._beneath = beneath
+        self._inner = inner
         self._change = change
 
-    def _look(self) -> tuple[K2, V2] | None:
-        entry = self._beneath._look()
+    def _peek(self) -> tuple[K2, V2] | None:
+        entry = self._inner._peek()
         return None if entry is None else self._change(*entry)
 
     def __iter__(self) -> Iterator[tuple[K2, V2]]:
-        return starmap(self._change, self._beneath)
+        return starmap(self._change, self._inner)
 
     def __next__(self) -> tuple[K2, V2]:
-        return self._change(*next(self._beneath))
+        return self._change(*next(self._inner))
 
     def close(self) -> None:
-        self._beneath.close()
+        self._inner.close()
 
 
 class OpenIterators:

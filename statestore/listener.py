@@ -53,7 +53,7 @@ class RestoreListener:
 
 
 @contextmanager
-def told(listener: RestoreListener, restoring: Restoring) -> Iterator[Callable[[int, int], None]]:
+def reporting_restore(listener: RestoreListener, restoring: Restoring) -> Iterator[Callable[[int, int], None]]:
     """Notify the listener of a restore's start, and of its end or suspension.
 
     Yields a function to call with (offset, records) after each batch.
@@ -117,15 +117,15 @@ class RestoreProgress(RestoreListener):
         self._done: dict[Restoring, int] = {}
 
     def on_restore_start(self, restoring: Restoring) -> None:
-        self._tell(restoring, restoring.start)
+        self._report(restoring, restoring.start)
 
     def on_batch_restored(self, restoring: Restoring, *, offset: int, records: int) -> None:
-        self._tell(restoring, offset)
+        self._report(restoring, offset)
 
     def on_restore_end(self, restoring: Restoring, *, records: int) -> None:
-        self._tell(restoring, restoring.end)
+        self._report(restoring, restoring.end)
 
-    def _tell(self, restoring: Restoring, offset: int) -> None:
+    def _report(self, restoring: Restoring, offset: int) -> None:
         self._done[restoring] = offset - restoring.start
         self._on_progress(sum(self._done.values()), sum(one.end - one.start for one in self._done))
 
@@ -145,11 +145,11 @@ class RestoreMeter(RestoreListener):
 
     def on_restore_start(self, restoring: Restoring) -> None:
         self._begin("records")
-        self._tell(0, restoring.end - restoring.start, 0)
+        self._report(0, restoring.end - restoring.start, 0)
 
     def on_batch_restored(self, restoring: Restoring, *, offset: int, records: int) -> None:
         known = 0 if self._now is None else int(self._now["amount"])
-        self._tell(offset - restoring.start, restoring.end - restoring.start, known + records)
+        self._report(offset - restoring.start, restoring.end - restoring.start, known + records)
 
     def on_restore_end(self, restoring: Restoring, *, records: int) -> None:
         self._now = None
@@ -160,7 +160,7 @@ class RestoreMeter(RestoreListener):
     def on_snapshot_downloaded(self, *, done: int, total: int) -> None:
         if self._now is None or done == 0:
             self._begin("bytes")
-        self._tell(done, total, done)
+        self._report(done, total, done)
         if done >= total:
             self._now = None
 
@@ -172,7 +172,7 @@ class RestoreMeter(RestoreListener):
         self._begun_at = self._logged_at = self._clock()
         self._now = {"unit": unit}
 
-    def _tell(self, done: int, total: int, amount: int) -> None:
+    def _report(self, done: int, total: int, amount: int) -> None:
         now = self._clock()
         spent = now - self._begun_at
         known = bool(done and spent)
@@ -186,3 +186,7 @@ class RestoreMeter(RestoreListener):
         if now - self._logged_at >= LOG_EVERY_S:
             self._logged_at = now
             self._log.info("restore in progress", **self._now)
+
+
+# The released name.
+told = reporting_restore

@@ -37,7 +37,7 @@ from statestore.errors import Fenced, InvariantBroken, RollforwardError, Unavail
 from statestore.failpoints import reach
 from statestore.inputs import LostInput
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
-from statestore.kafka.refusals import refusal
+from statestore.kafka.refusals import permanent_error
 from statestore.kinds.base import Kind
 from statestore.kinds.custom import Custom
 from statestore.kinds.versioned import Versioned
@@ -138,7 +138,7 @@ class StreamTask:
             session.open()
         except BaseException as error:
             session.close()
-            if isinstance(error, (Unavailable, ProducerFatal)) and (refused := refusal(error)) is not None:
+            if isinstance(error, (Unavailable, ProducerFatal)) and (refused := permanent_error(error)) is not None:
                 raise refused from error
             if isinstance(error, ProducerFatal | TransactionAborted):
                 raise Unavailable("could not open the task", task=self.config.transactional_id, error=error) from error
@@ -374,7 +374,7 @@ class StreamTask:
         # Reopening claimed the task with a commit of its own, which used one more number.
         if self.session.note.number - 1 < number:
             size, topic = failed.outbox.largest
-            if (refused := refusal(cause, largest_record_bytes=size, topic=topic)) is not None:
+            if (refused := permanent_error(cause, largest_record_bytes=size, topic=topic)) is not None:
                 raise refused from cause
             self.session.topics.require_outputs(failed.outbox.outputs)
             hint = "the task was reset to its last commit; seek to next_offset and continue"

@@ -22,12 +22,12 @@ from pathlib import Path
 from statestore.config import RocksConfig
 from statestore.context import ChangelogRecord, RestoreCallback, StoreContext, StoreVersion
 from statestore.errors import FormatUnsupported, TaskCorrupted, Unavailable
-from statestore.local.directories import settle, unfinished
+from statestore.local.directories import finish_swap, staging_folder
 from statestore.metrics import Metrics
 from statestore.position import Position
 from statestore.rocks.database import Database
-from statestore.spaces.base import CHECKPOINT, OWN_SPACES, Base, Changes
-from statestore.spaces.memory import MemoryBase
+from statestore.spaces.base import CHECKPOINT, OWN_SPACES, Backend, Changes
+from statestore.spaces.memory import MemoryBackend
 from statestore.store import Isolation, StateStore, TransactionalMechanism
 from statestore.transactions.auto import AutoTransaction
 from statestore.transactions.base import Transaction, owns
@@ -76,11 +76,11 @@ class TaskStores(StoreContext):
         self._rocks = rocks or RocksConfig()
         self._uncommitted_bytes_max = uncommitted_bytes_max
         self._copy_bytes_max = copy_bytes_max
-        self._memory = MemoryBase()
+        self._memory = MemoryBackend()
         self._database: Database | None = None
         self._stores: dict[str, StateStore] = {}
 
-    def _base(self, *, persistent: bool) -> Base:
+    def _base(self, *, persistent: bool) -> Backend:
         if not persistent:
             return self._memory
         return self.database
@@ -89,10 +89,10 @@ class TaskStores(StoreContext):
     def database(self) -> Database:
         """The RocksDB of the persistent stores, opened on first use."""
         if self._database is None:
-            settle(self.committed)
+            finish_swap(self.committed)
             self._database = Database(self.committed, [CHECKPOINT], self._rocks)
             # Only now, with RocksDB's lock held, is it certain that no other process is using that directory.
-            shutil.rmtree(unfinished(self.committed), ignore_errors=True)
+            shutil.rmtree(staging_folder(self.committed), ignore_errors=True)
         return self._database
 
     @property
@@ -230,7 +230,7 @@ class TaskStores(StoreContext):
         if (self.folder / f"{store}.files").exists():
             shutil.rmtree(self.folder / f"{store}.files")
 
-    def _forget(self, base: Base, store: str) -> None:
+    def _forget(self, base: Backend, store: str) -> None:
         # Delete the checkpoint first. After a crash, a store that has data but no checkpoint is emptied.
         base.write({CHECKPOINT: [(store.encode(), None)]}, sync=True)
         for space in base.spaces():

@@ -55,7 +55,7 @@ def _source_times(name: str, settings: Settings) -> Iterator[int]:
     if topic is None:
         return
     begins, ends = admin.begins(name, partitions=topic.partitions), admin.stable_ends(name, partitions=topic.partitions)
-    with reader.kept():
+    with reader.reusing_consumers():
         for partition, begin in begins.items():
             end = min(ends[partition], begin + RECORDS_SAMPLED)
             for chunk in reader.read(name, partition, start=begin, end=end) if begin < end else ():

@@ -22,10 +22,10 @@ from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint
-from statestore.log.batch_log import BatchesLog, Position
-from statestore.recovery.checks import has_later, require_positions
-from statestore.recovery.facts import Found, gather, with_done, with_snapshots
-from statestore.recovery.planner import Option, every_way, none_because, plan_recovery
+from statestore.log.batch_log import BatchesLog, CommitRecord
+from statestore.recovery.checks import has_state_ahead, require_no_lost_commits
+from statestore.recovery.facts import RecoveryFacts, collect_facts, with_finished_batch, with_snapshots
+from statestore.recovery.planner import StrategyOption, all_rejected, all_strategies, plan_recovery
 from statestore.recovery.replay import require_no_records
 from statestore.runtime.clock import Moment
 from statestore.server.folders import stored_version
@@ -85,37 +85,41 @@ def _plan(
     local_batch = None if checkpoint is None else checkpoint.batch
     position = log.position(spec.number)
     try:
-        found = gather(spec, reader, admin, position, checkpoint, problem, asked)
+        found = collect_facts(spec, reader, admin, position, checkpoint, problem, asked)
         # Read uncommitted, so as not to wait for the driver's open transaction. The value only says where to look.
         done = log.driver_log(uncommitted=True).done
-        found = with_done(found, spec, reader, done, transactions=transactions)
+        found = with_finished_batch(found, spec, reader, done, transactions=transactions)
         if snapshots is None:
             found = replace(found, snapshots_problem="snapshots are turned off")
         else:
             found = with_snapshots(found, snapshots.repository(spec, found.batches_topic_id))
         _require_positions(spec, log, found)
     except Unrecoverable as error:
-        return _unrecoverable(spec, error, none_because(error), position, local_batch)
+        return _unrecoverable(spec, error, all_rejected(error), position, local_batch)
     try:
         if position is None:
             require_no_records(spec, reader, found.changelog_first)
         return {**plan_recovery(spec, found).to_json(), "local_batch": local_batch}
     except Unrecoverable as error:
-        ways = every_way(spec, found) or none_because(error)
+        ways = all_strategies(spec, found) or all_rejected(error)
         return _unrecoverable(spec, error, ways, position, local_batch)
 
 
-def _require_positions(spec: TaskSpec, log: BatchesLog, found: Found) -> None:
-    if not has_later(spec, found):
+def _require_positions(spec: TaskSpec, log: BatchesLog, found: RecoveryFacts) -> None:
+    if not has_state_ahead(spec, found):
         return
-    standing = log.standing(spec.number)
+    progress = log.task_progress(spec.number)
     # If the task has committed in the meantime, data after the commit record read earlier is no evidence of loss.
-    if standing.position == found.position:
-        require_positions(spec, found, standing)
+    if progress.position == found.position:
+        require_no_lost_commits(spec, found, progress)
 
 
 def _unrecoverable(
-    spec: TaskSpec, error: Unrecoverable, ways: Iterable[Option], position: Position | None, local_batch: int | None
+    spec: TaskSpec,
+    error: Unrecoverable,
+    ways: Iterable[StrategyOption],
+    position: CommitRecord | None,
+    local_batch: int | None,
 ) -> dict[str, Any]:
     return {
         "task": spec.name,

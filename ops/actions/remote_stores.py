@@ -11,7 +11,7 @@ from pipelines.config.settings import Settings
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError
 from statestore.integrity.store_check import Comparison
-from statestore.integrity.verification import Mismatch, Verified
+from statestore.integrity.verification import Mismatch, VerificationResult
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
 from statestore.server import protocol
 from statestore.server.client import StoreClient, require_answer
@@ -73,7 +73,9 @@ class RemoteStores:
             is_moved = address in self.unreachable and bool(self.addresses)
             yield self.addresses[turn % len(self.addresses)] if is_moved else address
 
-    def verify(self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool) -> Verified | None:
+    def verify(
+        self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool
+    ) -> VerificationResult | None:
         """Run `StoreCheck.run` on a remote server."""
         fields = _ask(address, "verify-folder", spec, how=asdict(how), has_committed=has_committed)["verified"]
         return None if fields is None else verified_of(fields)
@@ -93,9 +95,9 @@ class RemoteStores:
         return left
 
 
-def verified_of(fields: dict[str, Any]) -> Verified:
-    """Rebuild a `Verified` from the result of `asdict`."""
-    return Verified(**{**fields, "mismatches": tuple(Mismatch(**each) for each in fields["mismatches"])})
+def verified_of(fields: dict[str, Any]) -> VerificationResult:
+    """Rebuild a `VerificationResult` from the result of `asdict`."""
+    return VerificationResult(**{**fields, "mismatches": tuple(Mismatch(**each) for each in fields["mismatches"])})
 
 
 def _ask(address: str, action: str, spec: TaskSpec, **more: Any) -> dict[str, Any]:

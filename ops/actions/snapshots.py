@@ -20,10 +20,10 @@ from statestore.errors import InvalidConfig, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.server.client import StoreClient
 from statestore.server.transport import may_listen
-from statestore.snapshots.collect import Collected, collect
+from statestore.snapshots.collect import GcResult, collect_garbage
 from statestore.snapshots.layout import TaskLayout, pipeline_prefix, stored_tasks, topic_folder
 from statestore.snapshots.manifest import Manifest
-from statestore.snapshots.repository import Repository, Unreadable
+from statestore.snapshots.repository import Repository, UnreadableManifest
 from statestore.snapshots.service import Snapshots
 
 
@@ -89,7 +89,7 @@ def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]
     for task, repository in repositories(row, settings).items():
         seen: set[str] = set()
         for manifest in reversed(list(repository.newest_first())):
-            if isinstance(manifest, Unreadable):
+            if isinstance(manifest, UnreadableManifest):
                 found.append({"task": task, "key": manifest.key, "problem": manifest.reason})
             else:
                 found.append(_described(task, repository, manifest, seen))
@@ -113,7 +113,7 @@ def _described(task: str, repository: Repository, manifest: Manifest, seen: set[
 
 def collect_dropped(
     registry: Registry, pipeline: str, settings: Settings, tell: Progress, *, dry_run: bool
-) -> list[Collected]:
+) -> list[GcResult]:
     """Garbage-collect the snapshots of dropped pipelines with this name. A dry run only reports what would be deleted.
 
     Snapshots are stored under the id of their query's batches topic, and a redeployed pipeline has new ids. A query
@@ -133,15 +133,15 @@ def collect_dropped(
         if task.topic_folder not in living:
             tell(task.prefix, "finding expired snapshots and unreferenced files")
             repository = Repository(objects, TaskLayout(task.prefix, task.topic_folder))
-            collected.append(collect(repository, config, dry_run=dry_run, dropped=True))
+            collected.append(collect_garbage(repository, config, dry_run=dry_run, dropped=True))
     return collected
 
 
-def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, dry_run: bool) -> list[Collected]:
+def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, dry_run: bool) -> list[GcResult]:
     """Garbage-collect every task's snapshots. A dry run only reports what would be deleted."""
     config = config_of(settings)
     collected = []
     for task, repository in repositories(row, settings).items():
         tell(task, "finding expired snapshots and unreferenced files")
-        collected.append(collect(repository, config, dry_run=dry_run))
+        collected.append(collect_garbage(repository, config, dry_run=dry_run))
     return collected

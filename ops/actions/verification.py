@@ -19,7 +19,7 @@ from pipelines.metastore.registry import PipelineDefinition
 from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.integrity.store_check import Comparison, StoreCheck
-from statestore.integrity.verification import Verified
+from statestore.integrity.verification import VerificationResult
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
@@ -42,11 +42,11 @@ class Skipped:
 class Verification:
     """The outcome for a set of tasks. A task with no commit and no local store is in neither list."""
 
-    verified: list[Verified]
+    verified: list[VerificationResult]
     skipped: list[Skipped]
 
     @property
-    def differing(self) -> list[Verified]:
+    def differing(self) -> list[VerificationResult]:
         """The stores that do not match."""
         return [one for one in self.verified if one.differs]
 
@@ -120,7 +120,7 @@ def verify_all(
     percent: float,
     against: Against = "digest",
     full: bool = False,
-) -> list[Verified]:
+) -> list[VerificationResult]:
     """The stores that `verify_pipeline` compares. Raises `Unrecoverable` if a local store is incomplete."""
     outcome = verify_pipeline(row, settings, tell, percent=percent, against=against, full=full)
     for skipped in outcome.skipped:

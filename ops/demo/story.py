@@ -39,7 +39,7 @@ from pipelines.metastore.embedded import deploy, want
 from pipelines.metastore.registry import RUNNING, RecoveryRow, Registry
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 
 if TYPE_CHECKING:
     from pipelines.metastore.registry import DriverRow
@@ -247,7 +247,9 @@ class _Story:
         return [
             f"no task of {watch.pipeline} was restored from a snapshot and a changelog tail"
             for watch in self._watches
-            if not any(r.plan["way"] == Way.SNAPSHOT.value and r.plan["records"] for r in _recoveries(watch, since))
+            if not any(
+                r.plan["way"] == Strategy.SNAPSHOT.value and r.plan["records"] for r in _recoveries(watch, since)
+            )
         ]
 
     def read_all(self) -> None:

@@ -140,7 +140,7 @@ def rewind(
             return Rewound(name, batch, None, again)
         # Build all state before fencing the tasks, so that a failure here changes nothing.
         contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
-        planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.floor_behind, cut=now.cut)
+        planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.next_floor, cut=now.cut)
         tell(name, "taking ownership of its tasks")
         rewrite.own("rewind")
         tell(name, "writing the changed keys")
@@ -179,8 +179,8 @@ def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Ran
     rewrite.
     """
     why, current_ends = "", {r.slot: r.end for r in now.ranges}
-    if version.cut.batch < now.floor_behind:
-        why = f"batch {now.floor_behind} was a reset or a backfill, or took corrected dead letters, and replay would not reproduce its results"
+    if version.cut.batch < now.next_floor:
+        why = f"batch {now.next_floor} was a reset or a backfill, or took corrected dead letters, and replay would not reproduce its results"
     elif any(r.end > current_ends.get(r.slot, 0) for r in ranges):
         why = "the query was rewound earlier and has not caught up with that batch yet"
     if why:

@@ -17,7 +17,7 @@ from pipelines.reads.as_of import PastVersion
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import DONE, Done, Order, Planned, Range, encode
+from statestore.log.batch_log import DONE, Done, Planned, Range, StreamProgress, encode
 from statestore.server.rewrite import Rewrite, Rewritten
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry
@@ -59,7 +59,7 @@ class StageState:
     progress.
     """
 
-    orders: dict[int, Order] | None = None
+    orders: dict[int, StreamProgress] | None = None
     notes: dict[int, dict[str, int]] = field(default_factory=dict)
     progress: dict[str, int] = field(default_factory=dict)
 
@@ -146,7 +146,7 @@ class QueryRewrite:
             reach("rewrite.between-stages")
         before = self.before[0]
         # Keep the position in the replay topic, so that corrected dead letters are not processed twice.
-        yield 0, self._rewrites[0], replace(first, replay=None if before is None else before.replay_behind)
+        yield 0, self._rewrites[0], replace(first, replay=None if before is None else before.next_replay)
 
     def close(self) -> None:
         """Release the ids and the tasks' folders."""

@@ -31,7 +31,7 @@ from statestore.log.batch_log import (
     encode,
     encode_fields,
 )
-from statestore.server.fencing import require_newest, require_newest_at_once
+from statestore.server.fencing import require_newest, require_newest_nonblocking
 
 log = structlog.get_logger()
 
@@ -161,7 +161,7 @@ class BatchLogWriter:
             except (ProducerFatal, Unavailable) as error:
                 self._log.warning("driver's Kafka producer failed", attempt=attempt, error=str(error))
                 self._producer.close()
-                require_newest_at_once(self._reader, self.epoch, self._stage.name)
+                require_newest_nonblocking(self._reader, self.epoch, self._stage.name)
                 self._producer = TransactionalProducer(self._kafka, self._driver_id)
                 self._producer.init()
                 self.require_newest()

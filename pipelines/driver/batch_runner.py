@@ -42,7 +42,7 @@ from pipelines.spark.job_queue import LINE
 from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
 from statestore.failpoints import reach
-from statestore.log.batch_log import Planned, Range, Recompute, Refused, count_offsets
+from statestore.log.batch_log import Planned, PoisonRecord, Range, Recompute, count_offsets
 
 log = structlog.get_logger()
 # An unfinished batch that has been restarted more often than this runs in Spark, not in the driver.
@@ -220,7 +220,7 @@ class BatchRunner:
         """Whether the stage runs a script's code, whose failing rows can be isolated (`engine/isolation.py`)."""
         return isinstance(self.runner, ProgramRunner) and self.runner.isolates
 
-    def failing_records(self, planned: Planned, max_records: int) -> list[Refused]:
+    def failing_records(self, planned: Planned, max_records: int) -> list[PoisonRecord]:
         """The batch's first source records on which the script's code fails before routing. Nothing is staged."""
         with self._isolating(planned) as (runner, isolation):
             return runner.failing_records(self._batch(planned, planned.ranges), isolation, max_records)
@@ -334,7 +334,7 @@ class BatchRunner:
             corrections = self._replays.corrections(planned.replay)
             reasons = {each.offset: each.reason for each in planned.refused}
             refused = tuple(
-                Refused(each.address.partition, each.address.offset, reason, self._replays.input_of(each))
+                PoisonRecord(each.address.partition, each.address.offset, reason, self._replays.input_of(each))
                 for each in corrections
                 if (reason := reasons.get(each.record.offset)) is not None
             )

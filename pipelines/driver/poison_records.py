@@ -33,7 +33,7 @@ from pipelines.engine.record_size import ResultTooLarge
 from pipelines.operators.aggregate.failures import KeysFailed
 from pipelines.operators.base import UserCodeFailed
 from statestore.errors import InvalidInput, RollforwardError, text_of
-from statestore.log.batch_log import Planned, Range, Refused, count_offsets, slot_label
+from statestore.log.batch_log import Planned, PoisonRecord, Range, count_offsets, slot_label
 
 log = structlog.get_logger()
 _FAILED = "expression failed: "
@@ -123,12 +123,12 @@ def cause_of(error: BaseException) -> str:
 
 Failure = Callable[[Planned, tuple[Range, ...]], str | None]
 # Runs the batch over some offset ranges, without the given records. Returns the failure reason, or None.
-Trial = Callable[[tuple[Range, ...], tuple[Refused, ...]], str | None]
+Trial = Callable[[tuple[Range, ...], tuple[PoisonRecord, ...]], str | None]
 # Shortens offset ranges to the given number of offsets.
 Cut = Callable[[tuple[Range, ...], int], tuple[Range, ...]]
 
 
-def excluding(planned: Planned, found: Sequence[Refused], *, is_cut: bool) -> Planned:
+def excluding(planned: Planned, found: Sequence[PoisonRecord], *, is_cut: bool) -> Planned:
     """The batch with the `found` records excluded too. If the search stopped early (`is_cut`), it ends at the last of
     them.
 
@@ -223,7 +223,7 @@ def _trial(failure: Failure, planned: Planned) -> Trial:
 
 def find_poison_records(
     ranges: tuple[Range, ...], failure: Trial, *, max_records: int, alone: bool = False
-) -> tuple[tuple[Refused, ...], tuple[Range, ...]]:
+) -> tuple[tuple[PoisonRecord, ...], tuple[Range, ...]]:
     """Bisect the ranges. Returns the poison records with their reasons, and the ranges that were searched.
 
     `failure` runs some ranges and returns why they fail; its exceptions propagate. A poison record must fail twice:
@@ -234,7 +234,7 @@ def find_poison_records(
     a record that fails only alone. It has then covered about the same share of each partition. The searched ranges may
     still fail without the poison records, for example when a sum overflows.
     """
-    found: list[Refused] = []
+    found: list[PoisonRecord] = []
     # By slot, the offset up to which the search is complete.
     ends = {r.slot: r.start for r in ranges}
     pending: list[tuple[Range, ...] | _PairMarker] = [ranges]
@@ -258,7 +258,7 @@ def find_poison_records(
                 return tuple(found), front if count_offsets(front) else _up_to(ranges, ends)
         elif reason is not None:
             (only,) = [r for r in part if r.offsets]
-            found.append(Refused(only.partition, only.start, reason, only.input))
+            found.append(PoisonRecord(only.partition, only.start, reason, only.input))
             log.warning(
                 "found a poison record", topic=only.topic, partition=only.partition, offset=only.start, reason=reason
             )

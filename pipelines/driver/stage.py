@@ -165,7 +165,7 @@ class StageDriver:
     ) -> Planned:
         """The batch after the newest one, with its `trigger`'s marks. Its processing time is now unless it is given."""
         newest = self.newest or Planned(-1, "", ())
-        batch, floor, cut = newest.batch + 1, newest.floor_behind, newest.cut
+        batch, floor, cut = newest.batch + 1, newest.next_floor, newest.cut
         if self.offset_tracker.is_cut:
             # A source was truncated. After a rewind to an earlier batch, the query would skip new records that reuse
             # the lost offsets.
@@ -180,7 +180,7 @@ class StageDriver:
             cut=cut,
             processing_ms=max(now_ms(), newest.processing_ms) if processing_ms is None else processing_ms,
             marks=self.batch_runner.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
-            replay=replay or newest.replay_behind,
+            replay=replay or newest.next_replay,
         )
 
     def plan(self, planned: Planned) -> None:
@@ -192,7 +192,7 @@ class StageDriver:
     def _advance_to(self, planned: Planned) -> None:
         self.newest = planned
         self.offset_tracker.advance_to(planned)
-        self.replays.taken = planned.replay_behind
+        self.replays.taken = planned.next_replay
 
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
         """Steps 3 to 6: stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""

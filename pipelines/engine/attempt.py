@@ -23,8 +23,8 @@ from statestore.errors import Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.blocks import BlockReader
 from statestore.kafka.reader import OffsetsGone
-from statestore.log.batch_log import Order
-from statestore.server.client import StoreClient, Writing
+from statestore.log.batch_log import StreamProgress
+from statestore.server.client import StoreClient, WriteStream
 from statestore.server.staging import ADDRESSED
 
 # Key, value and timestamp of records, by offset.
@@ -60,7 +60,7 @@ class Attempt(Protocol):
         """Read the source records at these offsets again. Records that no longer exist are left out."""
         ...
 
-    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
         """End this part of the attempt, with the notes that it changed.
 
         The last part returns what to commit, if anything.
@@ -101,7 +101,7 @@ class _ServerAttempt:
         self._corrected = attempts.corrected
         self._client, self._task, self._attempt, self._part = client, task, attempt, part
         self._reading = self._state_access.read(client, task)
-        self._writing: Writing | None = None
+        self._writing: WriteStream | None = None
         self.results = self._state_access.results
         self.is_committed = self._reading.already
         self._state_version = 0 if self.is_committed else self._reading.states(pa.array([], pa.binary()))[1]
@@ -134,7 +134,7 @@ class _ServerAttempt:
             at = rows.schema.get_field_index("time_ms")
             self._stream().add(rows.set_column(at, "time_ms", record_times(rows.column(at))))
 
-    def _stream(self) -> Writing:
+    def _stream(self) -> WriteStream:
         if self._writing is None:
             self._writing = self._client.write(
                 self._name,
@@ -161,7 +161,7 @@ class _ServerAttempt:
                     found.update(zip(at, zip(*columns, strict=True), strict=True))
         return found
 
-    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
         self._reading.close()
         is_alone = self._part[1] == 1
         if self.is_committed or self._trial or (is_alone and self._writing is None and order is None and not notes):

@@ -16,7 +16,7 @@ from pipelines.formats.internal import decode_rows
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.base import BatchTime
 from pipelines.sources.parts import Part, SourcePart
-from statestore.log.batch_log import Refused
+from statestore.log.batch_log import PoisonRecord
 
 # An internal topic's records are concatenated up to this size, because each call of a segment has a fixed cost.
 _JOINED_BYTES = 4 * 1024 * 1024
@@ -29,7 +29,7 @@ class Batch:
     topics: tuple[str, ...]
     parts: tuple[SourcePart, ...]
     time: BatchTime = field(default_factory=BatchTime)
-    refused: tuple[Refused, ...] = ()
+    refused: tuple[PoisonRecord, ...] = ()
     text_routing: bool = False
 
 

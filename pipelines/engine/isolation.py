@@ -26,7 +26,7 @@ from pipelines.formats.records import Records
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import FailedRows, ReasonOf, bisect_rows, failure_of, likely_rows
 from statestore.errors import Unavailable
-from statestore.log.batch_log import Refused
+from statestore.log.batch_log import PoisonRecord
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -57,11 +57,11 @@ class IsolatingExecutor(LocalExecutor):
         self._isolation, self._reason_of = isolation, isolation.reason_of
         self.failed = [FailedRows(isolation.reason_of, isolation.has_source_records) for _ in range(tasks)]
 
-    def failing_records(self, batch: Batch, max_records: int) -> list[Refused]:
+    def failing_records(self, batch: Batch, max_records: int) -> list[PoisonRecord]:
         """The first `max_records` source records that fail alone before routing, by input and then in the order of the
         parts.
         """
-        found: list[Refused] = []
+        found: list[PoisonRecord] = []
         for number in range(len(batch.topics)):
             excluded = {(r.partition, r.offset) for r in batch.refused if r.input == number}
             blocks = chain.from_iterable(each.part.records() for each in batch.parts if each.input == number)
@@ -71,7 +71,7 @@ class IsolatingExecutor(LocalExecutor):
                     return found
         return found
 
-    def _failing_in(self, blocks: list[Records], number: int, batch: Batch, max_records: int) -> list[Refused]:
+    def _failing_in(self, blocks: list[Records], number: int, batch: Batch, max_records: int) -> list[PoisonRecord]:
         reasons: dict[int, str] = {}
         reading = Reading(batch.topics[number], uncounted, batch.time)
         for reader, segments in self._readers:
@@ -83,7 +83,7 @@ class IsolatingExecutor(LocalExecutor):
             rows = pa.Table.from_batches(reader.branch.decode(blocks, reading))
             reasons = dict(islice(self._split(segment, rows, batch.time, lambda _: None), max_records)) | reasons
         places = [(each.partition, offset) for each in blocks for offset in each.offsets.to_pylist()] if reasons else []
-        return [Refused(*places[at], reasons[at], number) for at in sorted(reasons)[:max_records]]
+        return [PoisonRecord(*places[at], reasons[at], number) for at in sorted(reasons)[:max_records]]
 
     def _failed_rows(self, task: int) -> FailedRows:
         return self.failed[task]

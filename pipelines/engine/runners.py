@@ -22,7 +22,7 @@ from pipelines.plan.flow import SQL_FLOW
 from pipelines.plan.stage import SQL_QUERY, Stage
 from pipelines.plan.table_stages import SQL_BY_ROW
 from statestore.errors import FormatUnsupported
-from statestore.log.batch_log import Refused
+from statestore.log.batch_log import PoisonRecord
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -84,7 +84,7 @@ class ProgramRunner:
     ) -> StagedBatch:
         return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, max_bytes, at))
 
-    def failing_records(self, batch: Batch, isolation: Isolation, max_records: int) -> list[Refused]:
+    def failing_records(self, batch: Batch, isolation: Isolation, max_records: int) -> list[PoisonRecord]:
         """See `IsolatingExecutor.failing_records`."""
         return self._isolating(isolation).failing_records(batch, max_records)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pipelines.engine.record_size import ANY, ResultLimit
-from statestore.server.client import Reading, StoreClient
+from statestore.server.client import ReadStream, StoreClient
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class StateAccess:
         """The task's id."""
         return f"{self.query}-{task}"
 
-    def read(self, client: StoreClient, task: int) -> Reading:
+    def read(self, client: StoreClient, task: int) -> ReadStream:
         """Open the task's READ stream, which waits until the task has committed the batch in `after`."""
         after = self.after[task] if self.after else -1
         return client.read(self.task_name(task), epoch=self.epoch, batch=self.batch, after=after)

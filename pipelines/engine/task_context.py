@@ -15,7 +15,7 @@ from pipelines.formats.internal import encode_rows, port_key
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.stores import RawState, Store
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server.staging import ADDRESSED, DELETED, EMIT_NOTHING, EMIT_VALUE
 
 _ADDRESS = {"partition": program.PARTITION, "headers": program.HEADERS}
@@ -132,7 +132,7 @@ class AttemptContext:
         attempt = self._attempt
         moved = self.stream_time_ms != attempt.stream_time_ms or self.late
         notes = {name: int(value) for name, value in self.notes.items() if attempt.notes.get(name) != value}
-        return attempt.close(Order(int(self.stream_time_ms), int(self.late)) if moved else None, notes)
+        return attempt.close(StreamProgress(int(self.stream_time_ms), int(self.late)) if moved else None, notes)
 
 
 def _repeated(value: object, count: int) -> pa.Array:

@@ -17,7 +17,7 @@ from pipelines.formats.base import Layout
 from pipelines.formats.json import scanner
 from pipelines.formats.json.scanner import Bytes, Ends, Ints
 from pipelines.plan.types import SqlType, alike
-from statestore.columnar.jit import fixed
+from statestore.columnar.jit import read_only
 
 ROOT = 1
 
@@ -47,7 +47,7 @@ def bytes_of(raws: pa.BinaryArray) -> tuple[Bytes, Ends]:
     """A block's bytes, and where its records begin and end."""
     _, offsets, buffer = raws.buffers()
     ends = np.frombuffer(offsets, np.int32)[raws.offset : raws.offset + len(raws) + 1]
-    return fixed(np.frombuffer(buffer or b"", np.uint8)), fixed(ends)
+    return read_only(np.frombuffer(buffer or b"", np.uint8)), read_only(ends)
 
 
 class Tree:

@@ -27,7 +27,7 @@ from statestore.local.checkpoint import TaskDatabase
 from statestore.local.placement import Placement
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry, Isolation
-from statestore.timetravel.query_history import Cut, look_back
+from statestore.timetravel.query_history import QueryVersion, read_query_version
 from statestore.timetravel.task_version import OutOfReach
 
 Progress = Callable[[str, str], None]
@@ -37,7 +37,9 @@ _PIN_LIFE_S = 3_600.0
 class PastVersion:
     """A query's stores as of one batch. Each task's store is rebuilt on first use."""
 
-    def __init__(self, deployed: DeployedQuery, settings: Settings, folder: Path, cut: Cut, tell: Progress) -> None:
+    def __init__(
+        self, deployed: DeployedQuery, settings: Settings, folder: Path, cut: QueryVersion, tell: Progress
+    ) -> None:
         self.deployed = deployed
         self.cut = cut
         self._folder = folder / deployed.stage.name
@@ -110,7 +112,7 @@ def past_version(
     admin = Admin(kafka)
     admin.check()
     snapshots = settings.snapshot_config()
-    cut = look_back(
+    cut = read_query_version(
         deployed.task_specs(settings.states),
         Reader(kafka),
         admin,

@@ -133,7 +133,7 @@ class StoredEntries:
         hint = "start the pipeline to restore its stores"
         if not spec.folder.exists():
             raise Unavailable("store is not on this machine", task=spec.name, folder=spec.folder, hint=hint)
-        database = TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())
+        database = TaskDatabase.open_read_only(spec.folder, [spec.store.name], RocksConfig())
         try:
             checkpoint = database.checkpoint()
             if checkpoint is None or checkpoint.batch != position.batch:

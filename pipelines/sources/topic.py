@@ -195,7 +195,7 @@ class SourceTopic:
         begins, reader = self.begins(), Reader(self._kafka)
         in_kafka = (replace(r, start=min(max(r.start, begins[r.partition]), r.end)) for r in ranges)
         wanted = sorted((r for r in in_kafka if r.offsets), key=lambda r: -r.offsets)
-        with reader.kept():
+        with reader.reusing_consumers():
             sampled = (_sampled_bytes(reader, r) for r in wanted)
             sizes = list(islice((size for size in sampled if size is not None), _SAMPLED_PARTITIONS))
         return max(sizes, default=0.0 if wanted else None)

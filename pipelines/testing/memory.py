@@ -25,7 +25,7 @@ from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
 from pipelines.sources.parts import InMemoryPart, SourcePart
 from statestore.columnar.headers import with_header_bytes
-from statestore.log.batch_log import PARTIAL, Order
+from statestore.log.batch_log import PARTIAL, StreamProgress
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class MemoryTask:
     """The committed state of one task."""
 
     entries: SortedDict = field(default_factory=SortedDict)
-    order: Order = field(default_factory=Order)
+    order: StreamProgress = field(default_factory=StreamProgress)
     notes: dict[str, int] = field(default_factory=dict)
 
 
@@ -77,7 +77,7 @@ class _MemoryAttempt:
         self.stream_time_ms = task.order.stream_time_ms
         self.notes: Mapping[str, int] = dict(task.notes)
         self.rows: list[pa.RecordBatch] = []
-        self.order: Order | None = None
+        self.order: StreamProgress | None = None
         self.changed_notes: dict[str, int] = {}
         self._entries, self._log = task.entries, log
 
@@ -103,9 +103,11 @@ class _MemoryAttempt:
             return {each.offset: (each.key, each.value, each.time_ms) for each in log if each.offset is not None}
         return {at: (log[at].key, log[at].value, log[at].time_ms) for at in offsets if at < len(log)}
 
-    def close(self, order: Order | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
         self.order = (
-            Order(order.stream_time_ms, order.dropped + (self.order or Order()).dropped) if order else self.order
+            StreamProgress(order.stream_time_ms, order.dropped + (self.order or StreamProgress()).dropped)
+            if order
+            else self.order
         )
         self.changed_notes |= notes
         return None
@@ -156,7 +158,7 @@ class MemoryStage:
     def _commit(self, task: MemoryTask, attempt: _MemoryAttempt, output: BatchOutput) -> None:
         task.notes |= attempt.changed_notes
         if attempt.order is not None:
-            task.order = Order(attempt.order.stream_time_ms, task.order.dropped + attempt.order.dropped)
+            task.order = StreamProgress(attempt.order.stream_time_ms, task.order.dropped + attempt.order.dropped)
             output.late += attempt.order.dropped
         for rows in attempt.rows:
             output.dead_letters += map(json.loads, rows.column("dead").drop_null().to_pylist())

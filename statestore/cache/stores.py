@@ -78,7 +78,7 @@ class Cached(Kind):
         if namespace is None:
             return
         errors: list[Exception] = []
-        for step in (namespace.flush, namespace.close, self._close_beneath):
+        for step in (namespace.flush, namespace.close, self._close_inner):
             try:
                 step()
             except Exception as error:
@@ -86,9 +86,9 @@ class Cached(Kind):
         if errors:
             raise errors[0]
 
-    def _close_beneath(self) -> None:
+    def _close_inner(self) -> None:
         self._namespace = None
-        self._transaction = self._beneath
+        self._transaction = self._inner
         super().close()
 
     def _cache_put(self, space: str, key: bytes, value: bytes | None) -> None:
@@ -97,18 +97,18 @@ class Cached(Kind):
     def _write_back(self, slot: Slot, entry: CacheEntry) -> None:
         space, key = slot
         asked = self._listener is not None and (entry.value is None or self._send_old_values)
-        old = self._beneath.get(space, key) if asked else None
+        old = self._inner.get(space, key) if asked else None
         if asked and entry.value is None and old is None:
             return  # A delete of a key that neither the store nor the listener has seen.
         with self._as_of(entry.record):
-            self._put_beneath(key, entry.value)
+            self._put_inner(key, entry.value)
             if self._listener is not None:
                 self._listener(key, Change(entry.value, old if self._send_old_values else None), entry.record)
 
     @property
-    def _beneath(self) -> Transaction:
+    def _inner(self) -> Transaction:
         transaction = self.transaction
-        return transaction.beneath if isinstance(transaction, CachedTransaction) else transaction
+        return transaction.inner if isinstance(transaction, CachedTransaction) else transaction
 
     @contextmanager
     def _as_of(self, record: RecordContext | None) -> Iterator[None]:
@@ -121,7 +121,7 @@ class Cached(Kind):
             self.context.record = current
 
     @abstractmethod
-    def _put_beneath(self, key: bytes, value: bytes | None) -> None:
+    def _put_inner(self, key: bytes, value: bytes | None) -> None:
         """Write to the underlying store, bypassing the cache."""
 
 
@@ -149,7 +149,7 @@ class CachedKeyValue(Cached, KeyValue):
         committed = isolation is Isolation.READ_COMMITTED and self.transactional()
         return known if committed else known.merged(self._cached_position)
 
-    def _put_beneath(self, key: bytes, value: bytes | None) -> None:
+    def _put_inner(self, key: bytes, value: bytes | None) -> None:
         super().put(key, value)
 
 
@@ -163,6 +163,6 @@ class CachedTimestampedKeyValue(CachedKeyValue, TimestampedKeyValue):
 
     def put(self, key: bytes, value: bytes | None) -> None:
         if self.upgrading:
-            self._put_beneath(key, value)
+            self._put_inner(key, value)
         else:
             super().put(key, value)

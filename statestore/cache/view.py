@@ -15,35 +15,35 @@ from statestore.transactions.write_buffer import merge
 
 
 class CachedTransaction(Transaction):
-    """Overlays a store's cache on the transaction `beneath`."""
+    """Overlays a store's cache on the transaction `inner`."""
 
-    def __init__(self, beneath: Transaction, cached: Namespace) -> None:
-        super().__init__(beneath.store, beneath.base)
-        self.beneath = beneath
+    def __init__(self, inner: Transaction, cached: Namespace) -> None:
+        super().__init__(inner.store, inner.base)
+        self.inner = inner
         self._cached = cached
 
     @property
     def transactional(self) -> bool:
-        return self.beneath.transactional
+        return self.inner.transactional
 
     @property
     def failed(self) -> bool:
-        return self.beneath.failed
+        return self.inner.failed
 
     @property
     def uncommitted_bytes(self) -> int:
-        return self.beneath.uncommitted_bytes
+        return self.inner.uncommitted_bytes
 
     @property
     def memory_bytes(self) -> int:
-        return self.beneath.memory_bytes
+        return self.inner.memory_bytes
 
     def get(self, space: str, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:
         if isolation is Isolation.READ_UNCOMMITTED:
             entry = self._cached.get((space, key))
             if entry is not None:
                 return entry.value
-        return self.beneath.get(space, key, isolation)
+        return self.inner.get(space, key, isolation)
 
     def get_many(
         self, space: str, keys: list[bytes], isolation: Isolation = Isolation.READ_UNCOMMITTED
@@ -51,7 +51,7 @@ class CachedTransaction(Transaction):
         return [self.get(space, key, isolation) for key in keys]
 
     def spaces(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> list[str]:
-        known = self.beneath.spaces(isolation)
+        known = self.inner.spaces(isolation)
         if isolation is Isolation.READ_COMMITTED:
             return known
         return sorted({*known, *self._cached.spaces()})
@@ -70,33 +70,33 @@ class CachedTransaction(Transaction):
         changes = []
         if isolation is Isolation.READ_UNCOMMITTED and (lower is None or upper is None or lower <= upper):
             changes = self._cached.changes(space, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse)
-        entries = self.beneath.scan(
+        entries = self.inner.scan(
             space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse, isolation=isolation
         )
         return merge(entries, changes, reverse=reverse) if changes else entries
 
     def put(self, space: str, key: bytes, value: bytes | None) -> None:
-        self.beneath.put(space, key, value)
+        self.inner.put(space, key, value)
 
     def put_all(self, space: str, changes: Changes) -> None:
-        self.beneath.put_all(space, changes)
+        self.inner.put_all(space, changes)
 
     def delete_range(self, space: str, lower: bytes | None, upper: bytes | None) -> None:
-        self.beneath.delete_range(space, lower, upper)
+        self.inner.delete_range(space, lower, upper)
 
     def drop(self, space: str) -> None:
-        self.beneath.drop(space)
+        self.inner.drop(space)
 
     def commit(self, space: str, metadata: Changes) -> None:
-        self.beneath.commit(space, metadata)
+        self.inner.commit(space, metadata)
 
     def rollback(self) -> None:
         self._cached.clear()
-        self.beneath.rollback()
+        self.inner.rollback()
 
     def recover(self) -> None:
         self._cached.clear()
-        self.beneath.recover()
+        self.inner.recover()
 
     def close(self) -> None:
-        self.beneath.close()
+        self.inner.close()

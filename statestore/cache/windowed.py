@@ -60,7 +60,7 @@ class CachedWindow(CachedSegmented, Window):
         for key, value, start_ms in entries:
             self.put(key, value, start_ms)
 
-    def _put_beneath(self, key: bytes, value: bytes | None) -> None:
+    def _put_inner(self, key: bytes, value: bytes | None) -> None:
         its_key, start_ms, _ = window_layout.unpack(key)
         super().put(its_key, value, start_ms)
 
@@ -77,5 +77,5 @@ class CachedSession(CachedSegmented, Session):
         self._require_entry(session, value)
         self._cache_put_at(session_layout.pack(key, start_ms, end_ms), value, end_ms)
 
-    def _put_beneath(self, key: bytes, value: bytes | None) -> None:
+    def _put_inner(self, key: bytes, value: bytes | None) -> None:
         super().put(Windowed(*session_layout.unpack(key)), value)

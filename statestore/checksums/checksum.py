@@ -30,16 +30,16 @@ def entry_hashes(keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[
     ]
 
 
-def changed(digest: str, *, added: Iterable[int], taken: Iterable[int]) -> str:
-    """The checksum after entries with the `added` hashes were inserted and those with the `taken` hashes removed."""
-    return f"{(int(digest, 16) + sum(added) - sum(taken)) % _MODULUS:016x}"
+def updated_checksum(digest: str, *, added: Iterable[int], removed: Iterable[int]) -> str:
+    """The checksum after entries with the `added` hashes were inserted and those with the `removed` hashes removed."""
+    return f"{(int(digest, 16) + sum(added) - sum(removed)) % _MODULUS:016x}"
 
 
 def digest_of(entries: Iterable[Entry]) -> tuple[str, int]:
     """The checksum of the entries, and their number."""
     digest, count = EMPTY, 0
     for keys, hashes in hashed(entries):
-        digest, count = changed(digest, added=hashes, taken=()), count + len(keys)
+        digest, count = updated_checksum(digest, added=hashes, removed=()), count + len(keys)
     return digest, count
 
 
@@ -51,7 +51,7 @@ def hashed(entries: Iterable[Entry]) -> Iterator[tuple[Sequence[bytes], list[int
         yield keys, entry_hashes(keys, values)
 
 
-class Digesting:
+class ChecksumIterator:
     """An iterator that passes entries through, and keeps the checksum of those seen so far in `digest`."""
 
     def __init__(self, entries: Iterable[Entry]) -> None:
@@ -63,5 +63,5 @@ class Digesting:
 
     def __next__(self) -> Entry:
         key, value = next(self._entries)
-        self.digest = changed(self.digest, added=entry_hashes([key], [value]), taken=())
+        self.digest = updated_checksum(self.digest, added=entry_hashes([key], [value]), removed=())
         return key, value

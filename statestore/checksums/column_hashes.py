@@ -11,7 +11,7 @@ import pyarrow as pa
 import xxhash._xxhash as library  # type: ignore[import-not-found]
 from numba import types
 
-from statestore.columnar.buffers import Field, held
+from statestore.columnar.buffers import Field, as_field
 from statestore.columnar.jit import compiled, external, memcmp, memcpy
 
 Hashes = npt.NDArray[np.uint64]
@@ -22,7 +22,7 @@ _xxh3 = external(library.__file__, "XXH3_64bits_withSeed", types.uint64, types.i
 
 def column_hashes(keys: pa.BinaryArray, values: pa.BinaryArray) -> Hashes:
     """The hash of each entry. A null value means no entry, and gives 0."""
-    return _hashes(held(keys), held(values))
+    return _hashes(as_field(keys), as_field(values))
 
 
 def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
@@ -31,7 +31,7 @@ def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
     This assumes that the keys are in the order of `known`. From the first key that is not found, all results are -1,
     even for keys that `known` has.
     """
-    return _rows_of(held(keys), held(known))
+    return _rows_of(as_field(keys), as_field(known))
 
 
 @compiled

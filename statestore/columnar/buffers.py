@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.columnar.jit import fixed
+from statestore.columnar.jit import read_only
 from statestore.errors import InvariantBroken
 
 Bools = npt.NDArray[np.bool_]
@@ -18,7 +18,7 @@ _BINARY = pa.binary()
 _NOTHING = pa.py_buffer(b"\0")
 
 
-def held(column: pa.BinaryArray) -> Field:
+def as_field(column: pa.BinaryArray) -> Field:
     """View a binary column as a `Field`. The caller must keep the column alive while the field is in use.
 
     Raises `InvariantBroken` for another type.
@@ -29,7 +29,7 @@ def held(column: pa.BinaryArray) -> Field:
     # Empty data still needs an address, because address 0 would be taken for a null value.
     address = data.address if data is not None and data.address else _NOTHING.address
     rows = np.frombuffer(ends, np.int32)[column.offset : column.offset + len(column) + 1]
-    return address, fixed(rows), fixed(nulls_of(column))
+    return address, read_only(rows), read_only(nulls_of(column))
 
 
 def column_of(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:

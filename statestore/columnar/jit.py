@@ -92,7 +92,7 @@ memcpy: Any = types.ExternalFunction("memcpy", types.intp(types.intp, types.intp
 memcmp: Any = types.ExternalFunction("memcmp", types.int32(types.intp, types.intp, types.intp))
 
 
-def fixed(array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
+def read_only(array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
     """A read-only view of the array.
 
     Numba compiles separately for writable and read-only arrays, and Arrow returns both kinds.

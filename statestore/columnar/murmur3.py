@@ -11,7 +11,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from statestore.columnar.buffers import Ends
-from statestore.columnar.jit import compiled, fixed, inlined
+from statestore.columnar.jit import compiled, inlined, read_only
 
 SEED = 42
 _C1, _C2 = 0xCC9E2D51, 0x1B873593
@@ -22,7 +22,7 @@ def murmur3(keys: pa.BinaryArray) -> npt.NDArray[np.int32]:
     """Hashes of the keys, shape (n,). Keys must not be null."""
     _, ends, data = keys.buffers()
     offsets = np.frombuffer(ends, np.int32)[keys.offset : keys.offset + len(keys) + 1]
-    return _murmur3(fixed(np.frombuffer(data or b"", np.uint8)), fixed(offsets))
+    return _murmur3(read_only(np.frombuffer(data or b"", np.uint8)), read_only(offsets))
 
 
 @inlined

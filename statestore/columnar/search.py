@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.columnar.buffers import Bools, Ends, Field, column_of, held
-from statestore.columnar.jit import compiled, compiled_in_place, fixed, inlined, memcmp, memcpy
+from statestore.columnar.buffers import Bools, Ends, Field, as_field, column_of
+from statestore.columnar.jit import compiled, compiled_in_place, inlined, memcmp, memcpy, read_only
 from statestore.errors import InvariantBroken
 
 # For each requested row, its index in a column, or -1 if that column does not have it.
@@ -22,7 +22,7 @@ def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
     """Gather one column from several: each row is copied from the piece that has it, and is null if none does."""
     count = len(pieces[0][1])
     sizes, nulls = np.zeros(count + 1, np.int64), np.ones(count, np.bool_)
-    fields = [(held(column), fixed(rows)) for column, rows in pieces]
+    fields = [(as_field(column), read_only(rows)) for column, rows in pieces]
     for column, rows in fields:
         _measure(column, rows, sizes, nulls)
     ends = np.cumsum(sizes)
@@ -36,7 +36,7 @@ def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
 
 def ascending(keys: pa.BinaryArray) -> bool:
     """Whether each key is greater than the one before it, as unsigned bytes."""
-    return _ascending(held(keys))
+    return _ascending(as_field(keys))
 
 
 def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
@@ -44,14 +44,14 @@ def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
 
     This is a galloping search from the previous key's position, so sorted keys are fastest.
     """
-    return _find(held(keys), held(known), fixed(wanted))
+    return _find(as_field(keys), as_field(known), read_only(wanted))
 
 
 def merged(
     newer: tuple[pa.BinaryArray, pa.BinaryArray], older: tuple[pa.BinaryArray, pa.BinaryArray]
 ) -> tuple[pa.BinaryArray, pa.BinaryArray]:
     """Merge two sorted (keys, values) pairs into new buffers. For a key in both, the newer value wins."""
-    fields = (held(newer[0]), held(newer[1]), held(older[0]), held(older[1]))
+    fields = (as_field(newer[0]), as_field(newer[1]), as_field(older[0]), as_field(older[1]))
     most = len(newer[0]) + len(older[0])
     new_keys, new_values, old_keys, old_values = (int(ends[-1] - ends[0]) for _, ends, _ in fields)
     keys = pa.allocate_buffer(new_keys + old_keys, resizable=True)

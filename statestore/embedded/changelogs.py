@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 import structlog
 
 from statestore.config import StreamConfig
-from statestore.embedded.offset_metadata import CommitNote
+from statestore.embedded.offset_metadata import OffsetMetadata
 from statestore.embedded.restore import Changelog
 from statestore.errors import InvalidConfig, Unavailable, Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.kafka.refusals import refusal
+from statestore.kafka.refusals import permanent_error
 from statestore.kinds.base import Kind
 from statestore.kinds.version_log import VersionLog
 from statestore.log.changelog_topic import ADDITIONAL_RETENTION_MS, changelog_topic, configured
@@ -55,12 +55,12 @@ class Changelogs:
                     hint="adding input partitions moves keys between tasks; use a new application name",
                 )
 
-    def look(self, kinds: Iterable[Kind], note: CommitNote | None) -> dict[str, Changelog]:
+    def ensure(self, kinds: Iterable[Kind], note: OffsetMetadata | None) -> dict[str, Changelog]:
         """Describe each logged store's changelog by store name, creating new topics. Call after `check` and fencing.
 
         Raises `Unrecoverable` if a topic that the task's last commit refers to is missing.
         """
-        return {kind.name: self._look(kind, note) for kind in kinds if kind.logged}
+        return {kind.name: self._ensure_one(kind, note) for kind in kinds if kind.logged}
 
     def _topic(self, kind: Kind) -> str:
         if isinstance(kind, VersionLog):
@@ -68,7 +68,7 @@ class Changelogs:
             return f"{self._topic(kind.owner)}-history"
         return changelog_topic(self._config.application, kind.name)
 
-    def _look(self, kind: Kind, note: CommitNote | None) -> Changelog:
+    def _ensure_one(self, kind: Kind, note: OffsetMetadata | None) -> Changelog:
         topic, partition = self._topic(kind), self._config.partition
         if note is not None and kind.name in note.stores and topic not in self._admin.describe([topic]):
             raise Unrecoverable(
@@ -94,7 +94,7 @@ class Changelogs:
         return Changelog(topic, about.topic_id, partition, first, end, int(retention), policy)
 
     def extend(self) -> None:
-        """Raise the retention and record size limit of the topics that `look` found too low. Nothing is ever lowered."""
+        """Raise the retention and record size limit of the topics that `ensure` found too low. Nothing is ever lowered."""
         for topic, low in self._too_low.items():
             wanted = {name: str(value) for name, (_, value) in low.items()}
             if not wanted:
@@ -103,7 +103,7 @@ class Changelogs:
                 self._admin.configure(topic, wanted)
                 log.info("changelog topic settings raised", topic=topic, settings=wanted)
             except Unavailable as error:
-                if refusal(error) is None:
+                if permanent_error(error) is None:
                     raise
                 if any(
                     name in _RETENTIONS and has < needs - ADDITIONAL_RETENTION_MS for name, (has, needs) in low.items()

@@ -24,7 +24,7 @@ _BYTES_MAX = 4096
 
 
 @dataclass(frozen=True)
-class CommitNote:
+class OffsetMetadata:
     """The metadata of one commit. `number` increases by one with each commit of the task, by any instance."""
 
     owner: str = ""
@@ -44,7 +44,7 @@ class CommitNote:
         return json.dumps(fields, separators=(",", ":"))
 
     @classmethod
-    def decode(cls, text: str) -> CommitNote | None:
+    def decode(cls, text: str) -> OffsetMetadata | None:
         """Parse offset commit metadata. Returns None if it is not a note, or has another version."""
         try:
             fields = json.loads(text)

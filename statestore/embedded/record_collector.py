@@ -31,7 +31,7 @@ class Output:
 
 
 @dataclass
-class Outbox:
+class RecordCollector:
     """Buffers a task's records, and sends them in its Kafka transaction.
 
     changelogs: each store's changelog topic.
@@ -69,7 +69,7 @@ class Outbox:
         """
         if not self.begun:
             reach("program.before-begin")
-            self.reader.require_reach(
+            self.reader.require_not_truncated(
                 {(self.changelogs[store], self.partition): offset for store, offset in self.offsets.items()}
             )
             self.producer.begin()

@@ -23,11 +23,11 @@ from statestore.failpoints import reach
 from statestore.kafka.reader import Reader
 from statestore.kinds.base import Kind
 from statestore.kinds.version_log import VersionLog
-from statestore.listener import RestoreListener, Restoring, told
+from statestore.listener import RestoreListener, Restoring, reporting_restore
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.recovery.bulk_load import load
-from statestore.recovery.checks import Tail, why_beheaded, why_not_from
-from statestore.recovery.planner import Way
+from statestore.recovery.checks import Tail, why_not_from, why_start_truncated
+from statestore.recovery.planner import Strategy
 from statestore.recovery.rates import LOAD_RECORDS_MIN
 from statestore.rocks.database import Database
 from statestore.runtime.clock import Moment
@@ -53,7 +53,7 @@ class RestorePlan:
     `stream_time_ms` is the store's stream time at the last commit; -1 if that is not known.
     """
 
-    way: Way
+    way: Strategy
     reason: str
     start: int
     end: int
@@ -70,7 +70,7 @@ def plan_restore(
     end = _end(store, committed, changelog)
     refused = _why_not_local(local, changelog, end, now_ms)
     if refused:
-        if truncated := why_beheaded(changelog.first, changelog.cleanup_policy):
+        if truncated := why_start_truncated(changelog.first, changelog.cleanup_policy):
             raise Unrecoverable(
                 f"{truncated}, so the store cannot be restored from it",
                 store=store,
@@ -78,12 +78,15 @@ def plan_restore(
                 local=refused,
                 hint="restore the topic from a backup, or start over with a new application name",
             )
-        return RestorePlan(Way.FULL_REPLAY, refused, changelog.first, end)
+        return RestorePlan(Strategy.FULL_REPLAY, refused, changelog.first, end)
     assert local.offset is not None
     if local.offset == end:
-        return RestorePlan(Way.NOTHING, "the local store is at the committed offset", end, end)
+        return RestorePlan(Strategy.NOTHING, "the local store is at the committed offset", end, end)
     return RestorePlan(
-        Way.ROLL_FORWARD, f"the local store is at offset {local.offset}, the last commit at {end}", local.offset, end
+        Strategy.ROLL_FORWARD,
+        f"the local store is at offset {local.offset}, the last commit at {end}",
+        local.offset,
+        end,
     )
 
 
@@ -120,10 +123,10 @@ def _why_not_local(local: StoreVersion, changelog: Changelog, end: int, now_ms: 
         ahead = f"local store is ahead: it is at offset {local.offset}, the last commit at {end}"
     at = ChangelogPosition(local.topic_id, local.offset)
     tail = Tail(changelog.topic_id, changelog.first, changelog.delete_retention_ms, now_ms)
-    return why_not_from("local store", at, local.written_at_ms, tail, ahead=ahead, level=local.offset == end)
+    return why_not_from("local store", at, local.written_at_ms, tail, ahead=ahead, is_current=local.offset == end)
 
 
-def is_loaded(kind: Kind, plan: RestorePlan) -> bool:
+def should_bulk_load(kind: Kind, plan: RestorePlan) -> bool:
     """Whether to bulk-load the store: its type supports that, and there are enough records for it to be faster."""
     return kind.loads and kind.persistent() and plan.end - plan.start >= LOAD_RECORDS_MIN
 
@@ -136,15 +139,15 @@ def load_store(
     reader: Reader,
     listener: RestoreListener,
     *,
-    asked: Moment,
+    read_at: Moment,
     piece_bytes: int,
 ) -> int:
     """Bulk-load the plan's offsets into `database`, and return the number of records.
 
-    `database` is a copy of the store's current one. The caller swaps it in and reopens the store. For `asked`, see
+    `database` is a copy of the store's current one. The caller swaps it in and reopens the store. For `read_at`, see
     `restore_store`.
     """
-    age = _Age.of(kind, plan, changelog, asked)
+    age = _Age.of(kind, plan, changelog, read_at)
     restoring = Restoring(kind.name, changelog.topic, changelog.partition, plan.start, plan.end)
     kind.restore_stream_time(plan.stream_time_ms)
     records = load(database, reader, restoring, kind.load, listener, piece_bytes=piece_bytes, headers=True)
@@ -157,29 +160,29 @@ def load_store(
 
 
 def restore_store(
-    kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, asked: Moment
+    kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, read_at: Moment
 ) -> int:
     """Replay the plan's offsets into an open store, and return the number of records applied.
 
-    `asked` must have been taken before the task's last commit was read. Raises `Unavailable` if compaction may have
+    `read_at` must have been taken before the task's last commit was read. Raises `Unavailable` if compaction may have
     removed tombstones meanwhile.
     """
     records = 0
-    if plan.way is not Way.NOTHING and plan.start < plan.end:
-        records = _replay(kind, plan, changelog, reader, listener, asked)
+    if plan.way is not Strategy.NOTHING and plan.start < plan.end:
+        records = _replay(kind, plan, changelog, reader, listener, read_at)
     kind.restore_stream_time(plan.stream_time_ms)
     kind.restore([], offset=plan.end, topic_id=changelog.topic_id)
     return records
 
 
 def _replay(
-    kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, asked: Moment
+    kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, read_at: Moment
 ) -> int:
-    age = _Age.of(kind, plan, changelog, asked)
+    age = _Age.of(kind, plan, changelog, read_at)
     store = kind.owner.name if isinstance(kind, VersionLog) else kind.name
     restoring = Restoring(store, changelog.topic, changelog.partition, plan.start, plan.end)
     records = 0
-    with told(listener, restoring) as on_batch:
+    with reporting_restore(listener, restoring) as on_batch:
         for chunk in reader.read(changelog.topic, changelog.partition, start=plan.start, end=plan.end):
             offset = chunk[-1].offset + 1
             # A `Record` has all the fields that a restore reads. Converting each would double the time.
@@ -200,17 +203,17 @@ class _Age:
 
     changelog: Changelog
     since_ms: int
-    asked: Moment
+    read_at: Moment
 
     @classmethod
-    def of(cls, kind: Kind, plan: RestorePlan, changelog: Changelog, asked: Moment) -> _Age:
+    def of(cls, kind: Kind, plan: RestorePlan, changelog: Changelog, read_at: Moment) -> _Age:
         """The age of the local store if it is rolled forward, and otherwise of an empty store created now."""
         local_ms = kind.committed_version.written_at_ms
-        return cls(changelog, local_ms if plan.way is Way.ROLL_FORWARD else asked.at_ms, asked)
+        return cls(changelog, local_ms if plan.way is Strategy.ROLL_FORWARD else read_at.at_ms, read_at)
 
     def require_in_time(self) -> None:
         """Raise `Unavailable` if compaction may have removed a tombstone before the restore read it."""
-        age_s = (self.asked.at_ms - self.since_ms) / 1000 + self.asked.age_s()
+        age_s = (self.read_at.at_ms - self.since_ms) / 1000 + self.read_at.age_s()
         if age_s * 1000 >= self.changelog.delete_retention_ms:
             raise Unavailable(
                 "the restore took longer than the changelog keeps tombstones",

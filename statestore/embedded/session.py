@@ -35,9 +35,16 @@ import structlog
 from statestore.config import StreamConfig
 from statestore.context import StoreVersion
 from statestore.embedded.changelogs import Changelogs
-from statestore.embedded.offset_metadata import CommitNote
-from statestore.embedded.record_collector import Outbox
-from statestore.embedded.restore import Changelog, RestorePlan, is_loaded, load_store, plan_restore, restore_store
+from statestore.embedded.offset_metadata import OffsetMetadata
+from statestore.embedded.record_collector import RecordCollector
+from statestore.embedded.restore import (
+    Changelog,
+    RestorePlan,
+    load_store,
+    plan_restore,
+    restore_store,
+    should_bulk_load,
+)
 from statestore.errors import Fenced, InvalidConfig, InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
 from statestore.inputs import Inputs
@@ -54,10 +61,10 @@ from statestore.kinds.base import Kind
 from statestore.kinds.version_log import VersionLog
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.local.directories import take_place
+from statestore.local.directories import swap_in
 from statestore.local.directory_lock import FolderLock
-from statestore.recovery.bulk_load import beside
-from statestore.recovery.planner import Way
+from statestore.recovery.bulk_load import replacement_database
+from statestore.recovery.planner import Strategy
 from statestore.rocks.errors import LockHeld
 from statestore.runtime.clock import Moment, now_ms
 from statestore.store import TransactionalMechanism
@@ -76,7 +83,7 @@ class Committed:
     """The consumer group's committed offsets for a task's inputs, and the latest note if there is one."""
 
     offsets: dict[TopicPartition, int]
-    note: CommitNote | None
+    note: OffsetMetadata | None
     input_ids: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -84,7 +91,7 @@ class Committed:
         """Read them from Kafka. With `stable`, wait for open transactions that commit offsets to end."""
         group = GroupOffsets(config.kafka, config.application)
         found = group.committed([(topic, config.partition) for topic in config.inputs], stable=stable)
-        notes = [note for _, text in found.values() if (note := CommitNote.decode(text)) is not None]
+        notes = [note for _, text in found.values() if (note := OffsetMetadata.decode(text)) is not None]
         offsets = {where: offset for where, (offset, _) in found.items()}
         notes.sort(key=lambda note: note.number)
         # An input that recent runs did not read appears only in its own, older note.
@@ -115,19 +122,19 @@ class TaskSession:
 
     parts: TaskParts
     next: dict[TopicPartition, int] = field(default_factory=dict)
-    note: CommitNote = field(default_factory=CommitNote)
+    note: OffsetMetadata = field(default_factory=OffsetMetadata)
     plans: dict[str, RestorePlan] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         config = self.parts.config
         # Taken before anything is read from Kafka, so the restored state is at least this recent.
-        self._asked = Moment()
+        self._read_at = Moment()
         self._kinds = {one.name: one.store if isinstance(one, TypedStore) else one for one in self.parts.stores}
         self._reader = Reader(config.kafka)
         self.inputs = Inputs(config, self._reader)
         self.topics = Changelogs(config, self._reader, self.parts.topic_configs)
         producer = self.parts.make_producer(config.kafka, config.transactional_id, transactions=config.exactly_once)
-        self.outbox = Outbox(producer, self._reader, config.partition, {}, {})
+        self.outbox = RecordCollector(producer, self._reader, config.partition, {}, {})
         self.context = self._new_context()
         self._lock: FolderLock | None = None
         self._log = log.bind(application=config.application, task=config.partition)
@@ -142,7 +149,7 @@ class TaskSession:
             rocks=config.rocks,
             uncommitted_bytes_max=config.uncommitted_bytes_max,
         )
-        context.version_at_ms = self._asked.at_ms
+        context.version_at_ms = self._read_at.at_ms
         return context
 
     # Opening.
@@ -159,10 +166,10 @@ class TaskSession:
         # 2 Look: read the last commit.
         committed = Committed.read(config)
         self.next = self.inputs.resume(committed.offsets, committed.input_ids, self.topics.input_ids)
-        changelogs = self.topics.look(self._kinds.values(), committed.note)
+        changelogs = self.topics.ensure(self._kinds.values(), committed.note)
         if not committed.offsets:
             self.topics.require_empty(changelogs.values())
-        self.note = committed.note or CommitNote()
+        self.note = committed.note or OffsetMetadata()
         # 3 Restore.
         self._open_stores(committed.note, changelogs)
         self.topics.extend()
@@ -171,7 +178,7 @@ class TaskSession:
         self._claim()
         reach("program.claimed")
 
-    def _open_stores(self, note: CommitNote | None, changelogs: Mapping[str, Changelog]) -> None:
+    def _open_stores(self, note: OffsetMetadata | None, changelogs: Mapping[str, Changelog]) -> None:
         self.outbox.changelogs = {name: changelog.topic for name, changelog in changelogs.items()}
         # Without transactions, records sent after the last commit stay in the changelog, so all of it is restored.
         known = note.stores if note is not None and self.parts.config.exactly_once else {}
@@ -202,7 +209,9 @@ class TaskSession:
         for store in self.parts.stores:
             if not store.is_open() or self._needs_full_replay(store.name):
                 self._empty(store)
-        bulk_loaded = {name: log for name, log in changelogs.items() if is_loaded(self._kinds[name], self.plans[name])}
+        bulk_loaded = {
+            name: log for name, log in changelogs.items() if should_bulk_load(self._kinds[name], self.plans[name])
+        }
         try:
             if bulk_loaded:
                 self._load(bulk_loaded)
@@ -234,10 +243,10 @@ class TaskSession:
         store.init(self.context)
 
     def _changes_disk(self, name: str) -> bool:
-        return self._kinds[name].persistent() and self.plans[name].way is not Way.NOTHING
+        return self._kinds[name].persistent() and self.plans[name].way is not Strategy.NOTHING
 
     def _needs_full_replay(self, name: str) -> bool:
-        return name in self.plans and self._kinds[name].persistent() and self.plans[name].way is Way.FULL_REPLAY
+        return name in self.plans and self._kinds[name].persistent() and self.plans[name].way is Strategy.FULL_REPLAY
 
     def _lock_folder(self) -> FolderLock:
         try:
@@ -258,10 +267,10 @@ class TaskSession:
             ) from error
 
     def _plan(
-        self, name: str, changelog: Changelog, committed: ChangelogPosition | None, *, anew: bool = False
+        self, name: str, changelog: Changelog, committed: ChangelogPosition | None, *, from_scratch: bool = False
     ) -> RestorePlan:
         kind = self._kinds[name]
-        local = kind.committed_version if kind.is_open() and not anew else StoreVersion()
+        local = kind.committed_version if kind.is_open() and not from_scratch else StoreVersion()
         plan = plan_restore(name, local, committed, changelog, self.context.now_ms())
         noted = self.note.stores.get(name)
         if noted is None or noted.topic_id != changelog.topic_id:
@@ -274,17 +283,17 @@ class TaskSession:
             if not isinstance(history, VersionLog):
                 continue
             owner, own = self.plans[history.owner.name], self.plans[history.name]
-            if owner.way is Way.FULL_REPLAY or (own.way is Way.FULL_REPLAY and own.start < own.end):
+            if owner.way is Strategy.FULL_REPLAY or (own.way is Strategy.FULL_REPLAY and own.start < own.end):
                 for name in (history.owner.name, history.name):
-                    if self.plans[name].way is not Way.FULL_REPLAY:
-                        self.plans[name] = self._plan(name, changelogs[name], known.get(name), anew=True)
+                    if self.plans[name].way is not Strategy.FULL_REPLAY:
+                        self.plans[name] = self._plan(name, changelogs[name], known.get(name), from_scratch=True)
 
     def _load(self, changelogs: Mapping[str, Changelog]) -> None:
         """Bulk-load these stores into a copy of the task's database, and switch to that copy."""
         config, records = self.parts.config, {}
         # Close the stores first, because the copy must include what they write on close.
         self._close_stores()
-        with beside(self.context.committed, config.rocks, copied=self.context.database) as database:
+        with replacement_database(self.context.committed, config.rocks, copied=self.context.database) as database:
             for name, changelog in changelogs.items():
                 records[name] = load_store(
                     self._kinds[name],
@@ -293,11 +302,11 @@ class TaskSession:
                     database,
                     self._reader,
                     self.parts.listener,
-                    asked=self._asked,
+                    read_at=self._read_at,
                     piece_bytes=config.rocks.write_buffer_bytes,
                 )
         self.context.close()
-        take_place(self.context.committed, points="load")
+        swap_in(self.context.committed, points="load")
         self.context = self._new_context()
         self.context.restoring = True
         for store in self.parts.stores:
@@ -309,7 +318,7 @@ class TaskSession:
 
     def _restore(self, name: str, changelog: Changelog) -> None:
         kind, plan = self._kinds[name], self.plans[name]
-        records = restore_store(kind, plan, changelog, self._reader, self.parts.listener, self._asked)
+        records = restore_store(kind, plan, changelog, self._reader, self.parts.listener, self._read_at)
         self._record_restored(name, records)
 
     def _record_restored(self, name: str, records: int) -> None:
@@ -363,7 +372,7 @@ class TaskSession:
             for name, offset in self.outbox.offsets.items()
         }
         times = {name: at for name in stores if (at := self._kinds[name].stream_time_ms) >= 0}
-        self.note = CommitNote(self.parts.owner, self.note.number + 1, stores, times, self.topics.input_ids)
+        self.note = OffsetMetadata(self.parts.owner, self.note.number + 1, stores, times, self.topics.input_ids)
         self.outbox.producer.send_offsets(
             config.application, self.next, note=self.note.encode(), member=None if member is None else member()
         )

@@ -20,17 +20,17 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from statestore.checksums.checksum import EMPTY, Digesting, digest_of
+from statestore.checksums.checksum import EMPTY, ChecksumIterator, digest_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
-from statestore.local.directories import replaced, unfinished
+from statestore.local.directories import retired_folder, staging_folder
 from statestore.local.placement import Placement
 from statestore.log.batch_log import BatchesLog
 from statestore.recovery.replay import Progress, stored_entries
 from statestore.store import Entry
-from statestore.timetravel.task_version import Base, PastTask
+from statestore.timetravel.task_version import StartingPoint, TaskVersions
 
 # At most this many differing keys are listed. All of them are counted.
 MISMATCHES_NAMED = 20
@@ -46,7 +46,7 @@ class Mismatch:
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerificationResult:
     """The result of a verification.
 
     changed_since: the number of keys that were skipped because the changelog has newer records for them.
@@ -81,7 +81,7 @@ def is_sampled(key: bytes, percent: float) -> bool:
     return percent >= 100 or zlib.crc32(key) % _BUCKETS < percent * _BUCKETS / 100
 
 
-def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -> Verified | None:
+def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -> VerificationResult | None:
     """Scan the store, and compare its checksum with the one in its batch's commit record.
 
     Returns None if that record is gone or has no checksum. If they differ, `verify` can name the keys. Raises
@@ -94,10 +94,10 @@ def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -
         return None
     found, keys = digest_of(Placement(spec.store).scan(database.database))
     seconds = time.monotonic() - started
-    return Verified(spec.name, batch, keys, 0, 0, (), found, committed, seconds, "digest", found != committed)
+    return VerificationResult(spec.name, batch, keys, 0, 0, (), found, committed, seconds, "digest", found != committed)
 
 
-def verify_empty(spec: TaskSpec, database: TaskDatabase, against: str) -> Verified:
+def verify_empty(spec: TaskSpec, database: TaskDatabase, against: str) -> VerificationResult:
     """Check the store of a task that has never committed: it must be empty. `against` names the requested comparison."""
     stored = Placement(spec.store).scan(database.database)
     return replace(_compare(spec, -1, stored, iter(()), 0, time.monotonic()), against=against)
@@ -122,7 +122,7 @@ def verify(
     *,
     percent: float = 100.0,
     on_progress: Progress = lambda _done, _total: None,
-) -> Verified:
+) -> VerificationResult:
     """Compare the store, which may be open read-only, with its changelog.
 
     `work` is a scratch directory that this creates and deletes. Raises `Unrecoverable` if the store has no checkpoint.
@@ -144,13 +144,13 @@ def verify(
 def verify_against(
     spec: TaskSpec,
     database: TaskDatabase,
-    past: PastTask,
+    past: TaskVersions,
     work: Path,
     *,
     pin_life_s: float,
     percent: float = 100.0,
     full: bool = False,
-) -> Verified:
+) -> VerificationResult:
     """Compare the store with the latest snapshot, rolled forward to the store's batch.
 
     If the snapshot is of that very batch and no sample is requested, equal checksums are enough, and its files are only
@@ -172,26 +172,28 @@ def verify_against(
         finally:
             expected.close()
     finally:
-        for folder in (work, unfinished(work), replaced(work)):
+        for folder in (work, staging_folder(work), retired_folder(work)):
             shutil.rmtree(folder, ignore_errors=True)
     return replace(compared, against=_name_of(base), digest_differs=by_digest is not None)
 
 
-def _name_of(base: Base) -> str:
+def _name_of(base: StartingPoint) -> str:
     return "changelog" if base.manifest is None else f"snapshot {base.manifest.batch}"
 
 
-def _by_digest(spec: TaskSpec, database: TaskDatabase, past: PastTask, batch: int) -> Verified | None:
+def _by_digest(spec: TaskSpec, database: TaskDatabase, past: TaskVersions, batch: int) -> VerificationResult | None:
     """Compare the store's checksum with that of a complete snapshot of the same batch; None if there is no such one."""
     bases, _ = past.bases(batch)
     manifest = bases[0].manifest if bases else None
-    if manifest is None or manifest.digest is None or len(bases[0].chain) > 1 or not past.is_whole(manifest):
+    if manifest is None or manifest.digest is None or len(bases[0].chain) > 1 or not past.has_all_files(manifest):
         return None
     started = time.monotonic()
     found, keys = digest_of(Placement(spec.store).scan(database.database))
     seconds = time.monotonic() - started
     differs = found != manifest.digest
-    return Verified(spec.name, batch, keys, 0, 0, (), found, manifest.digest, seconds, _name_of(bases[0]), differs)
+    return VerificationResult(
+        spec.name, batch, keys, 0, 0, (), found, manifest.digest, seconds, _name_of(bases[0]), differs
+    )
 
 
 def _replay(
@@ -216,9 +218,9 @@ def _sampled(spec: TaskSpec, database: TaskDatabase, percent: float, changed: se
 
 def _compare(
     spec: TaskSpec, batch: int, left: Iterator[Entry], right: Iterator[Entry], changed: int, started: float
-) -> Verified:
+) -> VerificationResult:
     """Compare the store's entries (`left`) with the expected ones (`right`). Both are in key order."""
-    stored, compared = Digesting(left), Digesting(right)
+    stored, compared = ChecksumIterator(left), ChecksumIterator(right)
     left, right = iter(stored), iter(compared)
     found: list[Mismatch] = []
     keys = count = 0
@@ -240,4 +242,6 @@ def _compare(
             if len(found) < MISMATCHES_NAMED:
                 found.append(Mismatch(key.hex(), kind))
     seconds = time.monotonic() - started
-    return Verified(spec.name, batch, keys, changed, count, tuple(found), stored.digest, compared.digest, seconds)
+    return VerificationResult(
+        spec.name, batch, keys, changed, count, tuple(found), stored.digest, compared.digest, seconds
+    )

@@ -13,8 +13,8 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka import topic_settings
-from statestore.kafka.connection import Asking, ask, unavailable
-from statestore.kafka.offsets import list_offsets, require_led
+from statestore.kafka.connection import AdminRequester, request_with_retries, unavailable
+from statestore.kafka.offsets import list_offsets, require_leaders
 
 log = structlog.get_logger()
 # The id of every topic on a cluster without topic ids.
@@ -34,14 +34,16 @@ class Topic:
     partitions: int
 
 
-class Admin(Asking):
+class Admin(AdminRequester):
     """A Kafka admin client. It is the only thing that creates topics: auto-creation is off in the other clients."""
 
     def describe(self, names: Sequence[str]) -> dict[str, Topic]:
         """The topics that exist among `names`."""
         if not names:
             return {}
-        return ask(self._admin, self._config, "describe_topics", lambda: self._describe(names), topics=", ".join(names))
+        return request_with_retries(
+            self._admin, self._config, "describe_topics", lambda: self._describe(names), topics=", ".join(names)
+        )
 
     def _describe(self, names: Sequence[str]) -> dict[str, Topic]:
         found: dict[str, Topic] = {}
@@ -58,7 +60,9 @@ class Admin(Asking):
 
     def topics(self) -> dict[str, int]:
         """Every topic with its number of partitions."""
-        found = ask(self._admin, self._config, "list_topics", lambda: self._admin.list_topics(timeout=10.0).topics)
+        found = request_with_retries(
+            self._admin, self._config, "list_topics", lambda: self._admin.list_topics(timeout=10.0).topics
+        )
         return {name: len(topic.partitions) for name, topic in found.items()}
 
     def configs(self, topic: str) -> dict[str, str]:
@@ -70,7 +74,7 @@ class Admin(Asking):
             found = entries[resource].result()
             return topic_settings.ASSUMED | {name: entry.value for name, entry in found.items()}
 
-        return ask(self._admin, self._config, "describe_configs", question, topic=topic)
+        return request_with_retries(self._admin, self._config, "describe_configs", question, topic=topic)
 
     def is_compacted(self, topic: str) -> bool:
         """Whether the topic's `cleanup.policy` includes `compact`."""
@@ -91,7 +95,7 @@ class Admin(Asking):
                 return {}
             return {name: entry.value for name, entry in found.items() if entry.value is not None}
 
-        return ask(self._admin, self._config, "describe_configs", question, broker="any")
+        return request_with_retries(self._admin, self._config, "describe_configs", question, broker="any")
 
     def authorized(self, names: Sequence[str]) -> dict[str, set[str]]:
         """The operations (`READ`, `WRITE`, …) that this user is allowed on each topic.
@@ -114,7 +118,7 @@ class Admin(Asking):
                         raise
             return found
 
-        return ask(self._admin, self._config, "describe_topics", question, topics=", ".join(names))
+        return request_with_retries(self._admin, self._config, "describe_topics", question, topics=", ".join(names))
 
     def create(self, name: str, *, partitions: int, settings: Mapping[str, str], replication: int = -1) -> Topic:
         """Create the topic unless it exists. Raises `InvalidConfig` if it exists with another partition count."""
@@ -232,18 +236,18 @@ class Admin(Asking):
             futures = self._admin.incremental_alter_configs([resource], request_timeout=self._config.request_timeout_s)
             futures[resource].result()
 
-        ask(self._admin, self._config, "incremental_alter_configs", question, topic=topic)
+        request_with_retries(self._admin, self._config, "incremental_alter_configs", question, topic=topic)
 
     def trim(self, topic: str, partition: int, *, before: int) -> None:
         """Delete the records before this offset."""
         where = ck.TopicPartition(topic, partition, before)
 
         def question() -> None:
-            require_led(self._admin, self._config, [where])
+            require_leaders(self._admin, self._config, [where])
             futures = self._admin.delete_records([where], request_timeout=self._config.request_timeout_s)
             futures[where].result()
 
-        ask(self._admin, self._config, "delete_records", question, topic=topic)
+        request_with_retries(self._admin, self._config, "delete_records", question, topic=topic)
 
     def groups(self) -> set[str]:
         """Names of all consumer groups."""
@@ -253,7 +257,7 @@ class Admin(Asking):
             listed = self._admin.list_consumer_groups(request_timeout=timeout).result()
             return {group.group_id for group in listed.valid}
 
-        return ask(self._admin, self._config, "list_consumer_groups", question)
+        return request_with_retries(self._admin, self._config, "list_consumer_groups", question)
 
     def delete_groups(self, names: Sequence[str]) -> None:
         """Delete the groups that exist among `names`. A concurrent deletion is not an error."""

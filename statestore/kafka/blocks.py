@@ -34,7 +34,7 @@ from statestore.kafka.connection import (
     DEFINITE,
     LOST_ITS_PLACE,
     PARTITION_END,
-    damaged,
+    corrupt_batch_error,
     reader_settings,
     unavailable,
 )
@@ -256,7 +256,7 @@ class _Range:
             self._assign()
         elif event.code in DAMAGED:
             if event.offset < self._end:
-                raise damaged(event.text, self._topic, self._partition, event.offset)
+                raise corrupt_batch_error(event.text, self._topic, self._partition, event.offset)
             self._ended = True
         elif event.code in DEFINITE:
             raise unavailable("read of a range", event.text, self._config, **self._where())

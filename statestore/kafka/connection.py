@@ -73,7 +73,7 @@ def reader_settings(config: KafkaConfig) -> dict[str, Any]:
     return {"check.crcs": True, **client_settings(config)}
 
 
-def damaged(error: str, topic: str | None, partition: int | None, offset: int) -> DataCorrupted:
+def corrupt_batch_error(error: str, topic: str | None, partition: int | None, offset: int) -> DataCorrupted:
     """The error for a record batch that fails its CRC check or cannot be decompressed."""
     hint = "check the disk of the partition's leader; make an intact replica the leader, or delete the damaged records"
     return DataCorrupted(
@@ -117,7 +117,7 @@ def unavailable(what: str, error: object, config: KafkaConfig, **fields: object)
     )
 
 
-def may_pass(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether the error is transient, such as an unreachable broker or a change of leader."""
     if not isinstance(error, ck.KafkaException):
         return False
@@ -125,7 +125,7 @@ def may_pass(error: BaseException) -> bool:
     return cause.retriable() or cause.code() in _TRANSIENT
 
 
-def ask(
+def request_with_retries(
     admin: AdminClient | ck.Consumer, config: KafkaConfig, what: str, question: Callable[[], Answer], **fields: object
 ) -> Answer:
     """Run the request `question`, retrying transient errors until the request timeout. Failures raise `Unavailable`."""
@@ -144,7 +144,7 @@ def _retry_policy(seconds: float) -> Retrying:
     next garbage collection.
     """
     return Retrying(
-        retry=retry_if_exception(may_pass),
+        retry=retry_if_exception(is_transient),
         stop=stop_after_delay(seconds),
         wait=wait_exponential_jitter(multiplier=0.05, max=1.0),
         before_sleep=lambda state: _refresh(state.args[0]),
@@ -167,17 +167,17 @@ def _refresh(admin: AdminClient | ck.Consumer) -> None:
         admin.list_topics(timeout=2)
 
 
-class Asking:
-    """The base of classes that send admin requests. Connects lazily, or shares the admin client of `beside`."""
+class AdminRequester:
+    """The base of classes that send admin requests. Connects lazily, or shares the admin client of `share_with`."""
 
-    def __init__(self, config: KafkaConfig, beside: Asking | None = None) -> None:
+    def __init__(self, config: KafkaConfig, share_with: AdminRequester | None = None) -> None:
         self._config = config
-        self._beside = beside
+        self._share_with = share_with
 
     @cached_property
     def _admin(self) -> AdminClient:
-        if self._beside is not None:
-            return self._beside._admin
+        if self._share_with is not None:
+            return self._share_with._admin
         settings = client_settings(self._config, allow_auto_create_topics=False)
         return connected(new_client(AdminClient, self._config, settings))
 

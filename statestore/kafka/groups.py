@@ -8,7 +8,7 @@ from typing import TypeVar
 import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
-from statestore.kafka.connection import ask, client_settings, new_client
+from statestore.kafka.connection import client_settings, new_client, request_with_retries
 
 Answer = TypeVar("Answer")
 TopicPartition = tuple[str, int]
@@ -44,7 +44,7 @@ class GroupOffsets:
         settings = client_settings(self._config, group_id=self._group, isolation_level=isolation)
         consumer = new_client(ck.Consumer, self._config, settings)
         try:
-            return ask(consumer, self._config, what, lambda: question(consumer), group=self._group)
+            return request_with_retries(consumer, self._config, what, lambda: question(consumer), group=self._group)
         finally:
             consumer.close()
 

@@ -21,10 +21,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.columnar.buffers import Field, column_of, held
+from statestore.columnar.buffers import Field, as_field, column_of
 from statestore.columnar.columns import Headers
 from statestore.columnar.headers import from_parts, has_any, to_pairs, to_parts
-from statestore.columnar.jit import fixed
+from statestore.columnar.jit import read_only
 from statestore.errors import InvariantBroken
 from statestore.kafka import messages, oauth
 from statestore.kafka.refusals import rejected_setting
@@ -187,7 +187,7 @@ class Consumer:
         try:
             return list(_runs(found, headers=self.headers))
         finally:
-            messages.give_back(found)
+            messages.free_messages(found)
 
     def close(self) -> None:
         """Release connections and memory. Idempotent."""
@@ -209,7 +209,7 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
     """
     keys, values, times_ms, *headers = records.columns
     ends, names, contents = to_parts(headers[0]) if headers and has_any(headers[0]) else _NO_HEADERS
-    times = fixed(times_ms.to_numpy())
+    times = read_only(times_ms.to_numpy())
     if not times.all():
         raise InvariantBroken("record has the time 0", topic=topic)
     # The first field of the binding's producer object is the `rd_kafka_t` handle.
@@ -220,13 +220,13 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
     if topic_handle is None:
         return 0
     try:
-        parts = (fixed(ends), held(names), held(contents))
-        return messages.queue(handle, topic_handle, partition, held(keys), held(values), skip, times, parts)
+        parts = (read_only(ends), as_field(names), as_field(contents))
+        return messages.queue(handle, topic_handle, partition, as_field(keys), as_field(values), skip, times, parts)
     finally:
         _topic_destroy(topic_handle)
 
 
-def queue_but(
+def queue_yielding_rejected(
     producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0
 ) -> Iterator[tuple[bytes | None, bytes | None, int, Headers]]:
     """`queue` all records, and yield each one that the client rejects before queueing those after it."""

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from numba import types
 
 from statestore.columnar.buffers import Ends, Field
-from statestore.columnar.jit import compiled, external, fixed, inlined, memcpy
+from statestore.columnar.jit import compiled, external, inlined, memcpy, read_only
 
 Integers = npt.NDArray[np.int64]
 
@@ -176,7 +176,7 @@ def copy_headers(memory: Integers, messages: Integers, ends: Ends, names: Field,
 
 
 @compiled
-def give_back(messages: Integers) -> None:
+def free_messages(messages: Integers) -> None:
     """Free the messages. Their pointers are invalid afterwards."""
     for message in messages:
         _message_destroy(message)
@@ -232,10 +232,10 @@ def ready() -> None:
     """Compile the Numba functions, or load them from the cache in about 0.1 s, ahead of their first use."""
     nobody, none = np.zeros(OFFSET + 1, np.int64), np.zeros(0, np.int64)
     no_ends, no_nulls = np.zeros(1, np.int32), np.zeros(0, np.bool_)
-    written, read = (0, no_ends, no_nulls), (0, fixed(no_ends), fixed(no_nulls))
+    written, read = (0, no_ends, no_nulls), (0, read_only(no_ends), read_only(no_nulls))
     run(MEMORY, np.array([nobody.ctypes.data]), 0)
     copy(MEMORY, none, written, written, none, none)
     header_sizes(MEMORY, none)
     copy_headers(MEMORY, none, no_ends, written, written)
-    give_back(none)
-    queue(0, 0, 0, read, read, 0, fixed(none), (fixed(no_ends), read, read))
+    free_messages(none)
+    queue(0, 0, 0, read, read, 0, read_only(none), (read_only(no_ends), read, read))

@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError
-from statestore.kafka.connection import Asking, ask
+from statestore.kafka.connection import AdminRequester, request_with_retries
 
 # The readers' `fetch.wait.max.ms`. If a log ends with a transaction marker, a reader sees the end only when a fetch
 # returns empty, so this delay is added to the read.
@@ -22,7 +22,7 @@ class OffsetsGone(RollforwardError):
     """The requested offset is no longer in the log."""
 
 
-class LogBounds(Asking):
+class LogBounds(AdminRequester):
     """Looks up the start and end offsets of partitions."""
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
@@ -64,20 +64,20 @@ def list_all_offsets(
     isolation = ck.IsolationLevel.READ_COMMITTED if committed else ck.IsolationLevel.READ_UNCOMMITTED
 
     def question() -> list[dict[tuple[str, int], int]]:
-        require_led(admin, config, {where for each in wanted for where in each})
+        require_leaders(admin, config, {where for each in wanted for where in each})
         asked = [
             admin.list_offsets(dict(each), isolation_level=isolation, request_timeout=config.request_timeout_s)
             for each in wanted
         ]
         return [
-            {(where.topic, where.partition): _real(_offset(future), none) for where, future in futures.items()}
+            {(where.topic, where.partition): _valid_offset(_offset(future), none) for where, future in futures.items()}
             for futures in asked
         ]
 
-    return ask(admin, config, "list_offsets", question)
+    return request_with_retries(admin, config, "list_offsets", question)
 
 
-def require_led(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck.TopicPartition]) -> None:
+def require_leaders(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck.TopicPartition]) -> None:
     """Make sure that the client has cached a leader for each partition. Raises a `KafkaException` if one has none.
 
     This avoids a crash in librdkafka 2.16 (`query_leaders_async` in rdkafka_partition.c). Without a cached leader it
@@ -106,7 +106,7 @@ def _offset(future: Future[Any]) -> int:
     return offset
 
 
-def _real(offset: int, none: int | None) -> int:
+def _valid_offset(offset: int, none: int | None) -> int:
     """Return the offset, or raise a retriable error if it is negative and not `none`.
 
     On a timeout the client may return -1001 (no offset) without an error. Used as an end offset, that would make the

@@ -15,7 +15,7 @@ from statestore.errors import Fenced, RollforwardError
 from statestore.kafka.connection import client_settings, connected, new_client, unavailable
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.refusals import rejected_setting
-from statestore.runtime.timeouts import within
+from statestore.runtime.timeouts import call_with_timeout
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -227,7 +227,9 @@ class TransactionalProducer:
         from statestore.kafka import librdkafka
 
         self._sent_to.add((topic, partition))
-        for key, value, time_ms, headers in librdkafka.queue_but(self._producer, topic, records, partition, skip=skip):
+        for key, value, time_ms, headers in librdkafka.queue_yielding_rejected(
+            self._producer, topic, records, partition, skip=skip
+        ):
             # The binding's `produce` waits for room in the queue, or raises the reason for the rejection.
             self.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms, headers=headers)
 
@@ -308,7 +310,7 @@ class TransactionalProducer:
         returns.
         """
         try:
-            within(timeout_s, what, call)
+            call_with_timeout(timeout_s, what, call)
         except TimeoutError as error:
             raise ProducerFatal(
                 f"the kafka producer timed out: {what}",

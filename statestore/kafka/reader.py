@@ -26,8 +26,8 @@ from statestore.kafka.connection import (
     DEFINITE,
     LOST_ITS_PLACE,
     PARTITION_END,
-    Asking,
-    damaged,
+    AdminRequester,
+    corrupt_batch_error,
     new_client,
     reader_settings,
     unavailable,
@@ -92,15 +92,15 @@ def _by_partition(
 class Reader(LogBounds):
     """Reads partitions from given offsets. Joins no group and commits no offsets. Thread-safe."""
 
-    def __init__(self, config: KafkaConfig, beside: Asking | None = None) -> None:
-        super().__init__(config, beside)
+    def __init__(self, config: KafkaConfig, share_with: AdminRequester | None = None) -> None:
+        super().__init__(config, share_with)
         self._pool_lock = threading.Lock()
         self._pool_users = 0
         # The idle consumers, each with its isolation level.
         self._idle: list[tuple[str, ck.Consumer]] = []
 
     @contextmanager
-    def kept(self) -> Iterator[None]:
+    def reusing_consumers(self) -> Iterator[None]:
         """Reuse consumers between reads inside this block. A new consumer has to open three connections."""
         with self._pool_lock:
             self._pool_users += 1
@@ -116,7 +116,7 @@ class Reader(LogBounds):
 
     @contextmanager
     def _consumer(self, isolation: str) -> Iterator[ck.Consumer]:
-        """Borrow an unassigned consumer. It is closed afterwards, unless `kept` is active and there was no error."""
+        """Borrow an unassigned consumer. It is closed afterwards, unless `reusing_consumers` is active and there was no error."""
         with self._pool_lock:
             found = next((kept for kept in self._idle if kept[0] == isolation), None)
             if found is not None:
@@ -150,7 +150,7 @@ class Reader(LogBounds):
             },
         )
 
-    def require_reach(self, committed: Mapping[tuple[str, int], int]) -> None:
+    def require_not_truncated(self, committed: Mapping[tuple[str, int], int]) -> None:
         """Raise `Unavailable` if a partition ends before its `committed` offset, which means that Kafka has lost
         records.
 
@@ -309,7 +309,7 @@ class Reader(LogBounds):
             elif error.code() in DAMAGED:
                 if offset >= stop:
                     return taken, _Ended.AT_STOP
-                raise damaged(error.str(), message.topic(), message.partition(), offset)
+                raise corrupt_batch_error(error.str(), message.topic(), message.partition(), offset)
             elif error.code() in DEFINITE or error.fatal():
                 topic, partition = message.topic(), message.partition()
                 raise unavailable(

@@ -39,7 +39,7 @@ _HIDDEN = "***"
 _FRAGMENT_MIN = 4
 
 
-def refusal(error: BaseException, **record: object) -> RollforwardError | None:
+def permanent_error(error: BaseException, **record: object) -> RollforwardError | None:
     """Translate a Kafka error that every retry would meet again. Returns None if a retry can help.
 
     `record` holds error fields that describe the largest record, in case the error is about size.

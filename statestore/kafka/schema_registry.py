@@ -50,14 +50,14 @@ class _NotFound(Exception):
 class SchemaRegistry:
     """A Schema Registry client with the settings in `config`.
 
-    Temporary failures are retried for `patience_s` seconds, and then raise `Unavailable`.
+    Temporary failures are retried for `retry_s` seconds, and then raise `Unavailable`.
     """
 
-    def __init__(self, url: str, config: Mapping[str, str], patience_s: float) -> None:
-        self._config: dict[str, Any] = {"timeout": min(_REQUEST_S, patience_s), "max.retries": 0, "url": url}
+    def __init__(self, url: str, config: Mapping[str, str], retry_s: float) -> None:
+        self._config: dict[str, Any] = {"timeout": min(_REQUEST_S, retry_s), "max.retries": 0, "url": url}
         self._config |= {name: _typed(name, value) for name, value in config.items()}
-        self._patience_s = patience_s
-        self._shown = re.sub(r"//[^,]*@", "//", url)
+        self._retry_s = retry_s
+        self._masked_url = re.sub(r"//[^,]*@", "//", url)
 
     @cached_property
     def _client(self) -> Any:
@@ -146,9 +146,9 @@ class SchemaRegistry:
     def _call(self, request: Callable[[Any], T], **fields: object) -> T:
         retrying = Retrying(
             retry=retry_if_exception_type(Unavailable),
-            stop=stop_before_delay(self._patience_s),
+            stop=stop_before_delay(self._retry_s),
             wait=wait_exponential(0.1, max=5),
-            before_sleep=lambda _: log.warning("waiting for the Schema Registry", url=self._shown),
+            before_sleep=lambda _: log.warning("waiting for the Schema Registry", url=self._masked_url),
             reraise=True,
         )
         answer: T = retrying(self._once, request, fields)
@@ -157,7 +157,7 @@ class SchemaRegistry:
     def _once(self, request: Callable[[Any], T], fields: dict[str, Any]) -> T:
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 
-        client, fields = self._client, {"url": self._shown, **fields}
+        client, fields = self._client, {"url": self._masked_url, **fields}
         try:
             return request(client)
         except SchemaRegistryError as error:

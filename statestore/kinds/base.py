@@ -392,7 +392,7 @@ class Kind(StateStore):
             if known is self._committed and version == self._version_seen():
                 return found
         # An in-memory scan copies its data, which may always take longer than the commit interval. So block commits.
-        with self.transaction.base.still():
+        with self.transaction.base.blocking_writes():
             return read(self._version_seen().stream_time_ms)
 
     def approximate_num_uncommitted_bytes(self) -> int:

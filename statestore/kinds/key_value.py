@@ -104,21 +104,21 @@ class _Live(StoreIterator[bytes, bytes]):
     def __init__(self, store: KeyValue, entries: StoreIterator[bytes, bytes]) -> None:
         super().__init__(iter(()))
         self._store = store
-        self._beneath = entries
+        self._inner = entries
 
-    def _look(self) -> tuple[bytes, bytes] | None:
-        while (entry := self._beneath._look()) is not None:
+    def _peek(self) -> tuple[bytes, bytes] | None:
+        while (entry := self._inner._peek()) is not None:
             if self._store.transaction.get(self._store._space, entry[0]) is not None:
                 return entry
-            next(self._beneath)
+            next(self._inner)
         return None
 
     def __iter__(self) -> _Live:
         return self
 
     def __next__(self) -> tuple[bytes, bytes]:
-        self._look()
-        return next(self._beneath)
+        self._peek()
+        return next(self._inner)
 
     def close(self) -> None:
-        self._beneath.close()
+        self._inner.close()

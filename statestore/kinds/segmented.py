@@ -283,7 +283,7 @@ class Segmented(Kind):
         def open_segment(number: int) -> Pieces:
             space = self._segments.space(number)
             if one_key and lower is not None and upper is not None:
-                few = transaction.few(space, lower, upper, isolation)
+                few = transaction.short_scan(space, lower, upper, isolation)
                 if few is not None:
                     return (few[::-1] if reverse else few,)
             entries = transaction.scan(space, lower=lower, upper=upper, reverse=reverse, isolation=isolation)

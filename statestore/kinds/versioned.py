@@ -23,10 +23,10 @@ from statestore.kinds.base import Kind, logged_time, require_key, require_time
 from statestore.kinds.version_expiry import VersionExpiry
 from statestore.kinds.version_log import LoggedVersion, VersionLog
 from statestore.layouts.segments import Segments
-from statestore.layouts.timelines import Cells, Timelines, VersionedRecord
+from statestore.layouts.timelines import Timelines, VersionedRecord, Writable
 from statestore.layouts.timestamped import header_time, time_header
 from statestore.log import changelog_topic
-from statestore.spaces.base import Base, Changes
+from statestore.spaces.base import Backend, Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.base import Transaction
 
@@ -249,7 +249,7 @@ class Versioned(Kind):
         self._timelines.known = tuple(self._segments.numbers([*{*self.transaction.spaces(), *batch.changes}]))
         return {space: changes.items() for space, changes in batch.changes.items()}
 
-    def _restore_version(self, cells: Cells, version: LoggedVersion) -> None:
+    def _restore_version(self, cells: Writable, version: LoggedVersion) -> None:
         """Put one version into the key's history. The newest value is never changed."""
         key, from_ms, value, to_ms, expired = version
         timelines = self._timelines
@@ -272,7 +272,7 @@ class Versioned(Kind):
 class _RestoreBatch:
     """Buffers one restore's writes over the committed data. Column families are dropped only after the write."""
 
-    def __init__(self, base: Base) -> None:
+    def __init__(self, base: Backend) -> None:
         self._base = base
         self.changes: dict[str, dict[bytes, bytes | None]] = {}
         self.dropped: set[str] = set()

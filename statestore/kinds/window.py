@@ -236,7 +236,7 @@ class Window(Segmented):
         bounds = layout.key_bounds(key, from_ms, min(to_ms, MAX_TIME_MS))
         if len(numbers) == 1:
             # The usual case: one segment with few entries, which are read in one call.
-            few = self.transaction.few(self._segments.space(numbers[0]), *bounds, isolation)
+            few = self.transaction.short_scan(self._segments.space(numbers[0]), *bounds, isolation)
             if few is not None:
                 found = layout.starts_of_key(key, few)
                 return iter((found[::-1] if reverse else found,))

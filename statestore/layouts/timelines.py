@@ -34,7 +34,7 @@ class Readable(Protocol):
     def get(self, space: str, key: bytes) -> bytes | None: ...
 
 
-class Cells(Readable, Protocol):
+class Writable(Readable, Protocol):
     """The storage that a put reads and writes: the open transaction, or a restore's write batch."""
 
     def put(self, space: str, key: bytes, value: bytes | None) -> None: ...
@@ -101,7 +101,7 @@ class Timelines:
 
     # Writing.
 
-    def drop_expired(self, cells: Cells, stream_time_ms: int) -> None:
+    def drop_expired(self, cells: Writable, stream_time_ms: int) -> None:
         """Drop the segments that are past the history retention."""
         oldest = self._segments.oldest_live(stream_time_ms)
         if not self.known or self.known[0] >= oldest:
@@ -111,7 +111,7 @@ class Timelines:
                 cells.drop(self._segments.space(segment))
         self.known = tuple(segment for segment in self.known if segment >= oldest)
 
-    def insert(self, cells: Cells, key: bytes, value: bytes | None, time_ms: int) -> int | None:
+    def insert(self, cells: Writable, key: bytes, value: bytes | None, time_ms: int) -> int | None:
         """Add a version, or replace the one with the same timestamp.
 
         Returns its valid-to time, or None for the latest.
@@ -146,7 +146,7 @@ class Timelines:
         return valid_to
 
     def _insert_within(
-        self, cells: Cells, segment: int, row: History, key: bytes, value: bytes | None, time_ms: int
+        self, cells: Writable, segment: int, row: History, key: bytes, value: bytes | None, time_ms: int
     ) -> int:
         index = row.at(time_ms)
         valid_from, superseded = row.versions[index]
@@ -161,7 +161,7 @@ class Timelines:
         self._put_row(cells, segment, key, changed)
         return row.valid_to(index)
 
-    def _archive(self, cells: Cells, key: bytes, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> None:
+    def _archive(self, cells: Writable, key: bytes, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> None:
         segment = self._segments.number(valid_to_ms)
         row = self._row(cells, segment, key)
         if row is None:
@@ -172,7 +172,7 @@ class Timelines:
             changed = row.with_newest(value, valid_from_ms, valid_to_ms)
         self._put_row(cells, segment, key, changed)
 
-    def _mark_deleted(self, cells: Cells, key: bytes, time_ms: int) -> None:
+    def _mark_deleted(self, cells: Writable, key: bytes, time_ms: int) -> None:
         segment = self._segments.number(time_ms)
         row = self._row(cells, segment, key)
         if row is None:
@@ -180,10 +180,10 @@ class Timelines:
         elif row.next_ms != time_ms:
             self._put_row(cells, segment, key, row.with_newest(None, row.next_ms, time_ms))
 
-    def _put_latest(self, cells: Cells, key: bytes, value: bytes | None, time_ms: int) -> None:
+    def _put_latest(self, cells: Writable, key: bytes, value: bytes | None, time_ms: int) -> None:
         cells.put(self._segments.store, key, None if value is None else pack(value, time_ms))
 
-    def _put_row(self, cells: Cells, segment: int, key: bytes, row: History) -> None:
+    def _put_row(self, cells: Writable, segment: int, key: bytes, row: History) -> None:
         cells.put(self._segments.space(segment), key, row.to_bytes())
         if segment not in self.known:
             self.known = tuple(sorted((*self.known, segment)))

@@ -23,7 +23,7 @@ from statestore.config import RocksConfig
 from statestore.errors import FormatUnsupported, InvalidConfig, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.rocks.database import Database
-from statestore.rocks.errors import is_damage
+from statestore.rocks.errors import is_corruption
 from statestore.spaces.base import CHECKPOINT, OWN_SPACES, Changes
 from statestore.store import Isolation
 from statestore.transactions.base import Transaction
@@ -97,7 +97,7 @@ class TaskDatabase:
         self.database = Database(folder, [*stores, CHECKPOINT], config, read_only=read_only)
 
     @classmethod
-    def beside(cls, folder: Path, stores: list[str], config: RocksConfig) -> TaskDatabase:
+    def open_read_only(cls, folder: Path, stores: list[str], config: RocksConfig) -> TaskDatabase:
         """Open the database read-only, even while its owner has it open.
 
         The owner may delete files during the open, which looks like corruption, so this retries briefly before it
@@ -105,7 +105,7 @@ class TaskDatabase:
         `is_between_versions`.
         """
         retrying = Retrying(
-            retry=retry_if_exception(lambda error: isinstance(error, TaskCorrupted) and is_damage(error)),
+            retry=retry_if_exception(lambda error: isinstance(error, TaskCorrupted) and is_corruption(error)),
             stop=stop_after_delay(_CORRUPTION_RETRY_S),
             wait=wait_fixed(0.02),
             reraise=True,

@@ -13,25 +13,25 @@ from statestore.failpoints import reach
 OWNER = ".owner"
 
 
-def unfinished(folder: Path) -> Path:
+def staging_folder(folder: Path) -> Path:
     """The directory in which a replacement for `folder` is built. An interrupted recovery may leave it behind."""
     return folder.with_name(f"{folder.name}.recovering")
 
 
-def begun(folder: Path) -> Path:
-    """Create the `unfinished` directory, empty, and return it."""
-    new = unfinished(folder)
+def create_staging_folder(folder: Path) -> Path:
+    """Create the staging directory, empty, and return it."""
+    new = staging_folder(folder)
     shutil.rmtree(new, ignore_errors=True)
     new.mkdir(parents=True, mode=0o700)
     return new
 
 
-def replaced(folder: Path) -> Path:
-    """Where the old directory is moved during the swap. While it exists, the `unfinished` directory is complete."""
+def retired_folder(folder: Path) -> Path:
+    """Where the old directory is moved during the swap. While it exists, the staging directory is complete."""
     return folder.with_name(f"{folder.name}.replaced")
 
 
-def doubted(folder: Path) -> Path:
+def corruption_marker(folder: Path) -> Path:
     """The marker file that says that the store in `folder` is corrupt, or was restored and not yet verified.
 
     A marked store is not opened. Nor is it deleted before its replacement is complete, because it may be the last copy.
@@ -40,26 +40,26 @@ def doubted(folder: Path) -> Path:
     return folder.with_name(f"{folder.name}.doubted")
 
 
-def take_place(folder: Path, *, points: str) -> None:
-    """Durably replace `folder` with the completed `unfinished` directory, and delete the old one.
+def swap_in(folder: Path, *, points: str) -> None:
+    """Durably replace `folder` with the completed staging directory, and delete the old one.
 
     `points` is the prefix of the failpoint names.
     """
-    old = replaced(folder)
+    old = retired_folder(folder)
     if old.exists():
         shutil.rmtree(old)
     if folder.exists():
         folder.rename(old)
     reach(f"{points}.before-rename")
-    unfinished(folder).rename(folder)
+    staging_folder(folder).rename(folder)
     sync(folder.parent)
     reach(f"{points}.renamed")
     shutil.rmtree(old, ignore_errors=True)
 
 
-def settle(folder: Path) -> None:
-    """Finish a `take_place` that a crash has interrupted. Call this before opening `folder`."""
-    old, new = replaced(folder), unfinished(folder)
+def finish_swap(folder: Path) -> None:
+    """Finish a `swap_in` that a crash has interrupted. Call this before opening `folder`."""
+    old, new = retired_folder(folder), staging_folder(folder)
     if not old.exists():
         return
     if not folder.exists():

@@ -87,7 +87,7 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
-def end_zombie(folder: Path) -> bool:
+def kill_zombie(folder: Path) -> bool:
     """Kill the store server that holds the directory's lock.
 
     Returns True if the holder is gone now, and False if it cannot be identified as another store server.

@@ -45,7 +45,7 @@ class Readable(Protocol):
 
 
 @dataclass(frozen=True)
-class AtIsolation:
+class TransactionView:
     """A read-only view of an open transaction at one isolation level."""
 
     transaction: Transaction
@@ -78,7 +78,7 @@ class Placement:
         """Whether keys carry a window."""
         return self._segments is not None
 
-    def owners(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+    def routing_keys(self, keys: pa.BinaryArray) -> pa.BinaryArray:
         """The keys without their window suffix. These are the bytes that are hashed to choose a task or partition."""
         return pc.binary_slice(keys, 0, -_SUFFIX) if self.windowed else keys
 
@@ -87,7 +87,7 @@ class Placement:
         if not self.windowed or not len(outputs):
             return {-1: outputs}
         keys = outputs.column(0)
-        owners = partitions_of(self.owners(keys), partitions)
+        owners = partitions_of(self.routing_keys(keys), partitions)
         records = outputs.set_column(0, outputs.schema.field(0), pc.binary_slice(keys, 0, -_SEQUENCE))
         return {int(each): records.filter(pa.array(owners == each)) for each in np.unique(owners)}
 

@@ -40,7 +40,7 @@ POSITION = b"position"
 PLAN_PREFIX = b"plan-"
 ORIGIN = b"origin"
 # Each commit uses two offsets of the task's partition: the commit record and the transaction marker.
-OFFSETS_A_COMMIT = 2
+OFFSETS_PER_COMMIT = 2
 # The states of a clone's origin record: the copy is in progress, or complete.
 COPYING, COPIED = "copying", "copied"
 # A mark that is present if the stage gets more input before the batch's trigger is complete.
@@ -100,7 +100,7 @@ def count_offsets(ranges: Sequence[Range]) -> int:
 
 
 @dataclass(frozen=True)
-class Refused:
+class PoisonRecord:
     """A poison record: a source record that makes the batch fail, and goes to the dead-letter topic instead.
 
     `input` is the position of its topic among the stage's inputs.
@@ -156,7 +156,7 @@ class Planned:
     plan: str
     ranges: tuple[Range, ...]
     lost: tuple[Range, ...] = ()
-    refused: tuple[Refused, ...] = ()
+    refused: tuple[PoisonRecord, ...] = ()
     recompute: Recompute | None = None
     restarts: int = 0
     floor: int = 0
@@ -180,12 +180,12 @@ class Planned:
         return self.replay is not None and self.replay.offsets > 0
 
     @property
-    def replay_behind(self) -> Range | None:
+    def next_replay(self) -> Range | None:
         """The `replay` value for the next batch if it replays nothing: an empty range at the end of this one."""
         return None if self.replay is None else replace(self.replay, start=self.replay.end)
 
     @property
-    def floor_behind(self) -> int:
+    def next_floor(self) -> int:
         """The `floor` of later batches: this batch if it is a replay or a backfill that was not cancelled."""
         return self.floor if self.recompute is None and not self.is_replay else self.batch
 
@@ -204,7 +204,7 @@ class Done:
 
 
 @dataclass(frozen=True)
-class Order:
+class StreamProgress:
     """A task's stream time in ms, or -1 before its first record, and the number of late records that it has dropped."""
 
     stream_time_ms: int = -1
@@ -212,7 +212,7 @@ class Order:
 
 
 @dataclass(frozen=True)
-class Position:
+class CommitRecord:
     """A task's commit record, for the newest batch that it has committed.
 
     - `stores`: each changelog's next offset after the batch.
@@ -227,7 +227,7 @@ class Position:
     plan: str
     stores: dict[str, ChangelogPosition] = field(default_factory=dict)
     ends: dict[str, int] = field(default_factory=dict)
-    order: Order | None = None
+    order: StreamProgress | None = None
     digest: str | None = None
     notes: dict[str, int] | None = None
 
@@ -240,7 +240,7 @@ class Position:
 
 
 @dataclass(frozen=True)
-class Standing:
+class TaskProgress:
     """The newest driver's epoch, the newest finished batch, and one task's commit record.
 
     Each number is -1 if there is none.
@@ -248,18 +248,18 @@ class Standing:
 
     newest_epoch: int
     done: int
-    position: Position | None
+    position: CommitRecord | None
 
 
 @dataclass(frozen=True)
-class Recorded:
+class LoggedCommit:
     """A commit record with its offset and CreateTime in ms.
 
     `follows` is true if no commit record is missing between this one and the previous one, or the start of the
     partition.
     """
 
-    position: Position
+    position: CommitRecord
     offset: int
     at_ms: int
     follows: bool
@@ -313,7 +313,7 @@ def _planned(record: Record, topic: str) -> Planned:
     version, fields = _versioned(record, topic)
     for name in ("ranges", "lost"):
         fields[name] = tuple(Range(**r) for r in fields.get(name, ()))
-    fields["refused"] = tuple(Refused(**r) for r in fields.get("refused", ()))
+    fields["refused"] = tuple(PoisonRecord(**r) for r in fields.get("refused", ()))
     fields["recompute"] = _recompute(fields.get("recompute"))
     fields["replay"] = Range(**fields["replay"]) if "replay" in fields else None
     return Planned(**{"text_routing": version == 1, **fields})
@@ -351,29 +351,29 @@ class BatchesLog:
         """Epoch of the newest driver that started; -1 if none ever did."""
         return _epoch(self._newest(self.driver_partition))
 
-    def position(self, task: int, *, uncommitted: bool = False) -> Position | None:
+    def position(self, task: int, *, uncommitted: bool = False) -> CommitRecord | None:
         """The task's commit record, or None if it never committed. Call after `init_transactions` of the task's id."""
         return self._position_in(self._newest(task, uncommitted=uncommitted))
 
-    def standing(self, task: int) -> Standing:
+    def task_progress(self, task: int) -> TaskProgress:
         """The newest epoch, the newest finished batch and the task's commit record, fetched in one read."""
         newest = self._reader.newest(self.topic, [self.driver_partition, task])
         driver = newest[self.driver_partition]
-        return Standing(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
+        return TaskProgress(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
 
     def _done_in(self, newest: Mapping[bytes, Record]) -> int:
         done: int = _fields(newest[DONE], self.topic)["batch"] if DONE in newest else -1
         return done
 
-    def _position_in(self, newest: Mapping[bytes, Record]) -> Position | None:
+    def _position_in(self, newest: Mapping[bytes, Record]) -> CommitRecord | None:
         record = newest.get(POSITION)
         return None if record is None else self._position(record)
 
-    def _position(self, record: Record) -> Position:
+    def _position(self, record: Record) -> CommitRecord:
         fields = _fields(record, self.topic)
         stores = {name: ChangelogPosition(**at) for name, at in fields.pop("stores").items()}
         order = fields.pop("order", None)
-        return Position(**fields, stores=stores, order=None if order is None else Order(**order))
+        return CommitRecord(**fields, stores=stores, order=None if order is None else StreamProgress(**order))
 
     def is_marked(self, key: bytes) -> bool | None:
         """Whether the driver's partition has a record with this key; None if the partition is empty.
@@ -383,7 +383,7 @@ class BatchesLog:
         keys = self._newest(self.driver_partition, uncommitted=True)
         return key in keys if keys else None
 
-    def positions(self, task: int, *, start: int = 0) -> list[Recorded]:
+    def positions(self, task: int, *, start: int = 0) -> list[LoggedCommit]:
         """The task's commit records from offset `start` that compaction has kept, oldest first.
 
         Each transaction takes two offsets, for its record and its marker. A gap between two commit records is harmless
@@ -393,7 +393,7 @@ class BatchesLog:
         first = max(start, self._reader.begin_and_end(self.topic, task)[0])
         records = self._all(task, first)
         aborted: set[int] | None = None
-        found, end = list[Recorded](), 0
+        found, end = list[LoggedCommit](), 0
         for r in records:
             if r.key != POSITION or not r.value:
                 continue
@@ -401,8 +401,8 @@ class BatchesLog:
                 present = {record.offset for record in self._all(task, first, uncommitted=True)}
                 aborted = present | {offset + 1 for offset in present}
             follows = end == r.offset or (aborted or set[int]()).issuperset(range(end, r.offset))
-            found.append(Recorded(self._position(r), r.offset, r.timestamp_ms, follows))
-            end = r.offset + OFFSETS_A_COMMIT
+            found.append(LoggedCommit(self._position(r), r.offset, r.timestamp_ms, follows))
+            end = r.offset + OFFSETS_PER_COMMIT
         return found
 
     def _all(self, task: int, first: int, *, uncommitted: bool = False) -> list[Record]:
@@ -434,3 +434,7 @@ class BatchesLog:
             },
             origin=_fields(newest[ORIGIN], self.topic) if ORIGIN in newest else {},
         )
+
+
+# Earlier names.
+Order, Position, Refused = StreamProgress, CommitRecord, PoisonRecord

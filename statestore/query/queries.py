@@ -36,8 +36,8 @@ class Query(ABC, Generic[R]):
 
     def answered_by(self, store: Any) -> bool:
         """Whether the store supports this query."""
-        beneath = store.store if isinstance(store, TypedStore) else store
-        return isinstance(beneath, self.kinds)
+        inner = store.store if isinstance(store, TypedStore) else store
+        return isinstance(inner, self.kinds)
 
     @abstractmethod
     def ask(self, store: Any, isolation: Isolation) -> R:
@@ -133,8 +133,8 @@ class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
             read = store.reverse_range if reverse else store.range
             entries: StoreIterator[K, Any] = read(self.lower, self.upper, isolation)
             return entries
-        beneath = store.store if isinstance(store, TypedStore) else store
-        found = beneath.scan(
+        inner = store.store if isinstance(store, TypedStore) else store
+        found = inner.scan(
             lower=self.prefix,
             upper=after_prefix(self.prefix),
             upper_inclusive=False,
@@ -196,8 +196,8 @@ class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
         return cls(None, from_ms, to_ms)
 
     def answered_by(self, store: Any) -> bool:
-        beneath = store.store if isinstance(store, TypedStore) else store
-        return isinstance(beneath, Window if self.key is None else Session)
+        inner = store.store if isinstance(store, TypedStore) else store
+        return isinstance(inner, Window if self.key is None else Session)
 
     def ask(self, store: Any, isolation: Isolation) -> StoreIterator[Windowed[K], V]:
         found: StoreIterator[Windowed[K], V]

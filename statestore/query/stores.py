@@ -146,7 +146,7 @@ class QueryableStores:
             if not parameters.stale_stores and (not active or _open_token(store) is None):
                 continue
             kind = _KINDS[parameters.store_type]
-            if not isinstance(_beneath(store), kind):
+            if not isinstance(_inner(store), kind):
                 raise InvalidStateStore(
                     "the store has another type than the requested one",
                     store=parameters.store_name,
@@ -212,13 +212,13 @@ class QueryableStores:
         return QueryResult(answer, position=position, execution_info=info)
 
 
-def _beneath(store: object) -> object:
+def _inner(store: object) -> object:
     return store.store if isinstance(store, TypedStore) else store
 
 
 def _open_token(store: object) -> object | None:
     """A token that changes whenever the store is reopened, or None while it is being restored."""
-    kind = _beneath(store)
+    kind = _inner(store)
     if not isinstance(kind, Kind):
         return store
     return None if kind.context.restoring else kind.context

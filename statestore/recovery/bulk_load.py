@@ -3,7 +3,7 @@
     1 begin    create a sibling directory: empty, or a hard-link copy of the live database
     2 build    read the changelog in memtable-sized pieces, and sort each into one SST file per column family
     3 finish   write the checkpoint, flush, close the database and sync the directory
-    4 rename   `directories.take_place` swaps it in, so the live directory always holds a complete version
+    4 rename   `directories.swap_in` swaps it in, so the live directory always holds a complete version
 
 A later piece overrides an earlier one, and so do its tombstones. A crash before step 4 leaves only a directory that the
 next open deletes. The offset and the files need not be written atomically, because nothing opens the new directory
@@ -24,22 +24,22 @@ from statestore.config import RocksConfig
 from statestore.failpoints import reach
 from statestore.kafka.blocks import Block, BlockReader
 from statestore.kafka.reader import Reader
-from statestore.listener import RestoreListener, Restoring, told
-from statestore.local.directories import begun, sync
+from statestore.listener import RestoreListener, Restoring, reporting_restore
+from statestore.local.directories import create_staging_folder, sync
 from statestore.rocks.database import Database
 
-Placed = Callable[[Columns], Mapping[str, Entries]]
+ToEntries = Callable[[Columns], Mapping[str, Entries]]
 
 
 @contextmanager
-def beside(folder: Path, rocks: RocksConfig, *, copied: Database | None = None) -> Iterator[Database]:
+def replacement_database(folder: Path, rocks: RocksConfig, *, copied: Database | None = None) -> Iterator[Database]:
     """Open a new database next to `folder` (step 1), and flush, close and sync it on exit (step 3).
 
     After an error the new directory is unusable.
 
     copied: the live database, if the new one should start with its contents.
     """
-    new = begun(folder)
+    new = create_staging_folder(folder)
     if copied is not None:
         shutil.rmtree(new)
         copied.copy_to(new)
@@ -59,7 +59,7 @@ def load(
     database: Database,
     reader: Reader,
     restoring: Restoring,
-    placed: Placed,
+    placed: ToEntries,
     listener: RestoreListener,
     *,
     piece_bytes: int,
@@ -71,11 +71,11 @@ def load(
     headers: whether `placed` needs the records' headers.
     """
     records = 0
-    with told(listener, restoring) as on_batch:
+    with reporting_restore(listener, restoring) as on_batch:
         blocks = BlockReader(reader.config).read_once(
             restoring.topic, restoring.partition, start=restoring.start, end=restoring.end, headers=headers
         )
-        for piece in gathered(map(columns_of, blocks), piece_bytes):
+        for piece in concatenated(map(columns_of, blocks), piece_bytes):
             for space, entries in placed(piece).items():
                 database.load(space, entries)
             records += len(piece)
@@ -90,7 +90,7 @@ def columns_of(block: Block) -> Columns:
     return Columns(keys, values, block.times.to_numpy(), block.next_offset, tuple(block.headers))
 
 
-def gathered(chunks: Iterable[Columns], piece_bytes: int) -> Iterator[Columns]:
+def concatenated(chunks: Iterable[Columns], piece_bytes: int) -> Iterator[Columns]:
     """Concatenate the chunks into pieces of just over `piece_bytes` of keys and values. The last may be smaller."""
     held: list[Columns] = []
     size = 0

@@ -14,12 +14,12 @@ from typing import Any
 from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.local.checkpoint import FORMAT, ChangelogPosition
-from statestore.log.batch_log import Position, Standing
-from statestore.recovery.facts import Found
-from statestore.snapshots.manifest import Manifest, is_same
+from statestore.log.batch_log import CommitRecord, TaskProgress
+from statestore.recovery.facts import RecoveryFacts
+from statestore.snapshots.manifest import Manifest, checksums_compatible
 
 # The tolerated clock skew between the machine that wrote a version and the one that reads it.
-CLOCKS_DIFFER_MS = 600_000
+CLOCK_SKEW_MS = 600_000
 
 
 @dataclass(frozen=True)
@@ -48,19 +48,21 @@ class Tail:
     now_ms: int
 
 
-def why_not_from(what: str, at: ChangelogPosition, written_at_ms: int, tail: Tail, *, ahead: str, level: bool) -> str:
+def why_not_from(
+    what: str, at: ChangelogPosition, written_at_ms: int, tail: Tail, *, ahead: str, is_current: bool
+) -> str:
     """Why a version cannot be brought up to date from the changelog, or "" if it can.
 
     ahead: a message if the version is ahead of the last commit, else empty.
-    level: the version is at the last commit, and so needs no replay.
+    is_current: the version is at the last commit, and so needs no replay.
     """
     if at.topic_id != tail.topic_id:
         return f"{what} belongs to another changelog topic"
-    if ahead or level:
+    if ahead or is_current:
         return ahead
     if at.offset < tail.first:
         return f"changelog starts after the {what}'s offset"
-    if written_at_ms > tail.now_ms + CLOCKS_DIFFER_MS:
+    if written_at_ms > tail.now_ms + CLOCK_SKEW_MS:
         # A writer whose clock was ahead would make an old version look recent.
         return f"{what}'s age is unknown: its timestamp is in the future"
     if tail.now_ms - written_at_ms >= tail.delete_retention_ms:
@@ -69,53 +71,53 @@ def why_not_from(what: str, at: ChangelogPosition, written_at_ms: int, tail: Tai
     return ""
 
 
-def require_changelog(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> None:
+def require_changelog(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> None:
     """Raise `Unrecoverable` if the changelog was recreated or ends before the committed offset.
 
     No strategy helps then.
     """
-    if found.changelog_topic_id != committed.topic_id:
+    if facts.changelog_topic_id != committed.topic_id:
         raise Unrecoverable(
             "changelog topic was deleted and recreated",
             task=spec.name,
             topic=spec.store.changelog_topic,
             recorded_topic_id=committed.topic_id,
-            topic_id=found.changelog_topic_id,
+            topic_id=facts.changelog_topic_id,
             hint="restore the topic from a backup, or deploy the query under another name",
         )
-    if found.changelog_end < committed.offset:
+    if facts.changelog_end < committed.offset:
         raise Unrecoverable(
             "changelog was truncated: it ends before the committed offset",
             task=spec.name,
             topic=spec.store.changelog_topic,
             position=committed.offset,
-            end=found.changelog_end,
+            end=facts.changelog_end,
             hint="restore the topic from a backup, or deploy the query under another name",
         )
 
 
-def has_later(spec: TaskSpec, found: Found) -> bool:
+def has_state_ahead(spec: TaskSpec, facts: RecoveryFacts) -> bool:
     """Whether the local store, a snapshot or a committed changelog record is ahead of the task's commit record."""
-    return bool(_ahead_of(spec, found)) or found.behind is not None
+    return bool(_ahead_of(spec, facts)) or facts.record_after_commit is not None
 
 
-def _ahead_of(spec: TaskSpec, found: Found) -> list[int]:
+def _ahead_of(spec: TaskSpec, facts: RecoveryFacts) -> list[int]:
     """The batch numbers of the snapshots and local store that belong to this changelog and are ahead of the last
     commit.
     """
-    local = _local_ahead(spec, found)
-    return [*found.ahead] if local is None else [*found.ahead, local]
+    local = _local_ahead(spec, facts)
+    return [*facts.ahead] if local is None else [*facts.ahead, local]
 
 
-def _local_ahead(spec: TaskSpec, found: Found) -> int | None:
-    if found.checkpoint is None or found.checkpoint.batch <= found.batch:
+def _local_ahead(spec: TaskSpec, facts: RecoveryFacts) -> int | None:
+    if facts.checkpoint is None or facts.checkpoint.batch <= facts.batch:
         return None
-    local = found.checkpoint.stores.get(spec.store.name)
-    is_same_changelog = local is not None and local.topic_id == found.changelog_topic_id
-    return found.checkpoint.batch if is_same_changelog else None
+    local = facts.checkpoint.stores.get(spec.store.name)
+    is_same_changelog = local is not None and local.topic_id == facts.changelog_topic_id
+    return facts.checkpoint.batch if is_same_changelog else None
 
 
-def require_positions(spec: TaskSpec, found: Found, standing: Standing) -> None:
+def require_no_lost_commits(spec: TaskSpec, facts: RecoveryFacts, progress: TaskProgress) -> None:
     """Raise `Unrecoverable` if there is evidence that Kafka has lost the task's latest commit records.
 
     A store or snapshot at batch b proves that the task once committed b, and so that batch b - 1 was done. If all of
@@ -126,69 +128,69 @@ def require_positions(spec: TaskSpec, found: Found, standing: Standing) -> None:
     commit record that covers it. The task cannot continue then. Its next batch would be appended after those records,
     so a later replay would apply changes that the running store never had.
     """
-    lost = [batch for batch in _ahead_of(spec, found) if batch <= standing.done + 1]
-    if found.batch >= standing.done or (not lost and found.behind is None):
+    lost = [batch for batch in _ahead_of(spec, facts) if batch <= progress.done + 1]
+    if facts.batch >= progress.done or (not lost and facts.record_after_commit is None):
         return
     hint = "restore the batches topic from a backup, or deploy the query under another name"
-    if found.behind is None:
+    if facts.record_after_commit is None:
         hint += "; to continue without those batches, move away the files listed in `local` and `snapshots`"
     raise Unrecoverable(
         "Kafka has lost committed batches of this task",
         task=spec.name,
         topic=spec.batches_topic,
         partition=spec.number,
-        committed=found.batch,
-        done=standing.done,
-        **_evidence_of_loss(spec, found, lost),
+        committed=facts.batch,
+        done=progress.done,
+        **_evidence_of_loss(spec, facts, lost),
         hint=hint,
     )
 
 
-def _evidence_of_loss(spec: TaskSpec, found: Found, lost: list[int]) -> dict[str, Any]:
+def _evidence_of_loss(spec: TaskSpec, facts: RecoveryFacts, lost: list[int]) -> dict[str, Any]:
     """The error fields that show that batches were lost. Fields with no evidence are left out."""
     evidence = {
         "ahead": max(lost, default=None),
-        "local": spec.folder if _local_ahead(spec, found) in lost else None,
-        "snapshots": [found.ahead[batch] for batch in lost if batch in found.ahead] or None,
-        "record_behind": found.behind,
+        "local": spec.folder if _local_ahead(spec, facts) in lost else None,
+        "snapshots": [facts.ahead[batch] for batch in lost if batch in facts.ahead] or None,
+        "record_behind": facts.record_after_commit,
     }
     return {name: shown for name, shown in evidence.items() if shown is not None}
 
 
-def why_not(version: Version, found: Found, committed: ChangelogPosition) -> str:
+def why_not_version(version: Version, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
     """Why recovery cannot start from this version, or "" if it can."""
-    assert found.position is not None
-    position = found.position
+    assert facts.position is not None
+    position = facts.position
     ahead = ""
     if version.batch > position.batch or version.at.offset > committed.offset:
         ahead = (
             f"{version.what} is ahead: it is at batch {version.batch}, but the last committed batch is {position.batch}"
         )
-    tail = Tail(committed.topic_id, found.changelog_first, found.delete_retention_ms, found.now_ms)
-    level = version.batch == position.batch
-    return why_not_from(version.what, version.at, version.written_at_ms, tail, ahead=ahead, level=level)
+    tail = Tail(committed.topic_id, facts.changelog_first, facts.delete_retention_ms, facts.now_ms)
+    is_current = version.batch == position.batch
+    return why_not_from(version.what, version.at, version.written_at_ms, tail, ahead=ahead, is_current=is_current)
 
 
-def why_not_local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> str:
+def why_not_local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
     """Why recovery cannot start from the local store, or "" if it can.
 
     The plan hash is not compared, because a changelog's records keep their meaning when the query's code changes.
     """
-    checkpoint = found.checkpoint
+    checkpoint = facts.checkpoint
     if checkpoint is None or spec.store.name not in checkpoint.stores:
-        return found.problem or "no local store"
+        return facts.problem or "no local store"
     if checkpoint.tasks not in (0, spec.tasks):
         return f"local store was written with {checkpoint.tasks} state partitions, but the query has {spec.tasks}"
-    assert found.position is not None
-    known = (*found.positions, found.position)
+    assert facts.position is not None
+    known = (*facts.positions, facts.position)
     local = checkpoint.stores[spec.store.name]
     version = Version("local store", checkpoint.batch, local, checkpoint.written_at_ms, checkpoint.digest)
-    return why_not(version, found, committed) or _why_diverged(version, spec, known)
+    return why_not_version(version, facts, committed) or _why_diverged(version, spec, known)
 
 
-def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed: ChangelogPosition) -> str:
+def why_not_snapshot(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
     """Why recovery cannot start from this snapshot, or "" if it can."""
-    assert found.position is not None
+    assert facts.position is not None
     if manifest.store_format != FORMAT:
         return (
             f"snapshot's store has format version {manifest.store_format}, but this Rollforward version reads {FORMAT}"
@@ -197,19 +199,19 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, found: Found, committed
         return f"snapshot belongs to task {manifest.query}-{manifest.task} of {manifest.pipeline}"
     if manifest.tasks != spec.tasks:
         return f"snapshot was taken with {manifest.tasks} state partitions, but the query has {spec.tasks}"
-    if manifest.batches_topic_id != found.batches_topic_id:
+    if manifest.batches_topic_id != facts.batches_topic_id:
         return "snapshot belongs to another batches topic"
     if spec.store.name not in manifest.stores:
         return f"snapshot has no store {spec.store.name}"
     version = _version_of(spec, manifest)
-    return why_not(version, found, committed) or _why_diverged(version, spec, found.positions)
+    return why_not_version(version, facts, committed) or _why_diverged(version, spec, facts.positions)
 
 
-def why_of_another_timeline(spec: TaskSpec, manifest: Manifest, found: Found) -> str:
+def why_snapshot_diverged(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts) -> str:
     """How the snapshot diverges from the committed history; "" if it does not, or if no commit record shows it."""
     if spec.store.name not in manifest.stores:
         return ""
-    return _why_diverged(_version_of(spec, manifest), spec, found.positions)
+    return _why_diverged(_version_of(spec, manifest), spec, facts.positions)
 
 
 def _version_of(spec: TaskSpec, manifest: Manifest) -> Version:
@@ -217,7 +219,7 @@ def _version_of(spec: TaskSpec, manifest: Manifest) -> Version:
     return Version("snapshot", manifest.batch, at, manifest.version_at_ms, manifest.digest)
 
 
-def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[Position]) -> str:
+def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[CommitRecord]) -> str:
     """How the version contradicts the `known` commit records, or "" if it does not.
 
     After Kafka was restored to an earlier state, or lost the end of a log, batch numbers are reused for different
@@ -227,7 +229,9 @@ def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[Position]) -
     with_store = [(one, one.stores[store]) for one in known if store in one.stores]
     comparable = [(one, at.offset) for one, at in with_store if at.topic_id == version_at.topic_id]
     same = [
-        is_same(version.digest, one.digest) and at == version_at.offset for one, at in comparable if one.batch == batch
+        checksums_compatible(version.digest, one.digest) and at == version_at.offset
+        for one, at in comparable
+        if one.batch == batch
     ]
     if same and not any(same):
         return f"{version.what} has diverged from the committed history: a different batch {batch} was committed"
@@ -240,16 +244,16 @@ def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[Position]) -
     return ""
 
 
-def is_proven(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
+def matches_commit_record(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts) -> bool:
     """Whether a commit record has the snapshot's batch, checksum and offset, so that it needs no verifying scan."""
-    same = (one for one in found.positions if one.batch == manifest.batch)
+    same = (one for one in facts.positions if one.batch == manifest.batch)
     at = manifest.stores[spec.store.name]
     return manifest.digest is not None and any(
         (one.digest, one.stores.get(spec.store.name)) == (manifest.digest, at) for one in same
     )
 
 
-def why_beheaded(first: int, cleanup_policy: str = "compact") -> str:
+def why_start_truncated(first: int, cleanup_policy: str = "compact") -> str:
     """Why a changelog with log start offset `first` is missing records that it needs, or "" if it is complete.
 
     `cleanup_policy` is the topic's intended policy. With `delete`, old records are expected to be gone.
@@ -260,8 +264,8 @@ def why_beheaded(first: int, cleanup_policy: str = "compact") -> str:
     return ""
 
 
-def why_not_full(found: Found) -> str:
+def why_not_full_replay(facts: RecoveryFacts) -> str:
     """Why a full replay of the changelog cannot rebuild the store, or "" if it can."""
     # A pipeline's changelog must keep its start even if someone has changed its cleanup policy. Only the library's
     # stores may have changelogs that expire.
-    return why_beheaded(found.changelog_first)
+    return why_start_truncated(facts.changelog_first)

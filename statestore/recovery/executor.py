@@ -34,14 +34,14 @@ from statestore.failpoints import reach
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import TaskDatabase, wipe
-from statestore.local.directories import doubted, take_place, unfinished
+from statestore.local.directories import corruption_marker, staging_folder, swap_in
 from statestore.local.placement import Placement
-from statestore.log.batch_log import BatchesLog, Position, Standing
+from statestore.log.batch_log import BatchesLog, CommitRecord, TaskProgress
 from statestore.objects.base import ObjectMissing
-from statestore.recovery import checks as hazards
-from statestore.recovery.facts import Found
-from statestore.recovery.full_replay import is_worth_it, rebuild
-from statestore.recovery.planner import RecoveryPlan, Way, every_way, plan_recovery
+from statestore.recovery import checks
+from statestore.recovery.facts import RecoveryFacts
+from statestore.recovery.full_replay import rebuild, should_bulk_load
+from statestore.recovery.planner import RecoveryPlan, Strategy, all_strategies, plan_recovery
 from statestore.recovery.rates import save_rates
 from statestore.recovery.replay import replay, require_no_records
 from statestore.snapshots.manifest import Manifest
@@ -49,14 +49,14 @@ from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 
 # The largest snapshot that is verified by a scan: about 0.4 s of CPU time with 50-byte entries.
-READ_BYTES_MAX = 16 * 1024 * 1024
+VERIFY_BYTES_MAX = 16 * 1024 * 1024
 
 log = structlog.get_logger()
 Open = Callable[[], TaskDatabase]
 
 
 @dataclass(frozen=True)
-class BroughtUp:
+class RecoveredStore:
     """The result of a recovery: the open database, the plan that was run and the number of records replayed."""
 
     database: TaskDatabase
@@ -64,7 +64,7 @@ class BroughtUp:
     records: int
 
 
-class BringUp:
+class RecoveryExecutor:
     """Executes one task's recovery.
 
     repository: the task's snapshots, or None if they are turned off.
@@ -95,39 +95,39 @@ class BringUp:
         self.pin_life_s = 3_600.0
         self._database: TaskDatabase | None = None
 
-    def run(self, found: Found, database: TaskDatabase | None) -> BroughtUp:
+    def run(self, facts: RecoveryFacts, database: TaskDatabase | None) -> RecoveredStore:
         """Run the cheapest correct strategy. `database` is the open local store, or None if it could not be opened.
 
         Raises `Unrecoverable` if every strategy is rejected, or if Kafka has lost batches that only a store or snapshot
         still has; the local store is then unchanged. Raises `Fenced` if a newer owner is detected before anything ahead
         of the last commit is deleted, and `TaskCorrupted` if the replay finds the local store corrupt.
         """
-        recovered = self._run(found, database)
-        doubted(self._spec.folder).unlink(missing_ok=True)
+        recovered = self._run(facts, database)
+        corruption_marker(self._spec.folder).unlink(missing_ok=True)
         return recovered
 
-    def _run(self, found: Found, database: TaskDatabase | None) -> BroughtUp:
+    def _run(self, facts: RecoveryFacts, database: TaskDatabase | None) -> RecoveredStore:
         self._database = database
-        if found.position is None:
-            require_no_records(self._spec, self._reader, found.changelog_first)
-        self._drop_ahead(found)
-        found = self._with_positions(found)
+        if facts.position is None:
+            require_no_records(self._spec, self._reader, facts.changelog_first)
+        self._drop_ahead(facts)
+        facts = self._with_positions(facts)
         while True:
-            plan = self._planned(found)
-            if is_worth_it(plan):
-                return self._rebuild(plan, found)
-            if plan.way is not Way.SNAPSHOT:
+            plan = self._planned(facts)
+            if should_bulk_load(plan):
+                return self._rebuild(plan, facts)
+            if plan.way is not Strategy.SNAPSHOT:
                 self._keep_or_wipe(plan)
-                return self._catch_up(plan, found)
+                return self._catch_up(plan, facts)
             try:
-                found = self._restore(plan, found)
+                facts = self._restore(plan, facts)
             except (ObjectMissing, DataCorrupted, Unavailable, InvalidConfig) as error:
                 log.warning("could not restore snapshot", task=self._spec.name, key=plan.snapshot, error=str(error))
-                found = self._without(found, plan.snapshot, error)
+                facts = self._without(facts, plan.snapshot, error)
                 continue
             try:
-                recovered = self._catch_up(plan, found)
-                self._require_digest(_manifest(plan, found), found)
+                recovered = self._catch_up(plan, facts)
+                self._require_digest(_manifest(plan, facts), facts)
                 return recovered
             except (DataCorrupted, TaskCorrupted) as error:
                 self._close()
@@ -135,44 +135,46 @@ class BringUp:
                 has_diverged = isinstance(error, DataCorrupted)
                 event = "snapshot does not match the committed history" if has_diverged else "snapshot is corrupt"
                 log.error(event, task=self._spec.name, key=plan.snapshot, error=str(error))
-                found = self._without(found, plan.snapshot, error)
+                facts = self._without(facts, plan.snapshot, error)
 
-    def _with_positions(self, found: Found) -> Found:
+    def _with_positions(self, facts: RecoveryFacts) -> RecoveryFacts:
         """Add all the task's commit records to the facts, if there is a snapshot to check against them."""
-        manifests = {offered.key: offered.manifest for offered in found.snapshots if offered.manifest is not None}
+        manifests = {
+            candidate.key: candidate.manifest for candidate in facts.snapshots if candidate.manifest is not None
+        }
         if not manifests:
-            return found
+            return facts
         recorded = self._batches.positions(self._spec.number)
-        found = replace(found, positions=tuple(one.position for one in recorded))
+        facts = replace(facts, positions=tuple(one.position for one in recorded))
         for key, manifest in manifests.items():
-            if reason := hazards.why_of_another_timeline(self._spec, manifest, found):
+            if reason := checks.why_snapshot_diverged(self._spec, manifest, facts):
                 log.error("snapshot does not match the committed history", task=self._spec.name, key=key, error=reason)
-        return found
+        return facts
 
-    def _planned(self, found: Found) -> RecoveryPlan:
+    def _planned(self, facts: RecoveryFacts) -> RecoveryPlan:
         """Plan the recovery, and log every strategy's cost or rejection, also when none is possible."""
         try:
-            plan = plan_recovery(self._spec, found)
+            plan = plan_recovery(self._spec, facts)
         except Unrecoverable as error:
-            ways = [way.text() for way in every_way(self._spec, found)]
+            ways = [way.text() for way in all_strategies(self._spec, facts)]
             log.error("task cannot be recovered", task=self._spec.name, error=error.message, ways=ways)
             raise
         ways = [way.text() for way in plan.ways]
         log.info("recovery planned", task=self._spec.name, way=plan.way.value, reason=plan.reason, ways=ways)
         return plan
 
-    def _without(self, found: Found, key: str, error: RollforwardError) -> Found:
-        found = found.without(key, f"it could not be restored: {error}")
-        if self._database is None and found.checkpoint is not None:
-            found = replace(found, checkpoint=None, problem="local store was deleted to restore a snapshot")
-        return found
+    def _without(self, facts: RecoveryFacts, key: str, error: RollforwardError) -> RecoveryFacts:
+        facts = facts.without(key, f"it could not be restored: {error}")
+        if self._database is None and facts.checkpoint is not None:
+            facts = replace(facts, checkpoint=None, problem="local store was deleted to restore a snapshot")
+        return facts
 
     def _keep_or_wipe(self, plan: RecoveryPlan) -> None:
         """Remove the leftovers of an interrupted restore.
 
         Keep the local store if the plan uses it, else open an empty one.
         """
-        left = unfinished(self._spec.folder)
+        left = staging_folder(self._spec.folder)
         if left.exists():
             reach("rollback.before-delete")
             shutil.rmtree(left)
@@ -181,40 +183,40 @@ class BringUp:
             wipe(self._spec.folder)
             self._database = self._open()
 
-    def _catch_up(self, plan: RecoveryPlan, found: Found) -> BroughtUp:
+    def _catch_up(self, plan: RecoveryPlan, facts: RecoveryFacts) -> RecoveredStore:
         """Replay the changelog from the store's offset to the committed offset, unless the store is already there."""
         assert self._database is not None
-        if found.position is None:
-            return BroughtUp(self._database, plan, 0)
+        if facts.position is None:
+            return RecoveredStore(self._database, plan, 0)
         checkpoint = self._database.checkpoint()
-        if checkpoint is not None and checkpoint.batch == found.position.batch:
-            return BroughtUp(self._database, plan, 0)
+        if checkpoint is not None and checkpoint.batch == facts.position.batch:
+            return RecoveredStore(self._database, plan, 0)
         started = time.monotonic()
         records = replay(
-            plan, self._spec, self._reader, self._database, found.position, self._listener, at_ms=found.now_ms
+            plan, self._spec, self._reader, self._database, facts.position, self._listener, at_ms=facts.now_ms
         )
-        self._require_within_retention(found, _version_at_ms(plan, found), self._spec.folder)
-        save_rates(self._spec.folder.parent, found.rates.with_replay(records, time.monotonic() - started))
-        return BroughtUp(self._database, plan, records)
+        self._require_within_retention(facts, _version_at_ms(plan, facts), self._spec.folder)
+        save_rates(self._spec.folder.parent, facts.rates.with_replay(records, time.monotonic() - started))
+        return RecoveredStore(self._database, plan, records)
 
-    def _rebuild(self, plan: RecoveryPlan, found: Found) -> BroughtUp:
+    def _rebuild(self, plan: RecoveryPlan, facts: RecoveryFacts) -> RecoveredStore:
         """Bulk-load the whole changelog into a new directory, and swap it in for the local store."""
-        assert found.position is not None
+        assert facts.position is not None
         started = time.monotonic()
         records = rebuild(
-            plan, self._spec, self._reader, self._rocks, found.position, self._listener, at_ms=found.now_ms
+            plan, self._spec, self._reader, self._rocks, facts.position, self._listener, at_ms=facts.now_ms
         )
-        self._require_within_retention(found, found.now_ms, unfinished(self._spec.folder))
+        self._require_within_retention(facts, facts.now_ms, staging_folder(self._spec.folder))
         self._close()
-        take_place(self._spec.folder, points="load")
+        swap_in(self._spec.folder, points="load")
         self._database = self._open()
-        save_rates(self._spec.folder.parent, found.rates.with_rebuild(records, time.monotonic() - started))
-        return BroughtUp(self._database, plan, records)
+        save_rates(self._spec.folder.parent, facts.rates.with_rebuild(records, time.monotonic() - started))
+        return RecoveredStore(self._database, plan, records)
 
-    def _require_within_retention(self, found: Found, version_at_ms: int, folder: Path) -> None:
+    def _require_within_retention(self, facts: RecoveryFacts, version_at_ms: int, folder: Path) -> None:
         """Delete `folder` and raise `Unavailable` if compaction may have removed a tombstone before the replay read it."""
-        age_s = (found.now_ms - version_at_ms) / 1000 + found.asked.age_s()
-        if age_s * 1000 >= found.delete_retention_ms:
+        age_s = (facts.now_ms - version_at_ms) / 1000 + facts.read_at.age_s()
+        if age_s * 1000 >= facts.delete_retention_ms:
             self._close()
             wipe(folder)
             raise Unavailable(
@@ -224,11 +226,11 @@ class BringUp:
                 hint="increase delete.retention.ms on the changelog topic",
             )
 
-    def _restore(self, plan: RecoveryPlan, found: Found) -> Found:
+    def _restore(self, plan: RecoveryPlan, facts: RecoveryFacts) -> RecoveryFacts:
         """Replace the local store with the snapshot and open it. Returns the facts with the measured download speed."""
         assert self._repository is not None
-        offered = next(s for s in found.snapshots if s.key == plan.snapshot)
-        manifest = _manifest(plan, found)
+        candidate = next(s for s in facts.snapshots if s.key == plan.snapshot)
+        manifest = _manifest(plan, facts)
         self._listener.on_snapshot_downloaded(done=0, total=manifest.total_bytes)
         restored = restore_snapshot(
             self._repository,
@@ -236,7 +238,7 @@ class BringUp:
             self._spec.folder,
             pin_life_s=self.pin_life_s,
             on_progress=lambda done, total: self._listener.on_snapshot_downloaded(done=done, total=total),
-            release=lambda: self._release_local(manifest, found),
+            release=lambda: self._release_local(manifest, facts),
         )
         try:
             self._database = self._open()
@@ -245,19 +247,19 @@ class BringUp:
             self._close()
             wipe(self._spec.folder)
             raise DataCorrupted("restored store does not match its manifest", error=error) from error
-        rates = found.rates.with_restore(restored.bytes, restored.seconds, offered.scheme)
+        rates = facts.rates.with_restore(restored.bytes, restored.seconds, candidate.scheme)
         save_rates(self._spec.folder.parent, rates)
-        return replace(found, rates=rates)
+        return replace(facts, rates=rates)
 
-    def _release_local(self, manifest: Manifest, found: Found) -> None:
+    def _release_local(self, manifest: Manifest, facts: RecoveryFacts) -> None:
         """Close the local store before a snapshot replaces it.
 
         If the snapshot has to be verified by a scan, a marker file keeps it from being trusted until then, even after a
         crash.
         """
         self._close()
-        if self._needs_scan(manifest, found):
-            doubted(self._spec.folder).touch()
+        if self._needs_scan(manifest, facts):
+            corruption_marker(self._spec.folder).touch()
 
     def _require_version(self, manifest: Manifest) -> None:
         assert self._database is not None
@@ -269,73 +271,73 @@ class BringUp:
                 manifest=manifest.batch,
             )
 
-    def _require_digest(self, manifest: Manifest, found: Found) -> None:
+    def _require_digest(self, manifest: Manifest, facts: RecoveryFacts) -> None:
         """Verify the restored store by a scan, if necessary.
 
         Raises `DataCorrupted` if its checksum is not the committed one, and `TaskCorrupted` if RocksDB finds
         corruption.
         """
-        assert self._database is not None and found.position is not None
-        if not self._needs_scan(manifest, found):
+        assert self._database is not None and facts.position is not None
+        if not self._needs_scan(manifest, facts):
             return
         digest, _ = digest_of(Placement(self._spec.store).scan(self._database.database))
-        committed = found.position.digest
-        if self._is_comparable(found) and digest != committed:
+        committed = facts.position.digest
+        if self._is_comparable(facts) and digest != committed:
             raise DataCorrupted(
                 "checksum after replay differs from the committed checksum", digest=digest, committed=committed
             )
 
-    def _needs_scan(self, manifest: Manifest, found: Found) -> bool:
+    def _needs_scan(self, manifest: Manifest, facts: RecoveryFacts) -> bool:
         """Whether the store must be scanned after the snapshot is restored and the changelog replayed.
 
         A small snapshot is scanned if no commit record confirms it. If the previous store was corrupt, one of any size
         is scanned, because it may have been taken from that store.
         """
-        if doubted(self._spec.folder).exists():
+        if corruption_marker(self._spec.folder).exists():
             return True
-        is_small = manifest.total_bytes <= READ_BYTES_MAX
-        return self._is_comparable(found) and is_small and not hazards.is_proven(self._spec, manifest, found)
+        is_small = manifest.total_bytes <= VERIFY_BYTES_MAX
+        return self._is_comparable(facts) and is_small and not checks.matches_commit_record(self._spec, manifest, facts)
 
-    def _is_comparable(self, found: Found) -> bool:
+    def _is_comparable(self, facts: RecoveryFacts) -> bool:
         """Whether a scan should give the committed checksum. In a windowed store a replay may leave expired windows."""
         return (
-            found.position is not None and found.position.digest is not None and self._spec.store.retention_ms is None
+            facts.position is not None and facts.position.digest is not None and self._spec.store.retention_ms is None
         )
 
-    def _drop_ahead(self, found: Found) -> None:
+    def _drop_ahead(self, facts: RecoveryFacts) -> None:
         """Delete the snapshots of batches that Kafka has lost, because their batch numbers will be reused.
 
         Raises `Unrecoverable` if those batches are marked done, and so will not run again.
         """
-        if not hazards.has_later(self._spec, found):
+        if not checks.has_state_ahead(self._spec, facts):
             return
-        hazards.require_positions(self._spec, found, self._standing(found))
-        if self._repository is None or not found.ahead:
+        checks.require_no_lost_commits(self._spec, facts, self._reread_progress(facts))
+        if self._repository is None or not facts.ahead:
             return
-        keys = list(found.ahead.values())
+        keys = list(facts.ahead.values())
         log.error("deleting snapshots that are ahead of the committed batch", task=self._spec.name, keys=keys)
         self._repository.objects.delete(keys)
 
-    def _standing(self, found: Found) -> Standing:
+    def _reread_progress(self, facts: RecoveryFacts) -> TaskProgress:
         """Read the task's commit record and the driver's progress again.
 
         Raises `Fenced` if a newer owner has appeared since the facts were collected, because what is ahead may be its
         work.
         """
         reach("recover.before-drop")
-        standing = self._batches.standing(self._spec.number)
-        is_other = self._epoch is not None and standing.newest_epoch != self._epoch
-        if is_other or _batch(standing.position) != found.batch:
+        progress = self._batches.task_progress(self._spec.number)
+        is_other = self._epoch is not None and progress.newest_epoch != self._epoch
+        if is_other or _batch(progress.position) != facts.batch:
             raise Fenced(
                 "a newer driver owns the task",
                 task=self._spec.name,
                 epoch=self._epoch,
-                newest=standing.newest_epoch,
-                batch=_batch(standing.position),
-                planned_with=found.batch,
+                newest=progress.newest_epoch,
+                batch=_batch(progress.position),
+                planned_with=facts.batch,
                 hint="no action needed: the newer driver continues the work",
             )
-        return standing
+        return progress
 
     def _close(self) -> None:
         if self._database is not None:
@@ -347,21 +349,21 @@ class BringUp:
         self._close()
 
 
-def _batch(position: Position | None) -> int:
+def _batch(position: CommitRecord | None) -> int:
     return -1 if position is None else position.batch
 
 
-def _manifest(plan: RecoveryPlan, found: Found) -> Manifest:
+def _manifest(plan: RecoveryPlan, facts: RecoveryFacts) -> Manifest:
     """The manifest of the snapshot that the plan restores."""
-    manifest = next(s for s in found.snapshots if s.key == plan.snapshot).manifest
+    manifest = next(s for s in facts.snapshots if s.key == plan.snapshot).manifest
     assert manifest is not None
     return manifest
 
 
-def _version_at_ms(plan: RecoveryPlan, found: Found) -> int:
+def _version_at_ms(plan: RecoveryPlan, facts: RecoveryFacts) -> int:
     """When the version that the replay starts from was written, or now if it starts from an empty store."""
-    if plan.way is Way.SNAPSHOT:
-        return _manifest(plan, found).version_at_ms
-    if plan.way is Way.FULL_REPLAY or found.checkpoint is None:
-        return found.now_ms
-    return found.checkpoint.written_at_ms
+    if plan.way is Strategy.SNAPSHOT:
+        return _manifest(plan, facts).version_at_ms
+    if plan.way is Strategy.FULL_REPLAY or facts.checkpoint is None:
+        return facts.now_ms
+    return facts.checkpoint.written_at_ms

@@ -1,7 +1,7 @@
 """Collects the facts that a recovery is planned from. Collecting them changes nothing.
 
 The changelog's end offset is read with `read_uncommitted`, because an open transaction would hide the committed records
-after it. The caller reads the task's commit record (`Position`), after its `init_transactions` has completed or aborted
+after it. The caller reads the task's commit record (`CommitRecord`), after its `init_transactions` has completed or aborted
 every older transaction.
 """
 
@@ -18,13 +18,13 @@ from statestore.errors import FormatUnsupported, RollforwardError, TaskCorrupted
 from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint
-from statestore.local.directories import doubted, unfinished
-from statestore.log.batch_log import OFFSETS_A_COMMIT, BatchesLog, Position
+from statestore.local.directories import corruption_marker, staging_folder
+from statestore.log.batch_log import OFFSETS_PER_COMMIT, BatchesLog, CommitRecord
 from statestore.recovery.rates import Rates, load_rates
 from statestore.runtime.clock import Moment
-from statestore.runtime.timeouts import within
+from statestore.runtime.timeouts import call_with_timeout
 from statestore.snapshots.manifest import Manifest
-from statestore.snapshots.repository import Repository, Unreadable
+from statestore.snapshots.repository import Repository, UnreadableManifest
 
 # Errors that make a local store unusable. They are not fatal: the store is a cache, and is rebuilt another way.
 UNUSABLE = (TaskCorrupted, FormatUnsupported)
@@ -35,7 +35,7 @@ _ABORTED_COMMITS_MAX = 50
 
 
 @dataclass(frozen=True)
-class SnapshotFound:
+class SnapshotCandidate:
     """A candidate snapshot. `refused` is the reason that it cannot be used, or empty."""
 
     key: str
@@ -45,26 +45,26 @@ class SnapshotFound:
 
 
 @dataclass(frozen=True)
-class Found:
+class RecoveryFacts:
     """The facts that a task's recovery is planned from.
 
     checkpoint: the local store's, or None if the store is missing or unusable; `problem` then says why.
     position: the task's latest commit record, or None if it has never committed.
     changelog_first, changelog_end: the changelog's log start offset and end offset.
-    now_ms: the time of `asked`, which was taken before the commit record was read.
+    now_ms: the time of `read_at`, which was taken before the commit record was read.
     leftovers: paths left by an interrupted recovery.
     snapshots: the candidates, newest first. If there are none, `snapshots_problem` says why.
     ahead: by batch, the manifest keys of all snapshots that are ahead of the last commit.
     positions: the task's commit records that are still in the batches topic, oldest first. These are the ones since the
     local store's batch if it is behind, or all of them if snapshots are checked against them.
     done: the query's latest finished batch, or -1 if that was not read.
-    behind: the offset of the first committed changelog record after the commit record's offset. It is looked for only
-    if `done` is later than the commit record.
+    record_after_commit: the offset of the first committed changelog record after the commit record's offset. It is
+    looked for only if `done` is later than the commit record.
     """
 
     checkpoint: Checkpoint | None
     problem: str
-    position: Position | None
+    position: CommitRecord | None
     changelog_topic_id: str
     changelog_first: int
     changelog_end: int
@@ -72,14 +72,14 @@ class Found:
     now_ms: int
     batches_topic_id: str = ""
     leftovers: tuple[str, ...] = ()
-    snapshots: tuple[SnapshotFound, ...] = ()
+    snapshots: tuple[SnapshotCandidate, ...] = ()
     snapshots_problem: str = ""
     ahead: Mapping[int, str] = field(default_factory=dict)
-    positions: tuple[Position, ...] = ()
+    positions: tuple[CommitRecord, ...] = ()
     done: int = -1
-    behind: int | None = None
+    record_after_commit: int | None = None
     rates: Rates = field(default_factory=Rates)
-    asked: Moment = field(default_factory=Moment)
+    read_at: Moment = field(default_factory=Moment)
 
     @property
     def batch(self) -> int:
@@ -87,21 +87,21 @@ class Found:
         return -1 if self.position is None else self.position.batch
 
     @property
-    def may_lack_positions(self) -> bool:
+    def may_lack_commit_records(self) -> bool:
         """Whether the query has finished batches after the task's last commit.
 
         Either they had no rows for this task, or Kafka has lost its latest commit records.
         """
         return self.done > self.batch
 
-    def without(self, key: str, reason: str) -> Found:
+    def without(self, key: str, reason: str) -> RecoveryFacts:
         """A copy of the facts in which one snapshot is marked as unusable."""
         changed = (replace(s, refused=reason) if s.key == key else s for s in self.snapshots)
         return replace(self, snapshots=tuple(changed))
 
 
 def unusable(error: RollforwardError) -> str:
-    """Describe an `UNUSABLE` error, for `Found.problem`."""
+    """Describe an `UNUSABLE` error, for `RecoveryFacts.problem`."""
     if isinstance(error, FormatUnsupported):
         return (
             f"local store has format version {error.fields['found']}, but this Rollforward version reads "
@@ -111,22 +111,26 @@ def unusable(error: RollforwardError) -> str:
 
 
 def why_not_opened(folder: Path) -> str:
-    """Why the local store must not be opened, for `Found.problem`, or "" if it may be."""
-    return "local store is marked as corrupt, or was not verified after a restore" if doubted(folder).exists() else ""
+    """Why the local store must not be opened, for `RecoveryFacts.problem`, or "" if it may be."""
+    return (
+        "local store is marked as corrupt, or was not verified after a restore"
+        if corruption_marker(folder).exists()
+        else ""
+    )
 
 
-def gather(
+def collect_facts(
     spec: TaskSpec,
     reader: Reader,
     admin: Admin,
-    position: Position | None,
+    position: CommitRecord | None,
     checkpoint: Checkpoint | None,
     problem: str,
-    asked: Moment,
-) -> Found:
-    """Collect the facts from Kafka and the local disk. `with_done` and `with_snapshots` add the rest.
+    read_at: Moment,
+) -> RecoveryFacts:
+    """Collect the facts from Kafka and the local disk. `with_finished_batch` and `with_snapshots` add the rest.
 
-    `asked` must have been taken before `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
+    `read_at` must have been taken before `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
     """
     topic = spec.store.changelog_topic
     topics = admin.describe([topic, spec.batches_topic])
@@ -135,10 +139,10 @@ def gather(
     first, end = reader.begin_and_end(topic, spec.number)
     delete_retention_ms = int(admin.configs(topic).get("delete.retention.ms", "86400000"))
     batches = topics.get(spec.batches_topic)
-    new = unfinished(spec.folder)
+    new = staging_folder(spec.folder)
     # A query that was deployed before the cluster had topic ids keeps using commit records and snapshots without them.
     has_ids = spec.store.changelog_topic_id != NO_TOPIC_ID
-    return Found(
+    return RecoveryFacts(
         checkpoint,
         problem,
         position,
@@ -146,45 +150,47 @@ def gather(
         first,
         end,
         delete_retention_ms,
-        asked.at_ms,
+        read_at.at_ms,
         batches_topic_id="" if batches is None else batches.topic_id if has_ids else NO_TOPIC_ID,
         leftovers=(str(new),) if new.exists() else (),
         positions=_positions_since(spec, reader, checkpoint, position),
         rates=load_rates(spec.folder.parent),
-        asked=asked,
+        read_at=read_at,
     )
 
 
 def _positions_since(
-    spec: TaskSpec, reader: Reader, checkpoint: Checkpoint | None, position: Position | None
-) -> tuple[Position, ...]:
+    spec: TaskSpec, reader: Reader, checkpoint: Checkpoint | None, position: CommitRecord | None
+) -> tuple[CommitRecord, ...]:
     """The commit records since the batch of a local store that is behind. They show whether that store has diverged."""
     if checkpoint is None or position is None or checkpoint.batch >= position.batch:
         return ()
     _, end = reader.begin_and_end(spec.batches_topic, spec.number)
-    start = end - (position.batch - checkpoint.batch + _ABORTED_COMMITS_MAX) * OFFSETS_A_COMMIT
+    start = end - (position.batch - checkpoint.batch + _ABORTED_COMMITS_MAX) * OFFSETS_PER_COMMIT
     recorded = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, start=start)
     return tuple(one.position for one in recorded)
 
 
-def with_done(found: Found, spec: TaskSpec, reader: Reader, done: int, *, transactions: bool) -> Found:
+def with_finished_batch(
+    facts: RecoveryFacts, spec: TaskSpec, reader: Reader, done: int, *, transactions: bool
+) -> RecoveryFacts:
     """Add the query's latest finished batch. If it is after the task's commit, also look for later changelog records.
 
     Before treating such a record as evidence of loss, read the commit record again: if it is unchanged, the changelog
     record does not come from a concurrent commit.
     """
-    found = replace(found, done=done)
+    facts = replace(facts, done=done)
     # Without transactions, a crash can leave changelog records that have no commit record yet.
-    if not transactions or not found.may_lack_positions:
-        return found
-    return replace(found, behind=_first_record_after_commit(found, spec, reader))
+    if not transactions or not facts.may_lack_commit_records:
+        return facts
+    return replace(facts, record_after_commit=_first_record_after_commit(facts, spec, reader))
 
 
-def _first_record_after_commit(found: Found, spec: TaskSpec, reader: Reader) -> int | None:
-    start = found.changelog_first
-    if found.position is not None:
-        committed = found.position.stores[spec.store.name]
-        if committed.topic_id != found.changelog_topic_id:
+def _first_record_after_commit(facts: RecoveryFacts, spec: TaskSpec, reader: Reader) -> int | None:
+    start = facts.changelog_first
+    if facts.position is not None:
+        committed = facts.position.stores[spec.store.name]
+        if committed.topic_id != facts.changelog_topic_id:
             return None
         start = max(start, committed.offset)
     # Read only to the last stable offset, so that an open transaction does not block the read.
@@ -193,18 +199,18 @@ def _first_record_after_commit(found: Found, spec: TaskSpec, reader: Reader) -> 
     return first[0].offset if first else None
 
 
-def with_snapshots(found: Found, repository: Repository, *, patience_s: float = math.inf) -> Found:
-    """Add the snapshots in object storage, waiting at most `patience_s` for them.
+def with_snapshots(facts: RecoveryFacts, repository: Repository, *, timeout_s: float = math.inf) -> RecoveryFacts:
+    """Add the snapshots in object storage, waiting at most `timeout_s` for them.
 
     A storage error or timeout is recorded instead of raised, because another strategy may work.
     """
     scheme = repository.objects.url.partition(":")[0]
-    committed = found.batch
+    committed = facts.batch
     try:
         listed = partial(_listed, repository, committed)
-        batches, read = listed() if patience_s == math.inf else within(patience_s, "listing snapshots", listed)
+        batches, read = listed() if timeout_s == math.inf else call_with_timeout(timeout_s, "listing snapshots", listed)
     except (RollforwardError, TimeoutError) as error:
-        return replace(found, snapshots_problem=f"snapshots cannot be read: {error}")
+        return replace(facts, snapshots_problem=f"snapshots cannot be read: {error}")
     # Snapshots ahead of the last commit are never usable, so they must not count towards the limit for the others.
     ahead = {batch: repository.layout.manifest(batch) for batch in batches if batch > committed}
     snapshots = (
@@ -212,21 +218,21 @@ def with_snapshots(found: Found, repository: Repository, *, patience_s: float = 
         *(_candidate(repository, scheme, each) for each in read),
     )
     problem = "" if snapshots else "there is no snapshot"
-    return replace(found, snapshots=snapshots, snapshots_problem=problem, ahead=ahead)
+    return replace(facts, snapshots=snapshots, snapshots_problem=problem, ahead=ahead)
 
 
-def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | Unreadable]]:
+def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | UnreadableManifest]]:
     """The batches of all snapshots, newest first, and the manifests of the latest ones up to batch `committed`."""
     batches = repository.batches()[::-1]
     return batches, repository.read_all([batch for batch in batches if batch <= committed][:SNAPSHOTS_MAX])
 
 
-def _ahead(key: str, scheme: str, batch: int, committed: int) -> SnapshotFound:
+def _ahead(key: str, scheme: str, batch: int, committed: int) -> SnapshotCandidate:
     reason = f"snapshot is ahead: it is at batch {batch}, but the last committed batch is {committed}"
-    return SnapshotFound(key, scheme, None, reason)
+    return SnapshotCandidate(key, scheme, None, reason)
 
 
-def _candidate(repository: Repository, scheme: str, manifest: Manifest | Unreadable) -> SnapshotFound:
-    if isinstance(manifest, Unreadable):
-        return SnapshotFound(manifest.key, scheme, None, manifest.reason)
-    return SnapshotFound(repository.layout.manifest(manifest.batch), scheme, manifest)
+def _candidate(repository: Repository, scheme: str, manifest: Manifest | UnreadableManifest) -> SnapshotCandidate:
+    if isinstance(manifest, UnreadableManifest):
+        return SnapshotCandidate(manifest.key, scheme, None, manifest.reason)
+    return SnapshotCandidate(repository.layout.manifest(manifest.batch), scheme, manifest)

@@ -10,15 +10,15 @@ from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener, Restoring
 from statestore.local.checkpoint import checkpoint_entries
 from statestore.local.placement import Placement
-from statestore.log.batch_log import Position
-from statestore.recovery.bulk_load import beside, load
-from statestore.recovery.planner import RecoveryPlan, Way
+from statestore.log.batch_log import CommitRecord
+from statestore.recovery.bulk_load import load, replacement_database
+from statestore.recovery.planner import RecoveryPlan, Strategy
 from statestore.recovery.rates import LOAD_RECORDS_MIN
 
 
-def is_worth_it(plan: RecoveryPlan) -> bool:
+def should_bulk_load(plan: RecoveryPlan) -> bool:
     """Whether the plan is a full replay with enough records for bulk loading to be faster than single writes."""
-    return plan.way is Way.FULL_REPLAY and plan.end - plan.start >= LOAD_RECORDS_MIN
+    return plan.way is Strategy.FULL_REPLAY and plan.end - plan.start >= LOAD_RECORDS_MIN
 
 
 def rebuild(
@@ -26,14 +26,14 @@ def rebuild(
     spec: TaskSpec,
     reader: Reader,
     rocks: RocksConfig,
-    position: Position,
+    position: CommitRecord,
     listener: RestoreListener,
     *,
     at_ms: int,
 ) -> int:
     """Build the new database next to the task's directory, and return the number of records applied.
 
-    The caller swaps it in with `directories.take_place`. `at_ms` must have been taken before `position` was read.
+    The caller swaps it in with `directories.swap_in`. `at_ms` must have been taken before `position` was read.
     """
     placement = Placement(spec.store)
     restoring = Restoring(spec.store.name, spec.store.changelog_topic, spec.number, plan.start, plan.end)
@@ -41,7 +41,7 @@ def rebuild(
     def placed(records: Columns) -> Mapping[str, Entries]:
         return placement.placed_columns(stored_entries(records))
 
-    with beside(spec.folder, rocks) as database:
+    with replacement_database(spec.folder, rocks) as database:
         applied = load(database, reader, restoring, placed, listener, piece_bytes=rocks.write_buffer_bytes)
         space, entries = checkpoint_entries(position.checkpoint(spec.tasks, at_ms))
         database.write({space: entries}, sync=True)

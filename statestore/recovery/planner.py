@@ -10,16 +10,16 @@ from typing import Any
 from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.recovery import checks as hazards
-from statestore.recovery.facts import Found, SnapshotFound
+from statestore.recovery import checks
+from statestore.recovery.facts import RecoveryFacts, SnapshotCandidate
 
 # If the local store can catch up within this time, snapshots are not considered.
 _SHORT_REPLAY_S = 2.0
 # The timeout for listing snapshots when they are needed only as evidence of data loss in Kafka.
-_LOOK_S = 5.0
+_EVIDENCE_TIMEOUT_S = 5.0
 
 
-class Way(Enum):
+class Strategy(Enum):
     """A recovery strategy. If costs are equal, the one listed first wins."""
 
     NOTHING = "nothing"
@@ -30,7 +30,7 @@ class Way(Enum):
 
 
 @dataclass(frozen=True)
-class Option:
+class StrategyOption:
     """One strategy with its estimated cost in `seconds`, `bytes` to download and `records` to replay.
 
     refused: the reason that the strategy cannot be used, or empty if it can.
@@ -38,7 +38,7 @@ class Option:
     snapshot: the key of the manifest to restore.
     """
 
-    way: Way
+    way: Strategy
     refused: str
     detail: str = ""
     seconds: float = 0.0
@@ -70,7 +70,7 @@ class RecoveryPlan:
     """
 
     task: str
-    way: Way
+    way: Strategy
     reason: str
     batch: int
     start: int
@@ -79,7 +79,7 @@ class RecoveryPlan:
     seconds: float = 0.0
     bytes: int = 0
     snapshot: str = ""
-    ways: tuple[Option, ...] = ()
+    ways: tuple[StrategyOption, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """The plan as a JSON object. `offsets` is an upper bound on the number of records to replay."""
@@ -93,78 +93,82 @@ class RecoveryPlan:
         }
 
 
-def plan_recovery(spec: TaskSpec, found: Found) -> RecoveryPlan:
+def plan_recovery(spec: TaskSpec, facts: RecoveryFacts) -> RecoveryPlan:
     """Choose the cheapest correct strategy. If there is none, raises `Unrecoverable` with the reason for each."""
-    if found.position is None:
-        discard = found.checkpoint is not None or bool(found.problem)
+    if facts.position is None:
+        discard = facts.checkpoint is not None or bool(facts.problem)
         reason = "local store matches no committed batch" if discard else "no batch has been committed yet"
-        return RecoveryPlan(spec.name, Way.NOTHING, reason, -1, 0, 0, discard)
-    committed = found.position.stores[spec.store.name]
-    hazards.require_changelog(spec, found, committed)
-    options = _options(spec, found, committed)
+        return RecoveryPlan(spec.name, Strategy.NOTHING, reason, -1, 0, 0, discard)
+    committed = facts.position.stores[spec.store.name]
+    checks.require_changelog(spec, facts, committed)
+    options = _options(spec, facts, committed)
     possible = [option for option in options if not option.refused]
     if not possible:
         reasons = "; ".join(f"{option.way.value}: {option.refused}" for option in options)
         raise Unrecoverable(
             "no recovery strategy can restore the committed state",
             task=spec.name,
-            batch=found.position.batch,
+            batch=facts.position.batch,
             ways=reasons,
             hint="restore the changelog topic or a snapshot from a backup, or deploy the query under another name",
         )
-    order = list(Way)
+    order = list(Strategy)
     best = min(possible, key=lambda option: (option.seconds, order.index(option.way)))
-    return _plan(spec, found, committed, best, options)
+    return _plan(spec, facts, committed, best, options)
 
 
-def every_way(spec: TaskSpec, found: Found) -> tuple[Option, ...]:
+def all_strategies(spec: TaskSpec, facts: RecoveryFacts) -> tuple[StrategyOption, ...]:
     """Every strategy with its cost or rejection, to explain a failed recovery. Empty before the task's first commit."""
-    if found.position is None:
+    if facts.position is None:
         return ()
-    committed = found.position.stores[spec.store.name]
+    committed = facts.position.stores[spec.store.name]
     try:
-        hazards.require_changelog(spec, found, committed)
+        checks.require_changelog(spec, facts, committed)
     except Unrecoverable as error:
-        return none_because(error)
-    return tuple(_options(spec, found, committed))
+        return all_rejected(error)
+    return tuple(_options(spec, facts, committed))
 
 
-def none_because(error: Unrecoverable) -> tuple[Option, ...]:
+def all_rejected(error: Unrecoverable) -> tuple[StrategyOption, ...]:
     """Every strategy, each rejected with the message of an error that rules out all of them."""
-    return tuple(Option(way, error.message) for way in Way)
+    return tuple(StrategyOption(way, error.message) for way in Strategy)
 
 
-def _options(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
-    return [*_local(spec, found, committed), *_snapshots(spec, found, committed), _full(found, committed)]
+def _options(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> list[StrategyOption]:
+    return [*_local(spec, facts, committed), *_snapshots(spec, facts, committed), _full(facts, committed)]
 
 
-def patience_with_snapshots_s(spec: TaskSpec, found: Found) -> float:
+def snapshot_listing_timeout_s(spec: TaskSpec, facts: RecoveryFacts) -> float:
     """The timeout for listing snapshots, or 0 if they need not be listed.
 
     Listing costs more than a short replay, so it is skipped then. If a snapshot could be the cheapest strategy, there
     is no timeout. If snapshots could only show that Kafka has lost data, the timeout is short, so that unreachable
     storage does not block a recovery that does not need it.
     """
-    if _may_need_snapshots(spec, found):
+    if _may_need_snapshots(spec, facts):
         return math.inf
-    return _LOOK_S if found.may_lack_positions else 0.0
+    return _EVIDENCE_TIMEOUT_S if facts.may_lack_commit_records else 0.0
 
 
-def _may_need_snapshots(spec: TaskSpec, found: Found) -> bool:
-    if found.position is None:
+def _may_need_snapshots(spec: TaskSpec, facts: RecoveryFacts) -> bool:
+    if facts.position is None:
         return False
-    committed = found.position.stores[spec.store.name]
-    if found.checkpoint is None or hazards.why_not_local(spec, found, committed):
+    committed = facts.position.stores[spec.store.name]
+    if facts.checkpoint is None or checks.why_not_local(spec, facts, committed):
         return True
-    return found.rates.replay_s(committed.offset - found.checkpoint.stores[spec.store.name].offset) > _SHORT_REPLAY_S
+    return facts.rates.replay_s(committed.offset - facts.checkpoint.stores[spec.store.name].offset) > _SHORT_REPLAY_S
 
 
 def _plan(
-    spec: TaskSpec, found: Found, committed: ChangelogPosition, best: Option, options: list[Option]
+    spec: TaskSpec,
+    facts: RecoveryFacts,
+    committed: ChangelogPosition,
+    best: StrategyOption,
+    options: list[StrategyOption],
 ) -> RecoveryPlan:
-    assert found.position is not None
-    local_refused = hazards.why_not_local(spec, found, committed)
-    keeps_local = best.way in (Way.NOTHING, Way.ROLL_BACK, Way.ROLL_FORWARD)
+    assert facts.position is not None
+    local_refused = checks.why_not_local(spec, facts, committed)
+    keeps_local = best.way in (Strategy.NOTHING, Strategy.ROLL_BACK, Strategy.ROLL_FORWARD)
     reason = best.detail
     if not keeps_local:
         reason = f"{local_refused or 'catching up the local store would be slower'}: {best.detail}"
@@ -172,99 +176,108 @@ def _plan(
         spec.name,
         best.way,
         reason,
-        found.position.batch,
+        facts.position.batch,
         best.start,
         committed.offset,
         not keeps_local,
         seconds=best.seconds,
         bytes=best.bytes,
         snapshot=best.snapshot,
-        ways=tuple(_shown(option, best) for option in options),
+        ways=tuple(_as_reported(option, best) for option in options),
     )
 
 
-def _shown(option: Option, best: Option) -> Option:
+def _as_reported(option: StrategyOption, best: StrategyOption) -> StrategyOption:
     """The option as it is reported: marked as chosen, or with the reason that it was not."""
     if option is best:
-        return Option(**{**vars(option), "chosen": True})
+        return StrategyOption(**{**vars(option), "chosen": True})
     if option.refused:
         return option
-    return Option(**{**vars(option), "refused": f"slower than {best.way.value}"})
+    return StrategyOption(**{**vars(option), "refused": f"slower than {best.way.value}"})
 
 
-def _local(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
+def _local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> list[StrategyOption]:
     """The strategies that keep the local store: nothing, roll back and roll forward."""
-    assert found.position is not None
-    refused = hazards.why_not_local(spec, found, committed)
+    assert facts.position is not None
+    refused = checks.why_not_local(spec, facts, committed)
     if refused:
-        return [Option(way, refused) for way in (Way.NOTHING, Way.ROLL_BACK, Way.ROLL_FORWARD)]
-    assert found.checkpoint is not None
-    local, batch = found.checkpoint.stores[spec.store.name], found.checkpoint.batch
+        return [StrategyOption(way, refused) for way in (Strategy.NOTHING, Strategy.ROLL_BACK, Strategy.ROLL_FORWARD)]
+    assert facts.checkpoint is not None
+    local, batch = facts.checkpoint.stores[spec.store.name], facts.checkpoint.batch
     end = committed.offset
-    if batch < found.position.batch:
-        behind = f"store is at batch {batch}, and the last committed batch is {found.position.batch}"
+    if batch < facts.position.batch:
+        behind = f"store is at batch {batch}, and the last committed batch is {facts.position.batch}"
         records = end - local.offset
-        forward = Option(
-            Way.ROLL_FORWARD, "", behind, found.rates.replay_s(records), records=records, start=local.offset
+        forward = StrategyOption(
+            Strategy.ROLL_FORWARD, "", behind, facts.rates.replay_s(records), records=records, start=local.offset
         )
-        return [Option(Way.NOTHING, behind), Option(Way.ROLL_BACK, behind), forward]
+        return [StrategyOption(Strategy.NOTHING, behind), StrategyOption(Strategy.ROLL_BACK, behind), forward]
     up_to_date = "store is at the committed batch"
-    back = Option(Way.ROLL_BACK, "" if found.leftovers else "there is nothing to roll back", start=end)
-    back = Option(
+    back = StrategyOption(Strategy.ROLL_BACK, "" if facts.leftovers else "there is nothing to roll back", start=end)
+    back = StrategyOption(
         **{
             **vars(back),
-            "detail": f"{up_to_date}, with files left by an interrupted restore: {', '.join(found.leftovers)}",
+            "detail": f"{up_to_date}, with files left by an interrupted restore: {', '.join(facts.leftovers)}",
         }
     )
-    nothing = Option(
-        Way.NOTHING, "an interrupted restore left files to remove" if found.leftovers else "", up_to_date, start=end
+    nothing = StrategyOption(
+        Strategy.NOTHING,
+        "an interrupted restore left files to remove" if facts.leftovers else "",
+        up_to_date,
+        start=end,
     )
-    return [nothing, back, Option(Way.ROLL_FORWARD, f"{up_to_date}: there is nothing to apply")]
+    return [nothing, back, StrategyOption(Strategy.ROLL_FORWARD, f"{up_to_date}: there is nothing to apply")]
 
 
-def _snapshots(spec: TaskSpec, found: Found, committed: ChangelogPosition) -> list[Option]:
+def _snapshots(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> list[StrategyOption]:
     """Options for the snapshots, newest first, up to the first usable one.
 
     Older ones would only need a longer replay.
     """
-    if not found.snapshots:
-        return [Option(Way.SNAPSHOT, found.snapshots_problem or "snapshots were not checked")]
-    options: list[Option] = []
-    for offered in found.snapshots:
-        options.append(_snapshot(spec, offered, found, committed))
+    if not facts.snapshots:
+        return [StrategyOption(Strategy.SNAPSHOT, facts.snapshots_problem or "snapshots were not checked")]
+    options: list[StrategyOption] = []
+    for candidate in facts.snapshots:
+        options.append(_snapshot(spec, candidate, facts, committed))
         if not options[-1].refused:
             break
     return options
 
 
-def _snapshot(spec: TaskSpec, offered: SnapshotFound, found: Found, committed: ChangelogPosition) -> Option:
-    manifest = offered.manifest
-    if manifest is None or offered.refused:
-        return Option(Way.SNAPSHOT, offered.refused, snapshot=offered.key)
-    refused = hazards.why_not_snapshot(spec, manifest, found, committed)
+def _snapshot(
+    spec: TaskSpec, candidate: SnapshotCandidate, facts: RecoveryFacts, committed: ChangelogPosition
+) -> StrategyOption:
+    manifest = candidate.manifest
+    if manifest is None or candidate.refused:
+        return StrategyOption(Strategy.SNAPSHOT, candidate.refused, snapshot=candidate.key)
+    refused = checks.why_not_snapshot(spec, manifest, facts, committed)
     if refused:
-        return Option(Way.SNAPSHOT, refused, snapshot=offered.key, bytes=manifest.total_bytes)
+        return StrategyOption(Strategy.SNAPSHOT, refused, snapshot=candidate.key, bytes=manifest.total_bytes)
     start = manifest.stores[spec.store.name].offset
     records = committed.offset - start
-    return Option(
-        Way.SNAPSHOT,
+    return StrategyOption(
+        Strategy.SNAPSHOT,
         "",
         f"snapshot of batch {manifest.batch}" + (f" and {records} offsets after it" if records else ""),
-        found.rates.restore_s(manifest.total_bytes, offered.scheme) + found.rates.replay_s(records),
+        facts.rates.restore_s(manifest.total_bytes, candidate.scheme) + facts.rates.replay_s(records),
         bytes=manifest.total_bytes,
         records=records,
         start=start,
-        snapshot=offered.key,
+        snapshot=candidate.key,
     )
 
 
-def _full(found: Found, committed: ChangelogPosition) -> Option:
-    records = max(0, committed.offset - found.changelog_first)
-    return Option(
-        Way.FULL_REPLAY,
-        hazards.why_not_full(found),
+def _full(facts: RecoveryFacts, committed: ChangelogPosition) -> StrategyOption:
+    records = max(0, committed.offset - facts.changelog_first)
+    return StrategyOption(
+        Strategy.FULL_REPLAY,
+        checks.why_not_full_replay(facts),
         "the whole changelog",
-        found.rates.full_replay_s(records),
+        facts.rates.full_replay_s(records),
         records=records,
-        start=found.changelog_first,
+        start=facts.changelog_first,
     )
+
+
+# The released name. `StreamTask.plans` exposes its members.
+Way = Strategy

@@ -14,10 +14,10 @@ from statestore.errors import Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.reader import Reader, Record
 from statestore.layouts.timestamped import pack
-from statestore.listener import RestoreListener, Restoring, told
+from statestore.listener import RestoreListener, Restoring, reporting_restore
 from statestore.local.checkpoint import TaskDatabase
 from statestore.local.placement import Placement
-from statestore.log.batch_log import Position
+from statestore.log.batch_log import CommitRecord
 from statestore.recovery.planner import RecoveryPlan
 from statestore.spaces.base import Changes
 
@@ -29,7 +29,7 @@ def replay(
     spec: TaskSpec,
     reader: Reader,
     database: TaskDatabase,
-    position: Position,
+    position: CommitRecord,
     listener: RestoreListener,
     *,
     at_ms: int,
@@ -42,7 +42,7 @@ def replay(
     reach("recover.before-replay")
     applied = 0
     topic, partition = spec.store.changelog_topic, spec.number
-    with told(listener, Restoring(spec.store.name, topic, partition, plan.start, plan.end)) as on_batch:
+    with reporting_restore(listener, Restoring(spec.store.name, topic, partition, plan.start, plan.end)) as on_batch:
         for chunk in reader.read(topic, partition, start=plan.start, end=plan.end):
             database.database.write(placement.placed(stored_entries(chunk)))
             applied += len(chunk)

@@ -8,13 +8,13 @@ import rocksdict as rd
 
 from statestore.errors import InvalidStateStore
 from statestore.rocks.errors import translated
-from statestore.rocks.view import Pinned
+from statestore.rocks.view import PinnedIterator
 
 # The memory overhead of an entry in Python lists.
 _ENTRY_BYTES = 100
 
 
-class Cursor(Pinned):
+class Cursor(PinnedIterator):
     """An iterator that seeks only when necessary, so ascending ranges step over each tombstone at most once.
 
     Use only `first`, `read_into` and `release`. The inherited reads would move the iterator.

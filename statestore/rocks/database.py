@@ -36,18 +36,18 @@ from statestore.rocks import files
 from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import LockHeld, translated
 from statestore.rocks.options import rocks_options
-from statestore.rocks.scan import CHUNK, Scan, cut
-from statestore.rocks.view import Pinned, Present, View
-from statestore.spaces.base import DEFAULT, Base, ChangeColumns, Changes, Range
+from statestore.rocks.scan import CHUNK, Scan, stop_at_bound
+from statestore.rocks.view import IteratorCache, PinnedIterator, View
+from statestore.spaces.base import DEFAULT, Backend, ChangeColumns, Changes, Range
 from statestore.store import Entry
 
 _SPACES = b"spaces"
 # The name of the temporary SST file for bulk loads. RocksDB ignores files with names that are not its own.
 _LOADING = "loading"
-Held = TypeVar("Held", Scan, Pinned)
+Held = TypeVar("Held", Scan, PinnedIterator)
 
 
-class Database(Base):
+class Database(Backend):
     """An open RocksDB database. It has the column families found in `folder`, and `families` are created if missing."""
 
     def __init__(
@@ -63,13 +63,13 @@ class Database(Base):
         self._config = config
         self._cache = rd.Cache(config.block_cache_bytes)
         self._write_lock = RLock()
-        # Keeps drop and close from running during `flush_ahead`. Taken after the write lock.
+        # Keeps drop and close from running during `flush_concurrently`. Taken after the write lock.
         self._flush_lock = Lock()
         # Open iterators, which must be released before the database closes. They have their own lock, so that readers
         # do not wait for writers.
-        self._held: WeakSet[Scan | Pinned] = WeakSet()
+        self._held: WeakSet[Scan | PinnedIterator] = WeakSet()
         self._iterators_lock = Lock()
-        self._present = Present()
+        self._present = IteratorCache()
         self._write_options, self._sync_options = rd.WriteOptions(), rd.WriteOptions()
         self._write_options.disable_wal = not write_ahead_log  # type: ignore[method-assign,assignment]
         self._sync_options.sync = True
@@ -116,7 +116,7 @@ class Database(Base):
         """Raise `TaskCorrupted` if the files have gaps, or `LockHeld` if they only seem to because the database is in
         use.
         """
-        problem = files.problem(self.folder)
+        problem = files.find_inconsistency(self.folder)
         if not problem:
             return
         try:
@@ -128,7 +128,7 @@ class Database(Base):
             cause = translated(error, self.folder)
             if isinstance(cause, LockHeld):
                 raise cause from error
-        if problem := files.problem(self.folder):
+        if problem := files.find_inconsistency(self.folder):
             raise TaskCorrupted("the RocksDB files are inconsistent", folder=self.folder, problem=problem)
 
     # The stored list of column families.
@@ -260,9 +260,9 @@ class Database(Base):
         if family is None:
             return iter(())
         pieces = self._opened(family, lower, upper, reverse=reverse).pieces()
-        return Flat.of(cut(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
+        return Flat.of(stop_at_bound(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
 
-    def few(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
+    def short_scan(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
         """Read a short range with a cached iterator, because opening one costs as much as reading ten entries.
 
         The iterator, and the files that it pins, are kept until the next write.
@@ -273,10 +273,10 @@ class Database(Base):
             family = self._family(space)
             if family is None:
                 return []
-            pinned = self._hold(Pinned(family, self.folder))
+            pinned = self._hold(PinnedIterator(family, self.folder))
             if present is not None:
                 present[space] = pinned
-        return pinned.few(lower, upper)
+        return pinned.short_scan(lower, upper)
 
     def _opened(self, source: rd.Rdict, lower: bytes | None, upper: bytes | None, *, reverse: bool) -> Scan:
         return self._hold(Scan(source, upper if reverse else lower, self.folder, reverse=reverse))
@@ -317,7 +317,7 @@ class Database(Base):
         with self._write_lock:
             self._require_open()
             known = [name for name in spaces if name in self._families]
-            return View({name: self._hold(Pinned(self._families[name], self.folder)) for name in known})
+            return View({name: self._hold(PinnedIterator(self._families[name], self.folder)) for name in known})
 
     def cursor(self, space: str) -> Cursor:
         """A point-in-time iterator over an existing column family. Release it, because it pins old data."""
@@ -448,7 +448,7 @@ class Database(Base):
             self._require_open()
             self._flush()
 
-    def flush_ahead(self) -> None:
+    def flush_concurrently(self) -> None:
         """Flush without blocking writers. Concurrent writes may or may not be included. Does nothing if closed."""
         with self._flush_lock:
             if self._open:

@@ -28,6 +28,6 @@ def translated(error: Exception, folder: Path) -> RollforwardError:
     return TaskCorrupted("rocksdb failed", folder=folder, error=text)
 
 
-def is_damage(error: TaskCorrupted) -> bool:
+def is_corruption(error: TaskCorrupted) -> bool:
     """Whether the error means corrupt files, as opposed to a transient problem such as too many open files."""
     return any(sign in str(error).lower() for sign in _DAMAGE)

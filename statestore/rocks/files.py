@@ -35,7 +35,7 @@ _END_OF_FILE_FIELDS = 1
 _SAFE_TO_IGNORE = 1 << 13
 
 
-def problem(folder: Path) -> str:
+def find_inconsistency(folder: Path) -> str:
     """Describe an inconsistency in a closed database's files. Returns "" if there is none, or no database.
 
     Corruption that RocksDB detects by itself on open may go unreported here.

@@ -19,7 +19,7 @@ from statestore.store import Entry
 CHUNK = 1000
 
 
-def cut(
+def stop_at_bound(
     pieces: Iterable[list[Entry]], lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
 ) -> Iterator[list[Entry]]:
     """Stop an iteration, which started at one bound, at the other bound.

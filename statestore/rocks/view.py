@@ -12,14 +12,14 @@ import rocksdict as rd
 from statestore.errors import InvalidStateStore
 from statestore.iterator import Flat
 from statestore.rocks.errors import translated
-from statestore.rocks.scan import CHUNK, cut
+from statestore.rocks.scan import CHUNK, stop_at_bound
 from statestore.store import Entry
 
 # The limit for `few`, which holds a shared iterator while it reads.
 _FEW = 64
 
 
-class Pinned:
+class PinnedIterator:
     """One RocksDB iterator that all reads of a view share. It sees its column family as of its creation."""
 
     def __init__(self, family: rd.Rdict, folder: Path) -> None:
@@ -65,7 +65,7 @@ class Pinned:
             del at
         return entries
 
-    def few(self, lower: bytes, upper: bytes) -> list[Entry] | None:
+    def short_scan(self, lower: bytes, upper: bytes) -> list[Entry] | None:
         """All entries between two keys, both inclusive, or None if there are `_FEW` or more."""
         with self._lock:
             if self._iterator is None:
@@ -110,7 +110,7 @@ class Pinned:
             self._iterator = self._family = None
 
 
-class Present:
+class IteratorCache:
     """A cache of one iterator per column family, valid until the next write. `pinned` is None during a write.
 
     Every write runs inside this context manager, which replaces the dict. A stale iterator that a slow reader adds to
@@ -120,7 +120,7 @@ class Present:
     __slots__ = ("pinned",)
 
     def __init__(self) -> None:
-        self.pinned: dict[str, Pinned] | None = {}
+        self.pinned: dict[str, PinnedIterator] | None = {}
 
     def __enter__(self) -> None:
         self.pinned = None
@@ -135,7 +135,7 @@ class View:
     It uses iterators because rocksdict's snapshots support only point reads: their iterators see later writes.
     """
 
-    def __init__(self, pinned: dict[str, Pinned]) -> None:
+    def __init__(self, pinned: dict[str, PinnedIterator]) -> None:
         self._pinned = pinned
 
     def get(self, space: str, key: bytes) -> bytes | None:
@@ -165,7 +165,7 @@ class View:
         if pinned is None:
             return iter(())
         pieces = pinned.pieces(upper if reverse else lower, reverse=reverse)
-        return Flat.of(cut(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
+        return Flat.of(stop_at_bound(pieces, lower, upper, upper_inclusive=upper_inclusive, reverse=reverse))
 
     def close(self) -> None:
         """Release the view. Scans that are already open continue."""

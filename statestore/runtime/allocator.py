@@ -21,15 +21,15 @@ _MAPPED_BYTES = 1024 * 1024
 _M_MMAP_THRESHOLD = -3
 
 
-def give_back() -> None:
+def trim() -> None:
     """Return the free pages of all arenas to the operating system. Does nothing without glibc."""
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim"):
         library.malloc_trim(0)
 
 
-def give_back_often() -> None:
-    """Fix the mmap threshold, and start a daemon thread that calls `give_back` every `EVERY_S` seconds."""
+def trim_periodically() -> None:
+    """Fix the mmap threshold, and start a daemon thread that calls `trim` every `EVERY_S` seconds."""
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):
         library.mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)
@@ -37,6 +37,6 @@ def give_back_often() -> None:
     def often() -> None:
         while True:
             time.sleep(EVERY_S)
-            give_back()
+            trim()
 
     threading.Thread(target=often, daemon=True, name="allocator").start()

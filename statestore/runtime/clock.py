@@ -10,7 +10,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def up_ms() -> int:
+def uptime_ms() -> int:
     """Milliseconds since boot. Unlike the monotonic clock, this includes time spent suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
@@ -24,8 +24,8 @@ class Moment:
 
     def __init__(self) -> None:
         self.at_ms = now_ms()
-        self._up_ms = up_ms()
+        self._up_ms = uptime_ms()
 
     def age_s(self) -> float:
         """The seconds since this object was created."""
-        return max(now_ms() - self.at_ms, up_ms() - self._up_ms) / 1000
+        return max(now_ms() - self.at_ms, uptime_ms() - self._up_ms) / 1000

@@ -9,7 +9,7 @@ from typing import TypeVar
 Answer = TypeVar("Answer")
 
 
-def within(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
+def call_with_timeout(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
     """Run `call` in a daemon thread named `what`, and return its result or raise its error.
 
     Raises `TimeoutError` after `seconds`. The call then keeps running, but does not prevent the process from exiting.

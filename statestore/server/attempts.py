@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
 from statestore.columnar.headers import has_any
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server.dead_letter import dead_letter
 from statestore.server.spool import SpillFile, Spool
 from statestore.server.staging import EMIT_NOTHING
@@ -21,10 +21,10 @@ from statestore.server.staging import EMIT_NOTHING
 _DEAD = pa.schema([("dead", pa.string())])
 # The limit on a task's incomplete attempts. Tasks of a failed Spark job may still be sending while the retry runs.
 _UNFINISHED_MAX = 3
-Live = Callable[[pa.BinaryArray], npt.NDArray[np.bool_]]
+KeyFilter = Callable[[pa.BinaryArray], npt.NDArray[np.bool_]]
 
 
-class Staged:
+class StagedAttempt:
     """The rows of one attempt. About `bytes_max` of them stay in memory, and the rest spill to a file in `folder`.
 
     order: the task's stream time after the attempt, and its number of late records.
@@ -34,7 +34,7 @@ class Staged:
     """
 
     def __init__(
-        self, batch: int, attempt: int, token: int, order: Order | None = None, *, folder: Path, bytes_max: int
+        self, batch: int, attempt: int, token: int, order: StreamProgress | None = None, *, folder: Path, bytes_max: int
     ) -> None:
         self.batch, self.attempt, self.token, self.order = batch, attempt, token, order
         self.file = SpillFile(folder)
@@ -44,7 +44,7 @@ class Staged:
         # An attempt arrives in parts, one WRITE stream each. These are the parts that have started and finished.
         self.begun: set[int] = set()
         self.ended: set[int] = set()
-        self._live: Live | None = None
+        self._live: KeyFilter | None = None
         self._bytes_max = bytes_max
         self._held_bytes = 0
         # Parts arrive concurrently.
@@ -99,13 +99,15 @@ class Staged:
                 spool.spill()
             self._held_bytes = 0
 
-    def end_part(self, part: int, order: Order | None, notes: Mapping[str, int]) -> None:
+    def end_part(self, part: int, order: StreamProgress | None, notes: Mapping[str, int]) -> None:
         """Mark a part as complete, and merge its operator notes, stream time and late count into the attempt's."""
         with self._lock:
             self.notes |= notes
             if order is not None:
-                before = self.order or Order()
-                self.order = Order(max(before.stream_time_ms, order.stream_time_ms), before.dropped + order.dropped)
+                before = self.order or StreamProgress()
+                self.order = StreamProgress(
+                    max(before.stream_time_ms, order.stream_time_ms), before.dropped + order.dropped
+                )
             self.ended.add(part)
 
     def expire(self, keys: pa.BinaryArray, time_ms: int) -> None:
@@ -115,7 +117,7 @@ class Staged:
         self.expired.append(tombstones)
         self._spill_if_full(tombstones.nbytes)
 
-    def keep(self, live: Live) -> None:
+    def keep(self, live: KeyFilter) -> None:
         """Drop the state changes of keys for which `live` is false. Their output records are still sent."""
         self._live = live
 
@@ -144,13 +146,13 @@ class Staged:
         return max(self.changes.rows, self.outputs.rows + self.addressed.rows)
 
 
-class Unfinished:
+class OpenAttempts:
     """A task's attempts that workers are still sending. Each part of an attempt has its own stream. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._attempts: dict[tuple[int, int], Staged] = {}
+        self._attempts: dict[tuple[int, int], StagedAttempt] = {}
 
-    def join(self, new: Staged, part: int) -> Staged:
+    def join(self, new: StagedAttempt, part: int) -> StagedAttempt:
         """Register a part, and return the open attempt with the batch and attempt number of `new`, or else `new`.
 
         Attempt numbers restart with a new JVM. A part that starts twice therefore belongs to a different attempt, which
@@ -166,7 +168,7 @@ class Unfinished:
             del self._attempts[next(iter(self._attempts))]
         return staged
 
-    def remove(self, staged: Staged) -> bool:
+    def remove(self, staged: StagedAttempt) -> bool:
         """Forget the attempt. False if it had been replaced or dropped."""
         key = (staged.batch, staged.attempt)
         if self._attempts.get(key) is not staged:

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.flight as flight
 
 from statestore.config import TaskSpec
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server import protocol, transport
 from statestore.server.staging import SCANNED, SCHEMA
 
@@ -59,7 +59,7 @@ class StoreClient:
         """Run one Flight action and return its reply."""
         return self._act(action, command, self._options)
 
-    def look(self, action: str, *, timeout_s: float) -> dict[str, Any]:
+    def query_status(self, action: str, *, timeout_s: float) -> dict[str, Any]:
         """Run one read-only Flight action, with a timeout that overrides the client's."""
         return self._act(action, {}, transport.options(self._address, timeout_s))
 
@@ -86,7 +86,7 @@ class StoreClient:
     def restoring(self) -> list[dict[str, Any]]:
         """The progress of each task that is being restored: `RestoreMeter`'s metrics and the `task` name."""
         # The heartbeat calls this, and must not block on a server that hangs.
-        found: list[dict[str, Any]] = self.look("restoring", timeout_s=_PROGRESS_TIMEOUT_S)["restoring"]
+        found: list[dict[str, Any]] = self.query_status("restoring", timeout_s=_PROGRESS_TIMEOUT_S)["restoring"]
         return found
 
     def commit(
@@ -108,14 +108,14 @@ class StoreClient:
         """Snapshot the task's committed state now, and return a report."""
         return self.act("snapshot", task=task)
 
-    def read(self, task: str, *, epoch: int, batch: int, after: int = -1) -> Reading:
+    def read(self, task: str, *, epoch: int, batch: int, after: int = -1) -> ReadStream:
         """Open a stream that looks up the committed state of keys. `epoch` is that of the driver that runs the batch.
 
         If batch `after` is staged, this waits for its commit. Raises `Unavailable` if that batch does not get
         committed.
         """
         command = self._command(op="read", task=task, epoch=epoch, batch=batch, after=after)
-        return Reading(self._client, self._options, command)
+        return ReadStream(self._client, self._options, command)
 
     def write(
         self,
@@ -125,16 +125,16 @@ class StoreClient:
         batch: int,
         attempt: int,
         token: int,
-        order: Order | None = None,
+        order: StreamProgress | None = None,
         part: tuple[int, int] = (0, 1),
         schema: pa.Schema = SCHEMA,
-    ) -> Writing:
+    ) -> WriteStream:
         """Open a stream that stages rows. `order` holds the stream time after them and the number of late records."""
         order_fields = None if order is None else (order.stream_time_ms, order.dropped)
         command = self._command(
             op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=order_fields, part=part
         )
-        return Writing(self._client, self._options, command, schema)
+        return WriteStream(self._client, self._options, command, schema)
 
     def scan(
         self, task: str, lowers: pa.Array, uppers: pa.Array, *, epoch: int, token: int, limit: int | None = None
@@ -181,7 +181,7 @@ def require_answer(address: Path | str, timeout_s: float) -> None:
         client.act("ping")
 
 
-class Reading:
+class ReadStream:
     """One READ stream of one task. `stream_time_ms` is the committed stream time as of the latest reply."""
 
     def __init__(self, client: Any, options: Any, command: bytes) -> None:
@@ -208,7 +208,7 @@ class Reading:
             self._writer.close()
 
 
-class Writing:
+class WriteStream:
     """One WRITE stream of one task. The rows are not staged until `close` has returned."""
 
     def __init__(self, client: Any, options: Any, command: bytes, schema: pa.Schema) -> None:
@@ -226,7 +226,7 @@ class Writing:
         rows: int = self.finish()["rows"]
         return rows
 
-    def finish(self, *, order: Order | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
+    def finish(self, *, order: StreamProgress | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
         """Like `close`, but also sends the stream time and changed operator notes. Returns the attempt's metrics."""
         with _translated_errors():
             order_fields = None if order is None else (order.stream_time_ms, order.dropped)

@@ -16,7 +16,7 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer, message_bytes
 from statestore.layouts import timestamped
 from statestore.local.placement import Placement
-from statestore.server.attempts import Staged
+from statestore.server.attempts import StagedAttempt
 from statestore.server.dead_letter import dead_letter
 from statestore.server.spool import footprint, split
 
@@ -45,7 +45,7 @@ class RecordSender:
             self._queued_bytes += size
             yield rows
 
-    def changelog(self, staged: Staged) -> None:
+    def changelog(self, staged: StagedAttempt) -> None:
         """Queue the state changes. Only the last record, which gets the highest offset, has a delivery report."""
         topic, partition = self._spec.store.changelog_topic, self._spec.number
         last: pa.RecordBatch | None = None
@@ -64,7 +64,7 @@ class RecordSender:
     def _delivered(self, offset: int) -> None:
         self.changelog_offset = offset + 1
 
-    def outputs(self, staged: Staged, result_partitions: int) -> None:
+    def outputs(self, staged: StagedAttempt, result_partitions: int) -> None:
         """Queue the results. `result_partitions` matters only for a windowed store."""
         placement = Placement(self._spec.store)
         for outputs in self._with_backpressure(staged.outputs):
@@ -83,7 +83,7 @@ class RecordSender:
                 chosen = records.filter(pc.and_(of_topic, pc.equal(partitions, partition)))
                 self._producer.produce_many(topic.as_py(), chosen, partition=partition.as_py())
 
-    def dead_letters(self, staged: Staged) -> None:
+    def dead_letters(self, staged: StagedAttempt) -> None:
         """Queue the dead letters, truncated to fit. The source topic may allow larger records, or compress better."""
         for rows in self._with_backpressure(staged.dead):
             fits = min(_SAFE_RECORD_BYTES, message_bytes(self._admin.config) // 2)

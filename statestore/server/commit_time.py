@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statestore.server.attempts import Staged
+from statestore.server.attempts import StagedAttempt
 
 # Conservative initial rates. They are corrected by measured transactions.
 _RECORDS_PER_S = 200_000
@@ -17,18 +17,18 @@ _SAMPLE_MIN_S = 0.01
 _SLOWDOWN_MIN, _SLOWDOWN_MAX = 0.25, 20.0
 
 
-class CommitTime:
+class CommitTimeEstimator:
     """Estimates the duration of one task's transactions, and learns from the measured ones."""
 
     def __init__(self, transaction_timeout_ms: int) -> None:
         self._limit_s = _TIMEOUT_FRACTION * transaction_timeout_ms / 1000
         self._slowdown = 1.0
 
-    def load(self, staged: Staged) -> float:
+    def load(self, staged: StagedAttempt) -> float:
         """The expected duration of the attempt's transaction as a multiple of the limit. Above 1 it is too long."""
         return self._slowdown * _nominal_s(staged) / self._limit_s
 
-    def observe(self, staged: Staged, seconds: float, *, is_committed: bool) -> None:
+    def observe(self, staged: StagedAttempt, seconds: float, *, is_committed: bool) -> None:
         """Update the estimate with a measured duration. For a failed transaction the duration is only a lower bound."""
         nominal_s = _nominal_s(staged)
         if nominal_s < _SAMPLE_MIN_S or max(self.load(staged), seconds / self._limit_s) < _SAMPLE_LOAD_MIN:
@@ -40,6 +40,6 @@ class CommitTime:
             self._slowdown = (self._slowdown + slowdown) / 2
 
 
-def _nominal_s(staged: Staged) -> float:
+def _nominal_s(staged: StagedAttempt) -> float:
     records, size = sum(spool.rows for spool in staged.spools), sum(spool.bytes for spool in staged.spools)
     return records / _RECORDS_PER_S + size / _BYTES_PER_S + staged.dead.rows / _SINGLE_RECORDS_PER_S

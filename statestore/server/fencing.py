@@ -17,7 +17,7 @@ from statestore.config import KafkaConfig, TaskSpec
 from statestore.errors import Fenced
 from statestore.failpoints import reach
 from statestore.kafka.producer import TransactionalProducer
-from statestore.log.batch_log import BatchesLog, Standing
+from statestore.log.batch_log import BatchesLog, TaskProgress
 
 
 def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
@@ -25,7 +25,7 @@ def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
     _require(log.newest_epoch(), epoch, who)
 
 
-def require_newest_at_once(log: BatchesLog, epoch: int, who: str) -> None:
+def require_newest_nonblocking(log: BatchesLog, epoch: int, who: str) -> None:
     """`require_newest` for a caller that may have left a transaction open on the driver's partition.
 
     A `read_committed` read blocks until a new producer with the same id aborts that transaction. So this first reads
@@ -54,9 +54,9 @@ def _require(newest: int, epoch: int, who: str) -> None:
         )
 
 
-def own(
+def take_ownership(
     config: KafkaConfig, spec: TaskSpec, log: BatchesLog, epoch: int, *, transactions: bool = True
-) -> tuple[TransactionalProducer, Standing]:
+) -> tuple[TransactionalProducer, TaskProgress]:
     """Take over the task's transactional id, which completes or aborts its earlier transactions. Raises `Fenced`.
 
     Returns the new producer, and the query's progress and the task's commit record as read after the takeover.
@@ -70,7 +70,7 @@ def own(
         reach("own.before-init")
         producer.init()
         reach("own.after-init")
-        standing = log.standing(spec.number)
-        _require(standing.newest_epoch, epoch, transactional_id)
+        progress = log.task_progress(spec.number)
+        _require(progress.newest_epoch, epoch, transactional_id)
         undo.pop_all()
-    return producer, standing
+    return producer, progress

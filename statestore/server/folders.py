@@ -30,7 +30,7 @@ def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
     if problem or not spec.folder.exists():
         return None, problem
     try:
-        with closing(TaskDatabase.beside(spec.folder, [spec.store.name], RocksConfig())) as database:
+        with closing(TaskDatabase.open_read_only(spec.folder, [spec.store.name], RocksConfig())) as database:
             checkpoint = database.checkpoint()
     except UNUSABLE as error:
         return None, unusable(error)

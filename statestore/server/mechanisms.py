@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from statestore.config import StoreSpec, UncommittedConfig
 from statestore.errors import InvalidConfig
 from statestore.layouts.named import store_prefix
-from statestore.server.attempts import Staged
+from statestore.server.attempts import StagedAttempt
 from statestore.server.spool import footprint
 from statestore.store import TransactionalMechanism
 from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
@@ -28,14 +28,14 @@ class Mechanisms:
         chosen = {store_prefix(name): _mechanism(name, value) for name, value in store.mechanisms if value}
         self._others = {prefix: mechanism for prefix, mechanism in chosen.items() if mechanism is not self._default}
 
-    def memory_limit(self, staged: Staged) -> int | None:
+    def memory_limit(self, staged: StagedAttempt) -> int | None:
         """The memory that the attempt's writes may take; None if they belong in the secondary store."""
         sizes = self._sizes(staged)
         if sizes[TransactionalMechanism.SECONDARY_STORE] or sizes[TransactionalMechanism.AUTO] > self._bytes_max:
             return None
         return self._bytes_max + sizes[TransactionalMechanism.INDEXED_BATCH]
 
-    def _sizes(self, staged: Staged) -> Counter[TransactionalMechanism]:
+    def _sizes(self, staged: StagedAttempt) -> Counter[TransactionalMechanism]:
         if not self._others:
             return Counter({self._default: staged.changes.bytes + ENTRY_OVERHEAD_BYTES * staged.changes.rows})
         sizes = Counter[TransactionalMechanism]()

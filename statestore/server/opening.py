@@ -11,12 +11,20 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import TaskDatabase
-from statestore.local.directories import settle
-from statestore.local.directory_lock import FolderLock, end_zombie
-from statestore.log.batch_log import Standing
-from statestore.recovery.executor import BringUp, BroughtUp
-from statestore.recovery.facts import UNUSABLE, Found, gather, unusable, why_not_opened, with_done, with_snapshots
-from statestore.recovery.planner import RecoveryPlan, patience_with_snapshots_s
+from statestore.local.directories import finish_swap
+from statestore.local.directory_lock import FolderLock, kill_zombie
+from statestore.log.batch_log import TaskProgress
+from statestore.recovery.executor import RecoveredStore, RecoveryExecutor
+from statestore.recovery.facts import (
+    UNUSABLE,
+    RecoveryFacts,
+    collect_facts,
+    unusable,
+    why_not_opened,
+    with_finished_batch,
+    with_snapshots,
+)
+from statestore.recovery.planner import RecoveryPlan, snapshot_listing_timeout_s
 from statestore.rocks.errors import LockHeld
 from statestore.runtime.clock import Moment
 from statestore.snapshots.repository import Repository
@@ -24,7 +32,7 @@ from statestore.snapshots.service import Snapshots
 
 
 @dataclass(frozen=True)
-class Opened:
+class OpenResult:
     """The result of opening a task: its recovery plan, the number of records replayed and the time taken."""
 
     plan: RecoveryPlan
@@ -40,7 +48,7 @@ def lock_folder(spec: TaskSpec) -> FolderLock:
     try:
         return FolderLock(spec.folder)
     except LockHeld:
-        if not end_zombie(spec.folder):
+        if not kill_zombie(spec.folder):
             raise
         return FolderLock(spec.folder)
 
@@ -57,33 +65,39 @@ class Recovery:
     snapshots: Snapshots | None
     transactions: bool
 
-    def run(self, standing: Standing, asked: Moment, listener: RestoreListener) -> tuple[BroughtUp, Repository | None]:
+    def run(
+        self, progress: TaskProgress, read_at: Moment, listener: RestoreListener
+    ) -> tuple[RecoveredStore, Repository | None]:
         """Recover the store. Returns it, open, with the task's snapshot repository. After an error nothing is left
         open.
 
-        `asked` must have been taken before `standing` was read.
+        `read_at` must have been taken before `progress` was read.
         """
         with ExitStack() as undo:
-            found, database = self._facts(undo, standing, asked)
+            facts, database = self._facts(undo, progress, read_at)
             repository = None
             if self.snapshots is None:
-                found = replace(found, snapshots_problem="snapshots are turned off")
+                facts = replace(facts, snapshots_problem="snapshots are turned off")
             else:
-                repository = self.snapshots.repository(self.spec, found.batches_topic_id)
-                if timeout_s := patience_with_snapshots_s(self.spec, found):
-                    found = with_snapshots(found, repository, patience_s=timeout_s)
-            executor = BringUp(self.spec, self.reader, repository, self._open, self.rocks, listener, epoch=self.epoch)
+                repository = self.snapshots.repository(self.spec, facts.batches_topic_id)
+                if timeout_s := snapshot_listing_timeout_s(self.spec, facts):
+                    facts = with_snapshots(facts, repository, timeout_s=timeout_s)
+            executor = RecoveryExecutor(
+                self.spec, self.reader, repository, self._open, self.rocks, listener, epoch=self.epoch
+            )
             if self.snapshots is not None:
                 executor.pin_life_s = self.snapshots.config.pin_life_s
             undo.callback(executor.close)
-            recovered = executor.run(found, database)
+            recovered = executor.run(facts, database)
             undo.pop_all()
         return recovered, repository
 
-    def _facts(self, undo: ExitStack, standing: Standing, asked: Moment) -> tuple[Found, TaskDatabase | None]:
+    def _facts(
+        self, undo: ExitStack, progress: TaskProgress, read_at: Moment
+    ) -> tuple[RecoveryFacts, TaskDatabase | None]:
         """Collect the facts for the recovery plan from disk and Kafka. If the database opens, `undo` will close it."""
         spec, database = self.spec, None
-        settle(spec.folder)
+        finish_swap(spec.folder)
         checkpoint, problem = None, why_not_opened(spec.folder)
         if not problem and spec.folder.exists():
             try:
@@ -95,8 +109,8 @@ class Recovery:
                     problem = "local store is incomplete"
             except UNUSABLE as error:
                 problem = unusable(error)
-        found = gather(spec, self.reader, self.admin, standing.position, checkpoint, problem, asked)
-        return with_done(found, spec, self.reader, standing.done, transactions=self.transactions), database
+        facts = collect_facts(spec, self.reader, self.admin, progress.position, checkpoint, problem, read_at)
+        return with_finished_batch(facts, spec, self.reader, progress.done, transactions=self.transactions), database
 
     def _open(self) -> TaskDatabase:
         return TaskDatabase(self.spec.folder, [self.spec.store.name], self.rocks)

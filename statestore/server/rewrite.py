@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from statestore.checksums.checksum import Digesting
+from statestore.checksums.checksum import ChecksumIterator
 from statestore.columnar.columns import records_of
 from statestore.config import KafkaConfig, RocksConfig, TaskSpec
 from statestore.errors import Unavailable
@@ -36,22 +36,22 @@ from statestore.kafka.reader import Reader
 from statestore.layouts import timestamped
 from statestore.layouts.local import is_local
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.local.placement import AtIsolation, Placement
+from statestore.local.placement import Placement, TransactionView
 from statestore.log.batch_log import (
     DONE,
     DRIVER,
     PLANNED,
     POSITION,
     BatchesLog,
+    CommitRecord,
     DriverLog,
-    Order,
     Planned,
-    Position,
+    StreamProgress,
     encode,
     encode_fields,
 )
 from statestore.runtime.clock import now_ms
-from statestore.server.fencing import require_newest, require_newest_at_once
+from statestore.server.fencing import require_newest, require_newest_nonblocking
 from statestore.server.task import Task
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry, Isolation
@@ -132,7 +132,7 @@ class Rewrite:
         records: Mapping[bytes, bytes],
         group: str,
         *,
-        orders: Mapping[int, Order] | None = None,
+        orders: Mapping[int, StreamProgress] | None = None,
         notes: Mapping[int, dict[str, int]] | None = None,
     ) -> list[Rewritten]:
         """Steps 3 and 4: commit the new state as the batch `planned`.
@@ -146,7 +146,9 @@ class Rewrite:
         """
         orders = {} if orders is None else orders
         # As in a task's own commit: writing to a partition that has lost records would hide the loss.
-        self._reader.require_reach({log: end for task in self._tasks for log, end in task.committed_ends().items()})
+        self._reader.require_not_truncated(
+            {log: end for task in self._tasks for log, end in task.committed_ends().items()}
+        )
         try:
             self._producer.begin()
             done = []
@@ -191,7 +193,7 @@ class Rewrite:
         """
         self._tombstones, self._key_header, self._clears_topic = results and not clear_topic, key_header, clear_topic
         numbers = [spec.number for spec in self.specs]
-        orders = {number: Order() for number in numbers} if in_record_order else None
+        orders = {number: StreamProgress() for number in numbers} if in_record_order else None
         return self.commit({number: iter(()) for number in numbers}, planned, {}, group, orders=orders)
 
     def _to_driver(self, records: Mapping[bytes, bytes], offsets: list[int] | None = None) -> None:
@@ -205,7 +207,12 @@ class Rewrite:
             )
 
     def _write(
-        self, task: Task, version: Iterator[Entry], planned: Planned, order: Order | None, notes: dict[str, int] | None
+        self,
+        task: Task,
+        version: Iterator[Entry],
+        planned: Planned,
+        order: StreamProgress | None,
+        notes: dict[str, int] | None,
     ) -> Rewritten:
         """Send one task's changed keys and its commit record."""
         spec, store = task.spec, task.spec.store
@@ -216,8 +223,8 @@ class Rewrite:
             next_offset[0] = max(next_offset[0], offset + 1)
 
         # For a windowed store this includes windows that have expired but are not yet deleted.
-        committed = AtIsolation(task.store, Isolation.READ_COMMITTED)
-        digest = Digesting(as_sent(version))
+        committed = TransactionView(task.store, Isolation.READ_COMMITTED)
+        digest = ChecksumIterator(as_sent(version))
         for key, value in differences(Placement(store).scan(committed), digest):
             state = None if value is None else value[timestamped.SIZE :]
             timestamp_ms = now_ms() if value is None else _TIME.unpack_from(value)[0]
@@ -239,7 +246,7 @@ class Rewrite:
         self._producer.flush()
         at = {store.name: ChangelogPosition(store.changelog_topic_id, next_offset[0])}
         ends = {str(r.slot): r.end for r in planned.ranges}
-        position = Position(planned.batch, self._epoch, self._plan, at, ends, order, digest.digest, notes)
+        position = CommitRecord(planned.batch, self._epoch, self._plan, at, ends, order, digest.digest, notes)
         self._producer.produce(spec.batches_topic, key=POSITION, value=encode(position), partition=spec.number)
         reach("rewrite.position-sent")
         return Rewritten(spec.name, puts, deletes)
@@ -279,7 +286,7 @@ class Rewrite:
         A new producer ends the transaction, and the batches topic tells.
         """
         self._producer.close()
-        require_newest_at_once(self._log, self._epoch, self._driver_id)
+        require_newest_nonblocking(self._log, self._epoch, self._driver_id)
         self._producer = TransactionalProducer(self._config, self._driver_id)
         self._producer.init()
         require_newest(self._log, self._epoch, self._driver_id)

@@ -59,7 +59,7 @@ class RowChecks:
         local = are_local(keys)
         if local.true_count:
             keys = keys.filter(pc.invert(local))
-        if len(keys) and (tasks_of(self._placement.owners(keys), spec.tasks) != spec.number).any():
+        if len(keys) and (tasks_of(self._placement.routing_keys(keys), spec.tasks) != spec.number).any():
             raise InvariantBroken("received a row that belongs to another task", task=spec.name)
 
     def _check_records(self, topic: str, rows: pa.RecordBatch) -> None:

@@ -14,7 +14,7 @@ from statestore.rocks.cursor import Cursor
 from statestore.server.staging import SCANNED
 
 PIECE_BYTES = 4 * 1024 * 1024
-# `Gaps` are used only by scans of at most this many ranges. Expiry and timers scan a few ranges, from the same lower
+# `EmptyRanges` are used only by scans of at most this many ranges. Expiry and timers scan a few ranges, from the same lower
 # key in every batch.
 _FEW_RANGES = 32
 _GAPS_MAX = 256
@@ -22,7 +22,7 @@ _GAPS_MAX = 256
 GapEnds = dict[tuple[str, bytes], bytes | None]
 
 
-class Gaps:
+class EmptyRanges:
     """Key ranges that are known to be empty, so that a scan can seek past them.
 
     RocksDB iterates over every tombstone until compaction removes it. A store that is used as a queue would otherwise

@@ -142,7 +142,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         """Stream the entries. Flight consumes this after `do_get` has returned, so errors must be translated here."""
         try:
             task = self._task(command)
-            with task.spoiling(in_query=True):
+            with task.handling_corruption(in_query=True):
                 yield from self._entries(task, command)
         except RollforwardError as error:
             raise self._flight_error(error) from error
@@ -408,7 +408,7 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
 def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> None:
     """Serve until SIGTERM arrives or `until` returns, then exit the process."""
     keep_pandas_out()
-    allocator.give_back_often()
+    allocator.trim_periodically()
     raise_open_files_limit()
     # `SimpleQueue.put` is reentrant, so it is safe in a signal handler. Handlers do not run during `server.wait`.
     ended: SimpleQueue[None] = SimpleQueue()

@@ -22,12 +22,12 @@ from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 from statestore.server.task import Task, TaskState
-from statestore.snapshots.hashes import Hashes
+from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.repository import Repository
-from statestore.snapshots.take import Taken, take_snapshot
+from statestore.snapshots.take import SnapshotResult, take_snapshot
 
 log = structlog.get_logger()
-_LOOK_EVERY_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _RETRY_DELAY_S = 30.0
 
 
@@ -38,7 +38,7 @@ class _LatestSnapshot:
     batch: int
     offset: int
     at_s: float
-    hashes: Hashes = field(default_factory=Hashes)
+    hashes: FileHashes = field(default_factory=FileHashes)
     last: dict[str, Any] = field(default_factory=dict)
     busy: threading.Lock = field(default_factory=threading.Lock)
 
@@ -64,7 +64,7 @@ class Snapshotter:
         self._config = config
         self._tasks = tasks
         self._clock = clock
-        self._known: dict[Task, _LatestSnapshot] = {}
+        self._latest: dict[Task, _LatestSnapshot] = {}
         # When each task was first seen running with a committed batch, and when a failed snapshot may be retried.
         self._seen_s: dict[Task, float] = {}
         self._not_before_s: dict[Task, float] = {}
@@ -87,12 +87,12 @@ class Snapshotter:
 
         Raises `Unavailable` if the task is not running, has committed nothing, or the storage is unreachable.
         """
-        known = self._look_up(task)
-        with known.busy:
+        latest = self._look_up(task)
+        with latest.busy:
             batch = task.committed_batch
-            if batch >= 0 and known.batch == batch:
-                return {**known.last, "task": task.spec.name, "batch": batch, "written": False}
-            taken = self._take(task, known)
+            if batch >= 0 and latest.batch == batch:
+                return {**latest.last, "task": task.spec.name, "batch": batch, "written": False}
+            taken = self._take(task, latest)
         return {"task": task.spec.name, **taken.to_json()}
 
     def figures(self, task: Task) -> dict[str, Any]:
@@ -101,16 +101,16 @@ class Snapshotter:
         `age_s` is 0 as long as the snapshot is at the last committed batch. If there is no snapshot, or the storage
         cannot be listed, it counts from when this server first saw a committed batch.
         """
-        known, seen_s = self._known.get(task), self._seen_s.get(task)
-        if known is None:
+        latest, seen_s = self._latest.get(task), self._seen_s.get(task)
+        if latest is None:
             return {} if seen_s is None else {"age_s": self._age(seen_s)}
-        return {**known.last, "age_s": 0.0 if task.committed_batch <= known.batch else self._age(known.at_s)}
+        return {**latest.last, "age_s": 0.0 if task.committed_batch <= latest.batch else self._age(latest.at_s)}
 
     def _age(self, at_s: float) -> float:
         return round(max(0.0, self._clock() - at_s), 1)
 
     def _watch(self) -> None:
-        while not self._end.wait(_LOOK_EVERY_S):
+        while not self._end.wait(_POLL_INTERVAL_S):
             self.take_due()
 
     def take_due(self) -> None:
@@ -126,9 +126,9 @@ class Snapshotter:
                 # The thread must survive any error. Without snapshots, recovery would get slower and slower.
                 log.exception("snapshot failed and will be retried", task=task.spec.name, error=str(error))
                 self._retry_later(task)
-        for known in (self._known, self._seen_s, self._not_before_s):
-            for gone in set(known) - set(tasks):
-                known.pop(gone, None)
+        for latest in (self._latest, self._seen_s, self._not_before_s):
+            for gone in set(latest) - set(tasks):
+                latest.pop(gone, None)
 
     def _retry_later(self, task: Task) -> None:
         self._not_before_s[task] = self._clock() + _RETRY_DELAY_S
@@ -140,18 +140,18 @@ class Snapshotter:
         self._seen_s.setdefault(task, now_s)
         if now_s < self._not_before_s.get(task, now_s):
             return
-        known = self._look_up(task)
+        latest = self._look_up(task)
         cause = why_due(
             self._config,
-            batches=task.committed_batch - known.batch,
-            grown=task.changelog_offset() - known.offset,
-            since_s=now_s - known.at_s,
+            batches=task.committed_batch - latest.batch,
+            grown=task.changelog_offset() - latest.offset,
+            since_s=now_s - latest.at_s,
         )
         if not cause or self._end.is_set():
             return
-        with known.busy:
+        with latest.busy:
             log.info("snapshot is due", task=task.spec.name, cause=cause)
-            self._take(task, known)
+            self._take(task, latest)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
         """The task's latest snapshot.
@@ -162,15 +162,15 @@ class Snapshotter:
             return self._look_up_locked(task)
 
     def _look_up_locked(self, task: Task) -> _LatestSnapshot:
-        if task not in self._known:
+        if task not in self._latest:
             if task.repository is None:
                 raise Unavailable("task is not running", task=task.spec.name)
             layout = task.repository.layout
-            known = self._stored(task, task.repository)
+            latest = self._stored(task, task.repository)
             self._remove_stale_copy(copy_folder(task))
-            self._known[task] = known
-            log.info("snapshots found", task=task.spec.name, newest=known.batch, prefix=layout.prefix)
-        return self._known[task]
+            self._latest[task] = latest
+            log.info("snapshots found", task=task.spec.name, newest=latest.batch, prefix=layout.prefix)
+        return self._latest[task]
 
     def _stored(self, task: Task, repository: Repository) -> _LatestSnapshot:
         """Find the latest readable snapshot. An unreadable one is skipped, so that it does not block new snapshots."""
@@ -191,12 +191,12 @@ class Snapshotter:
             finally:
                 self._folders[folder].release()
 
-    def _take(self, task: Task, known: _LatestSnapshot) -> Taken:
+    def _take(self, task: Task, latest: _LatestSnapshot) -> SnapshotResult:
         folder = copy_folder(task)
         with self._folders[folder]:
-            return self._take_in(folder, task, known)
+            return self._take_in(folder, task, latest)
 
-    def _take_in(self, folder: Path, task: Task, known: _LatestSnapshot) -> Taken:
+    def _take_in(self, folder: Path, task: Task, latest: _LatestSnapshot) -> SnapshotResult:
         assert task.repository is not None
         _clear_copies(folder)
         started, began_at_ms = self._clock(), now_ms()
@@ -205,19 +205,19 @@ class Snapshotter:
         copied_s = self._clock() - started
         try:
             reach("snapshot.copied")
-            taken = take_snapshot(task.repository, manifest, folder, known.hashes, self._config)
+            taken = take_snapshot(task.repository, manifest, folder, latest.hashes, self._config)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
         task.steps.forget(manifest.batch)
-        known.batch, known.at_s = manifest.batch, started
-        known.offset = manifest.stores[task.spec.store.name].offset
-        known.last = {
+        latest.batch, latest.at_s = manifest.batch, started
+        latest.offset = manifest.stores[task.spec.store.name].offset
+        latest.last = {
             **taken.to_json(),
             "copy_seconds": round(copied_s, 3),
             "began_at_ms": began_at_ms,
             "ended_at_ms": now_ms(),
         }
-        log.info("snapshot taken", task=task.spec.name, **known.last)
+        log.info("snapshot taken", task=task.spec.name, **latest.last)
         return taken
 
 

@@ -2,7 +2,7 @@
 
     CLOSED ──open──► RUNNING ──a step fails, outcome unknown──► BROKEN ──open──► RUNNING
 
-A running task owns its transactional id, and its store matches its latest commit record (`Position`). `token`
+A running task owns its transactional id, and its store matches its latest commit record (`CommitRecord`). `token`
 identifies that state version, and changes with every open and commit. READ returns the token and WRITE sends it back,
 so rows computed from another version are rejected. A broken task serves nothing until it is reopened.
 """
@@ -31,20 +31,20 @@ from statestore.kafka.producer import ProducerFatal, TransactionAborted, Transac
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
-from statestore.local.directories import doubted
+from statestore.local.directories import corruption_marker
 from statestore.local.directory_lock import FolderLock
-from statestore.log.batch_log import POSITION, BatchesLog, Order, Position, encode
-from statestore.rocks.errors import is_damage
+from statestore.log.batch_log import POSITION, BatchesLog, CommitRecord, StreamProgress, encode
+from statestore.rocks.errors import is_corruption
 from statestore.runtime.clock import Moment, now_ms
-from statestore.server.attempts import Staged, Unfinished
+from statestore.server.attempts import OpenAttempts, StagedAttempt
 from statestore.server.commit_records import RecordSender
-from statestore.server.commit_time import CommitTime
-from statestore.server.fencing import own, require_newest
-from statestore.server.opening import Opened, Recovery, lock_folder
+from statestore.server.commit_time import CommitTimeEstimator
+from statestore.server.fencing import require_newest, take_ownership
+from statestore.server.opening import OpenResult, Recovery, lock_folder
 from statestore.server.row_checks import RowChecks
 from statestore.server.scans import RangeScan
-from statestore.server.task_store import TaskStore, Written
-from statestore.snapshots.copy import Steps, describe
+from statestore.server.task_store import PendingWrites, TaskStore
+from statestore.snapshots.copy import BatchHistory, draft_manifest
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.service import Snapshots
@@ -97,7 +97,7 @@ class Task:
         self._lock = RLock()
         # Notified when a commit ends, successfully or not, and when the task is closed.
         self._commit_ended = Condition(self._lock)
-        self._position: Position | None = None
+        self._position: CommitRecord | None = None
         # The offset after the latest commit record, or 0 if a previous owner wrote that record.
         self._position_end = 0
         self._producer: TransactionalProducer | None = None
@@ -105,46 +105,46 @@ class Task:
         self._database: TaskDatabase | None = None
         self._store: TaskStore | None = None
         self._checks = RowChecks(spec, self._admin)
-        self._commit_time = CommitTime(kafka.transaction_timeout_ms)
+        self._commit_time = CommitTimeEstimator(kafka.transaction_timeout_ms)
         # Looked up when a windowed store first has results.
         self._result_partitions = 0
-        self._unfinished = Unfinished()
+        self._unfinished = OpenAttempts()
         # The complete attempt whose changes are the store's uncommitted writes.
-        self._staged: Staged | None = None
-        self._written = Written(None)
-        self.steps = Steps()
+        self._staged: StagedAttempt | None = None
+        self._written = PendingWrites(None)
+        self.steps = BatchHistory()
         self.repository: Repository | None = None
         self._snapshots = snapshots
         self._log = log.bind(pipeline=spec.pipeline, task=spec.name, epoch=epoch)
 
     # Opening: take ownership, then recover.
 
-    def open(self, listener: RestoreListener | None = None) -> Opened:
+    def open(self, listener: RestoreListener | None = None) -> OpenResult:
         """Take over the task's transactional id, and recover the store to the last commit. Raises `Fenced`."""
-        with self._lock, self._reader.kept():
+        with self._lock, self._reader.reusing_consumers():
             started = time.monotonic()
             self._release()
             with ExitStack() as undo:
                 undo.callback(self._release)
-                asked = Moment()
-                self._producer, standing = own(
+                read_at = Moment()
+                self._producer, progress = take_ownership(
                     self._kafka, self.spec, self._batches, self.epoch, transactions=self._transactions
                 )
-                self._position = standing.position
+                self._position = progress.position
                 dependencies = (self._rocks, self._reader, self._admin, self._snapshots, self._transactions)
-                with self.spoiling():
+                with self.handling_corruption():
                     self._folder_lock = lock_folder(self.spec)
                     recovery = Recovery(self.spec, self.epoch, *dependencies)
-                    recovered, self.repository = recovery.run(standing, asked, listener or RestoreListener())
+                    recovered, self.repository = recovery.run(progress, read_at, listener or RestoreListener())
                 self._database = recovered.database
                 self._become_running()
                 undo.pop_all()
-            opened = Opened(recovered.plan, recovered.records, time.monotonic() - started)
+            opened = OpenResult(recovered.plan, recovered.records, time.monotonic() - started)
             self._log.info("task opened", **{k: v for k, v in opened.to_json().items() if k not in ("task", "ways")})
             return opened
 
     @contextmanager
-    def spoiling(self, *, in_query: bool = False) -> Iterator[None]:
+    def handling_corruption(self, *, in_query: bool = False) -> Iterator[None]:
         """Wrap an access to the store, and turn `TaskCorrupted` into `Unavailable`.
 
         The task becomes BROKEN. If the files are corrupt, they are marked so that the next open rebuilds the store.
@@ -155,7 +155,7 @@ class Task:
         try:
             yield
         except TaskCorrupted as error:
-            if in_query and not is_damage(error):
+            if in_query and not is_corruption(error):
                 hint = "retry the query"
                 raise Unavailable("local store cannot be read", task=self.spec.name, error=error, hint=hint) from error
             with self._lock:
@@ -168,10 +168,10 @@ class Task:
     def _mark_broken(self, error: TaskCorrupted) -> None:
         self.state = TaskState.BROKEN
         self._log.error("local store cannot be used", error=str(error))
-        if is_damage(error):
+        if is_corruption(error):
             # If the marker cannot be written, as on a full disk, a later read finds the corruption again.
             with suppress(OSError):
-                doubted(self.spec.folder).touch()
+                corruption_marker(self.spec.folder).touch()
 
     def _become_running(self) -> None:
         assert self._database is not None
@@ -246,7 +246,7 @@ class Task:
     def read(self, keys: pa.BinaryArray) -> tuple[pa.BinaryArray, int, int]:
         """The committed values of the keys, with the token and stream time of that state version."""
         self._checks.check_keys(keys)
-        with self._lock, self.spoiling():
+        with self._lock, self.handling_corruption():
             return self._running.read(keys), self.token, self.order.stream_time_ms
 
     @property
@@ -257,9 +257,9 @@ class Task:
         return EMPTY if self._position is None else self._position.digest
 
     @property
-    def order(self) -> Order:
+    def order(self) -> StreamProgress:
         """The committed stream time and number of late records."""
-        return (None if self._position is None else self._position.order) or Order()
+        return (None if self._position is None else self._position.order) or StreamProgress()
 
     @property
     def notes(self) -> dict[str, int]:
@@ -269,10 +269,10 @@ class Task:
     @contextmanager
     def scan(self, ranges: pa.Table, *, token: int, limit: int | None) -> Iterator[RangeScan]:
         """Scan the state version that `token` identifies. Iterating holds no lock, so a slow client blocks nobody."""
-        with self._lock, self.spoiling():
+        with self._lock, self.handling_corruption():
             self._require_token(token, "store version changed during a read")
             scan = self._running.scan(ranges, limit)
-        with closing(scan), self.spoiling():
+        with closing(scan), self.handling_corruption():
             yield scan
         with self._lock:
             # The scan did not see a staged attempt's writes, so the empty ranges it found might contain them.
@@ -291,26 +291,30 @@ class Task:
         """The entries between two stored keys, both inclusive, as of this call. Does not wait for a commit."""
         return self._running.entries(lower, upper, isolation)
 
-    def begin_stage(self, *, batch: int, attempt: int, token: int, order: Order | None = None, part: int = 0) -> Staged:
+    def begin_stage(
+        self, *, batch: int, attempt: int, token: int, order: StreamProgress | None = None, part: int = 0
+    ) -> StagedAttempt:
         """Start receiving one part of an attempt.
 
         Raises `Unavailable` if it was computed from another state version.
         """
         with self._lock:
             self._require_token(token, "rows were computed from an outdated store version")
-            new = Staged(batch, attempt, token, order, folder=self.spec.folder, bytes_max=self._uncommitted.bytes_max)
+            new = StagedAttempt(
+                batch, attempt, token, order, folder=self.spec.folder, bytes_max=self._uncommitted.bytes_max
+            )
             return self._unfinished.join(new, part)
 
     def check_stage(self, rows: pa.RecordBatch) -> None:
         """Reject rows that belong to another task or that Kafka would not accept."""
         self._checks.check(rows)
 
-    def abandon_stage(self, staged: Staged) -> None:
+    def abandon_stage(self, staged: StagedAttempt) -> None:
         """Discard an attempt after one of its parts has failed."""
         with self._lock:
             self._unfinished.remove(staged)
 
-    def close_stage(self, staged: Staged) -> None:
+    def close_stage(self, staged: StagedAttempt) -> None:
         """Write a complete attempt to the store as uncommitted changes, replacing those of any earlier attempt."""
         with self._lock:
             self._require_token(staged.token, "store version changed during staging")
@@ -320,7 +324,7 @@ class Task:
             self._staged = None
             if staged.outputs.rows and self.spec.store.retention_ms is not None and not self._result_partitions:
                 self._result_partitions = self._checks.partitions(self.spec.output_topic)
-            with self.spoiling():
+            with self.handling_corruption():
                 self._written = self._running.write(staged, (staged.order or self.order).stream_time_ms, self.digest)
             self._staged = staged
             reach("stage.closed")
@@ -330,7 +334,7 @@ class Task:
         with self._lock:
             return 0.0 if batch <= self.committed_batch else self._commit_time.load(self._attempt(batch, attempt))
 
-    def _attempt(self, batch: int, attempt: int) -> Staged:
+    def _attempt(self, batch: int, attempt: int) -> StagedAttempt:
         staged = self._staged
         if staged is None or (staged.batch, staged.attempt) != (batch, attempt):
             raise Unavailable("attempt is not staged", task=self.spec.name, batch=batch, attempt=attempt)
@@ -378,14 +382,14 @@ class Task:
         reach("apply.before-answer")
         return True
 
-    def _transaction(self, staged: Staged, plan: str, ends: Mapping[str, int]) -> Position:
+    def _transaction(self, staged: StagedAttempt, plan: str, ends: Mapping[str, int]) -> CommitRecord:
         """Step 4: write the changelog records, results, dead letters and commit record in one Kafka transaction."""
         assert self._producer is not None
         producer, spec = self._producer, self.spec
         # 4.1 Check that Kafka has not lost committed records. The transaction begins only now, so it stays open only
         # while records are sent.
         reach("commit.before-begin")
-        self._reader.require_reach(self.committed_ends())
+        self._reader.require_not_truncated(self.committed_ends())
         producer.begin()
         reach("commit.begun")
         # 4.2 Send the batch's changelog records, results and dead letters.
@@ -402,7 +406,7 @@ class Task:
         # 4.4 Send the commit record in the same transaction.
         stores = {spec.store.name: ChangelogPosition(spec.store.changelog_topic_id, sender.changelog_offset)}
         notes = self.notes | staged.notes or None
-        position = Position(
+        position = CommitRecord(
             staged.batch, self.epoch, plan, stores, dict(ends), self._order_after(staged), self._written.digest, notes
         )
         position_at: list[int] = []
@@ -421,7 +425,7 @@ class Task:
         self._position_end = position_at[0] + 1 if position_at else 0
         return position
 
-    def _order_after(self, staged: Staged) -> Order | None:
+    def _order_after(self, staged: StagedAttempt) -> StreamProgress | None:
         """The stream time after the batch, and the total of late records including the batch's."""
         if staged.order is None:
             return None if self._position is None else self._position.order
@@ -457,12 +461,12 @@ class Task:
             return True
         raise Unavailable("batch was not committed", task=self.spec.name, batch=batch, error=cause) from cause
 
-    def _apply(self, position: Position, at_ms: int) -> None:
+    def _apply(self, position: CommitRecord, at_ms: int) -> None:
         """Step 5: write the committed batch to RocksDB atomically.
 
         A failure loses nothing, because Kafka has the batch.
         """
-        written, self._written = self._written, Written(None)
+        written, self._written = self._written, PendingWrites(None)
         self._position = position
         self.committed_batch = position.batch
         self.token = secrets.randbits(62)
@@ -496,7 +500,7 @@ class Task:
         """
         database = self._database
         if database is not None:
-            database.database.flush_ahead()
+            database.database.flush_concurrently()
         with self._lock:
             if (
                 self.state is not TaskState.RUNNING
@@ -512,7 +516,7 @@ class Task:
             if checkpoint is None or checkpoint.batch != self._position.batch:
                 raise InvariantBroken("store of a running task is not at the committed batch", task=self.spec.name)
             topic_id = self.repository.layout.batches_topic_id
-            return describe(self.spec, topic_id, self._position, checkpoint, self.steps.since_last())
+            return draft_manifest(self.spec, topic_id, self._position, checkpoint, self.steps.since_last())
 
     # Metrics.
 

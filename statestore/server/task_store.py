@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import structlog
 
-from statestore.checksums.checksum import changed, hashed
+from statestore.checksums.checksum import hashed, updated_checksum
 from statestore.checksums.column_hashes import column_hashes
 from statestore.columnar.search import ascending
 from statestore.columnar.sort import last_in_order
@@ -21,12 +21,12 @@ from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
-from statestore.local.placement import AtIsolation, Placement
-from statestore.server.attempts import Staged
+from statestore.local.placement import Placement, TransactionView
+from statestore.server.attempts import StagedAttempt
 from statestore.server.mechanisms import Mechanisms
 from statestore.server.read_cache import EntryCache
 from statestore.server.read_hashes import CommittedHashes
-from statestore.server.scans import Gaps, RangeScan
+from statestore.server.scans import EmptyRanges, RangeScan
 from statestore.server.spool import regrouped
 from statestore.spaces.base import ChangeColumns
 from statestore.store import Entry, Isolation
@@ -35,7 +35,7 @@ from statestore.transactions.secondary_store import COPY_BYTES_MAX
 
 log = structlog.get_logger()
 # Any batch may expire up to this many windows, however few it writes. That takes a few tenths of a second.
-EXPIRED_AT_ONCE = 100_000
+EXPIRED_PER_BATCH = 100_000
 # Up to this many keys are counted exactly when a store opens. A larger store starts from RocksDB's estimate.
 COUNTED_KEYS_MAX = 100_000
 # Arrow's binary columns hold less than 2 GiB.
@@ -43,7 +43,7 @@ _PIECE_BYTES_MAX = 1 << 30
 
 
 @dataclass
-class Written:
+class PendingWrites:
     """The effect of an attempt's uncommitted writes.
 
     digest: the store's checksum after them; None if the store has none. `keys_added` is known only with it.
@@ -79,14 +79,14 @@ class TaskStore:
         self._with_digest = with_digest
         secondary = database.secondary_store(spec.store.name, min(COPY_BYTES_MAX, uncommitted.bytes_max // 4))
         self.transaction = AutoTransaction(secondary, uncommitted_bytes_max=uncommitted.bytes_max)
-        self._committed = AtIsolation(self.transaction, Isolation.READ_COMMITTED)
+        self._committed = TransactionView(self.transaction, Isolation.READ_COMMITTED)
         # Keeps READ_UNCOMMITTED scans out while uncommitted writes are made or rolled back.
         self._writing = Lock()
         # Stream time by batch, for the stored version and the one being applied. The dict is replaced, never mutated.
         self._stream_times = {_batch_of(database.checkpoint()): stream_time_ms}
         self._hashes = CommittedHashes(uncommitted.bytes_max)
         self._cache = EntryCache(rocks.entry_cache_bytes)
-        self.gaps = Gaps()
+        self.gaps = EmptyRanges()
         self._keys = self._count_keys(spec) if with_digest else None
 
     def _count_keys(self, spec: TaskSpec) -> int | None:
@@ -139,16 +139,16 @@ class TaskStore:
 
     def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
         """The stored value of one stored key."""
-        return self._placement.get_many(AtIsolation(self.transaction, isolation), [key])[0]
+        return self._placement.get_many(TransactionView(self.transaction, isolation), [key])[0]
 
     def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
         """The entries between two stored keys, both inclusive, as of this call. Does not wait for a commit."""
         if isolation is Isolation.READ_COMMITTED:
             return self._entries(lower, upper, self._committed)
         with self._writing:
-            return self._entries(lower, upper, AtIsolation(self.transaction, isolation))
+            return self._entries(lower, upper, TransactionView(self.transaction, isolation))
 
-    def _entries(self, lower: bytes | None, upper: bytes | None, reader: AtIsolation) -> Iterator[Entry]:
+    def _entries(self, lower: bytes | None, upper: bytes | None, reader: TransactionView) -> Iterator[Entry]:
         if not self._placement.windowed:
             return self._placement.scan(reader, lower=lower, upper=upper)
         # Open an iterator on every segment, and retry if a commit happened in between.
@@ -164,7 +164,7 @@ class TaskStore:
 
     # Writing.
 
-    def write(self, staged: Staged, stream_time_ms: int, digest: str | None) -> Written:
+    def write(self, staged: StagedAttempt, stream_time_ms: int, digest: str | None) -> PendingWrites:
         """Replace the uncommitted writes with those of the attempt. An error rolls back all uncommitted writes.
 
         `stream_time_ms` is the task's stream time after the attempt, and `digest` is the committed checksum.
@@ -179,17 +179,19 @@ class TaskStore:
             self.transaction.bytes_max = limit or self._bytes_max
             if limit is None:
                 self.transaction.spill()
-            written, count = Written(digest), 0
+            written, count = PendingWrites(digest), 0
             for piece in regrouped(staged.live_changes(), min(limit or self._bytes_max // 4, _PIECE_BYTES_MAX)):
                 self._write_piece(piece.column(0), piece.column(1), written, is_first=not count)
                 count += len(piece)
                 if limit is None:
                     reach("stage.in-secondary")
-            self._expire(staged, stream_time_ms, written, most=max(EXPIRED_AT_ONCE, 2 * count))
+            self._expire(staged, stream_time_ms, written, most=max(EXPIRED_PER_BATCH, 2 * count))
             undo.pop_all()
         return written
 
-    def _write_piece(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: Written, *, is_first: bool) -> None:
+    def _write_piece(
+        self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool
+    ) -> None:
         """Write the last change of each key, in key order: RocksDB and the write buffer are fastest that way."""
         order = None if ascending(keys) else last_in_order(keys.cast(pa.large_binary()))
         if written.digest is not None:
@@ -205,20 +207,20 @@ class TaskStore:
             self.transaction.put_all(space, changes)
         written.cached = [(keys, states)] if is_first else None
 
-    def _hash(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: Written, *, is_first: bool) -> None:
+    def _hash(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool) -> None:
         """Update the checksum and key count for changes to distinct keys. Call before the changes are written."""
         assert written.digest is not None
         if is_first:
             replaced = self._hashes.of(keys, self._states)
         else:
             # An earlier piece may have changed the same key.
-            reader = AtIsolation(self.transaction, Isolation.READ_UNCOMMITTED)
+            reader = TransactionView(self.transaction, Isolation.READ_UNCOMMITTED)
             replaced = column_hashes(keys, self._placement.states(reader, keys))
         added = int(column_hashes(keys, states).sum())
-        written.digest = changed(written.digest, added=[added], taken=[int(replaced.sum())])
+        written.digest = updated_checksum(written.digest, added=[added], removed=[int(replaced.sum())])
         written.keys_added += len(states) - states.null_count - int(np.count_nonzero(replaced))
 
-    def _expire(self, staged: Staged, stream_time_ms: int, written: Written, *, most: int) -> None:
+    def _expire(self, staged: StagedAttempt, stream_time_ms: int, written: PendingWrites, *, most: int) -> None:
         """Delete at most `most` stored windows that have expired, oldest segment first.
 
         The limit lets the transaction end in time. It is at least twice what the batch writes, so expiry keeps up.
@@ -230,7 +232,7 @@ class TaskStore:
             for keys, hashes in hashed(islice(self._committed.scan(space), most)):
                 staged.expire(pa.array(keys, pa.binary()), stream_time_ms)
                 if written.digest is not None:
-                    written.digest = changed(written.digest, added=(), taken=hashes)
+                    written.digest = updated_checksum(written.digest, added=(), removed=hashes)
                 written.keys_added -= len(keys)
                 most -= len(keys)
                 last = keys[-1]
@@ -245,7 +247,7 @@ class TaskStore:
         with self._writing:
             self.transaction.rollback()
 
-    def apply(self, checkpoint: Checkpoint, stream_time_ms: int, written: Written) -> None:
+    def apply(self, checkpoint: Checkpoint, stream_time_ms: int, written: PendingWrites) -> None:
         """Commit the uncommitted writes to RocksDB together with the checkpoint."""
         before = max(self._stream_times)
         # Keep both, so that a concurrent reader finds the stream time of whichever version it sees.

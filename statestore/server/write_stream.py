@@ -8,7 +8,7 @@ from typing import Any
 
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server import protocol
 from statestore.server.task import Task
 
@@ -41,9 +41,13 @@ def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> di
         reach("stage.part-closed")
         return {"rows": staged.rows}
     task.close_stage(staged)
-    counts = {"changed": staged.changed_rows, "dead": staged.dead.rows, "late": (staged.order or Order()).dropped}
+    counts = {
+        "changed": staged.changed_rows,
+        "dead": staged.dead.rows,
+        "late": (staged.order or StreamProgress()).dropped,
+    }
     return {"rows": staged.rows, "is_staged": not staged.is_empty, **counts}
 
 
-def _order(fields: list[int] | None) -> Order | None:
-    return None if fields is None else Order(*fields)
+def _order(fields: list[int] | None) -> StreamProgress | None:
+    return None if fields is None else StreamProgress(*fields)

@@ -29,7 +29,7 @@ from statestore.failpoints import reach
 from statestore.objects.base import ObjectInfo
 from statestore.snapshots.leases import DatedLease, Lease, drop_lease, put_dated_lease, put_lease, read_leases
 from statestore.snapshots.manifest import Manifest
-from statestore.snapshots.repository import Repository, Unreadable
+from statestore.snapshots.repository import Repository, UnreadableManifest
 
 # Keys deleted between two checks of the mark's expiry. This is also S3's limit for one request.
 _DELETE_BATCH_KEYS = 1000
@@ -44,7 +44,7 @@ class DeletionInDoubt(Unavailable):
 
 
 @dataclass(frozen=True)
-class Collected:
+class GcResult:
     """What a garbage collection deleted and kept. With `dry_run`, what it would have."""
 
     prefix: str
@@ -62,9 +62,9 @@ class Collected:
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
-def collect(
+def collect_garbage(
     repository: Repository, config: SnapshotConfig, *, dry_run: bool = False, dropped: bool = False
-) -> Collected:
+) -> GcResult:
     """Delete expired snapshots and unreferenced files. With `dry_run`, only report them.
 
     If the task was `dropped`, every snapshot older than the minimum age is deleted. Raises `DataCorrupted`, and deletes
@@ -72,7 +72,7 @@ def collect(
     """
     started = time.monotonic()
     objects, layout = repository.objects, repository.layout
-    with _marked(repository, config) as mark:
+    with _gc_lease(repository, config) as mark:
         reach("collect.marked")
         files = list(objects.list(layout.files))
         reach("collect.listed")
@@ -88,12 +88,12 @@ def collect(
         candidates = [f for f in files if _is_garbage(repository, f, needed | pins.files, config, mark.now_s)]
         garbage = [f for f in candidates if _is_still_old(repository, f, config, mark.now_s)]
         if not dry_run:
-            ended = [*pins.ended, *read_leases(objects, layout.marks, mark.now_s).ended]
-            _delete(repository, mark, [*(file.key for file in garbage), *ended], "collect.in-files")
+            expired_keys = [*pins.expired_keys, *read_leases(objects, layout.marks, mark.now_s).expired_keys]
+            _delete(repository, mark, [*(file.key for file in garbage), *expired_keys], "collect.in-files")
         reach("collect.files-deleted")
         aborted = _abort_uploads(repository, config, mark, dry_run=dry_run)
         reach("collect.uploads-aborted")
-    return Collected(
+    return GcResult(
         prefix=layout.prefix,
         dry_run=dry_run,
         snapshots_deleted=tuple(manifest.batch for manifest in expired),
@@ -108,7 +108,7 @@ def collect(
 
 
 @contextmanager
-def _marked(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLease]:
+def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLease]:
     """Hold the collection's mark (step 1). After `DeletionInDoubt`, leave a short-lived mark in its place."""
     objects, marks = repository.objects, repository.layout.marks
     mark = put_dated_lease(objects, marks, "collection", (), config.pin_life_s)
@@ -135,7 +135,7 @@ def _marked(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLea
 def _manifests(repository: Repository) -> list[Manifest]:
     found: list[Manifest] = []
     for manifest in repository.newest_first():
-        if isinstance(manifest, Unreadable):
+        if isinstance(manifest, UnreadableManifest):
             raise DataCorrupted(
                 "garbage collection cannot run while a manifest is unreadable",
                 key=manifest.key,

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from statestore.config import TaskSpec
 from statestore.local.checkpoint import Checkpoint
-from statestore.log.batch_log import Position
+from statestore.log.batch_log import CommitRecord
 from statestore.runtime.clock import now_ms
-from statestore.snapshots.manifest import Manifest, Step
+from statestore.snapshots.manifest import HistoryEntry, Manifest
 
 # The limit on the offsets and notes in the history: five hours at one batch per second with ten source partitions.
 # Older batches are dropped, and are then not available for point-in-time reads.
@@ -17,14 +17,14 @@ _NUMBERS_MAX = 200_000
 
 
 class _EncodedStep(NamedTuple):
-    """An encoded `Step`, and how much it counts towards `_NUMBERS_MAX`."""
+    """An encoded `HistoryEntry`, and how much it counts towards `_NUMBERS_MAX`."""
 
     batch: int
     numbers: int
     body: bytes
 
 
-class Steps:
+class BatchHistory:
     """The history of a task's batches since its last snapshot, without gaps, starting with that snapshot's batch.
 
     There can be thousands of them, so each is kept in its compact JSON encoding.
@@ -34,7 +34,7 @@ class Steps:
         self._steps: deque[_EncodedStep] = deque()
         self._numbers = 0
 
-    def begin(self, position: Position | None, checkpoint: Checkpoint | None) -> None:
+    def begin(self, position: CommitRecord | None, checkpoint: Checkpoint | None) -> None:
         """Called when the task is opened.
 
         Restarts the history unless it ends at `position`, because it must have no gaps.
@@ -46,13 +46,13 @@ class Steps:
         if position is not None and checkpoint is not None:
             self._append(position, checkpoint.written_at_ms)
 
-    def add(self, position: Position) -> None:
+    def add(self, position: CommitRecord) -> None:
         """Record a batch that was just applied."""
         self._append(position, now_ms())
 
-    def _append(self, position: Position, at_ms: int) -> None:
+    def _append(self, position: CommitRecord, at_ms: int) -> None:
         offsets = {name: at.offset for name, at in position.stores.items()}
-        step = Step(position.batch, offsets, at_ms, position.ends, position.order, position.notes)
+        step = HistoryEntry(position.batch, offsets, at_ms, position.ends, position.order, position.notes)
         numbers = 1 + len(position.ends) + len(position.notes or ())
         self._steps.append(_EncodedStep(step.batch, numbers, step.encode()))
         self._numbers += numbers
@@ -62,9 +62,9 @@ class Steps:
     def _drop_oldest(self) -> None:
         self._numbers -= self._steps.popleft().numbers
 
-    def since_last(self) -> tuple[Step, ...]:
+    def since_last(self) -> tuple[HistoryEntry, ...]:
         """The whole history, oldest first."""
-        return tuple(Step.decode(kept.body) for kept in self._steps)
+        return tuple(HistoryEntry.decode(kept.body) for kept in self._steps)
 
     def forget(self, batch: int) -> None:
         """Drop the steps before `batch`, which a snapshot now holds.
@@ -75,8 +75,12 @@ class Steps:
             self._drop_oldest()
 
 
-def describe(
-    spec: TaskSpec, batches_topic_id: str, position: Position, checkpoint: Checkpoint, steps: tuple[Step, ...]
+def draft_manifest(
+    spec: TaskSpec,
+    batches_topic_id: str,
+    position: CommitRecord,
+    checkpoint: Checkpoint,
+    steps: tuple[HistoryEntry, ...],
 ) -> Manifest:
     """The manifest of a version that was just copied, without its files and write id."""
     return Manifest(

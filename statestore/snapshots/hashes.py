@@ -18,7 +18,7 @@ def sha256_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-class Hashes:
+class FileHashes:
     """Hashes one task's files, and caches the hashes of the latest copy. Not thread-safe."""
 
     def __init__(self) -> None:

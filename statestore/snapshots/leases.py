@@ -102,15 +102,15 @@ class Leases:
     """The leases under a prefix: the files that unexpired ones list, their number, and the keys of the expired ones."""
 
     files: frozenset[str]
-    living: int
-    ended: tuple[str, ...]
+    active: int
+    expired_keys: tuple[str, ...]
 
 
 def read_leases(objects: ObjectStore, prefix: str, now_s: float) -> Leases:
     """Read all leases under a prefix. `now_s` is the current time by the storage's clock."""
     files: set[str] = set()
-    ended: list[str] = []
-    living = 0
+    expired_keys: list[str] = []
+    active = 0
     for info in objects.list(prefix):
         try:
             fields = json.loads(objects.get(info.key))
@@ -121,8 +121,8 @@ def read_leases(objects: ObjectStore, prefix: str, now_s: float) -> Leases:
             # An incomplete upload, which some servers list under a temporary name. Its writer will retry or abort.
             continue
         if info.modified_at_s + life_s < now_s:
-            ended.append(info.key)
+            expired_keys.append(info.key)
         else:
-            living += 1
+            active += 1
             files.update(named)
-    return Leases(frozenset(files), living, tuple(ended))
+    return Leases(frozenset(files), active, tuple(expired_keys))

@@ -23,7 +23,7 @@ from typing import Any
 
 from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 
 FORMAT = 2
 _READABLE = (1, FORMAT)
@@ -39,7 +39,7 @@ class SnapshotFile:
 
 
 @dataclass(frozen=True)
-class Step:
+class HistoryEntry:
     """One committed batch in a task's history.
 
     offsets: by store, the changelog's next offset after the batch.
@@ -53,7 +53,7 @@ class Step:
     offsets: dict[str, int]
     at_ms: int
     ends: dict[str, int] = field(default_factory=dict)
-    order: Order | None = None
+    order: StreamProgress | None = None
     notes: dict[str, int] | None = None
 
     def encode(self) -> bytes:
@@ -61,7 +61,7 @@ class Step:
         return _json(self)
 
     @classmethod
-    def decode(cls, body: bytes) -> Step:
+    def decode(cls, body: bytes) -> HistoryEntry:
         """Inverse of `encode`."""
         return _step(json.loads(body))
 
@@ -87,7 +87,7 @@ class Manifest:
     stores: dict[str, ChangelogPosition]
     files: tuple[SnapshotFile, ...]
     write_id: str
-    steps: tuple[Step, ...] = field(default=())
+    steps: tuple[HistoryEntry, ...] = field(default=())
     digest: str | None = None
     format: int = FORMAT
 
@@ -101,7 +101,7 @@ class Manifest:
         return _json(self)
 
 
-def is_same(one: str | None, other: str | None) -> bool:
+def checksums_compatible(one: str | None, other: str | None) -> bool:
     """Whether two checksums may belong to the same version. An unknown checksum (None) matches any."""
     return one is None or other is None or one == other
 
@@ -124,7 +124,7 @@ def parse(body: bytes, key: str) -> Manifest:
         raise DataCorrupted("snapshot manifest is unreadable", key=key, error=error) from error
 
 
-def _json(found: Step | Manifest) -> bytes:
+def _json(found: HistoryEntry | Manifest) -> bytes:
     return json.dumps(asdict(found, dict_factory=_without_empty_notes), separators=(",", ":")).encode()
 
 
@@ -132,9 +132,9 @@ def _without_empty_notes(fields: list[tuple[str, Any]]) -> dict[str, Any]:
     return {name: value for name, value in fields if value or name != "notes"}
 
 
-def _step(fields: dict[str, Any]) -> Step:
+def _step(fields: dict[str, Any]) -> HistoryEntry:
     order = fields.pop("order", None)
-    return Step(**fields, order=None if order is None else Order(**order))
+    return HistoryEntry(**fields, order=None if order is None else StreamProgress(**order))
 
 
 def _require_safe(files: Iterable[SnapshotFile]) -> None:

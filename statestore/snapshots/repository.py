@@ -17,7 +17,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Unreadable:
+class UnreadableManifest:
     """The key of a manifest that cannot be read, and the reason."""
 
     key: str
@@ -44,8 +44,8 @@ class Repository:
             raise DataCorrupted("snapshot manifest belongs to a different batch", key=key, found=manifest.batch)
         return manifest
 
-    def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | Unreadable]:
-        """The manifests of batches up to `at_most`, newest first, with an `Unreadable` for each that cannot be read."""
+    def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | UnreadableManifest]:
+        """The manifests of batches up to `at_most`, newest first, with an `UnreadableManifest` for each that cannot be read."""
         for batch in reversed(self.batches()):
             if at_most is None or batch <= at_most:
                 yield self._try_read(batch)
@@ -54,21 +54,21 @@ class Repository:
         """The newest readable manifest of a batch up to `at_most`, or None."""
         return next((m for m in self.newest_first(at_most=at_most) if isinstance(m, Manifest)), None)
 
-    def read_all(self, batches: Sequence[int]) -> list[Manifest | Unreadable]:
+    def read_all(self, batches: Sequence[int]) -> list[Manifest | UnreadableManifest]:
         """Read the manifests of these batches concurrently, and return them in the same order."""
         if len(batches) <= 1:
             return [self._try_read(batch) for batch in batches]
         with ThreadPoolExecutor(self.objects.parallel, thread_name_prefix="manifests") as workers:
             return list(workers.map(self._try_read, batches))
 
-    def _try_read(self, batch: int) -> Manifest | Unreadable:
+    def _try_read(self, batch: int) -> Manifest | UnreadableManifest:
         try:
             return self.read(batch)
         except (ObjectMissing, DataCorrupted, FormatUnsupported) as error:
             log.warning("snapshot is not usable", batch=batch, error=str(error))
-            return Unreadable(self.layout.manifest(batch), str(error))
+            return UnreadableManifest(self.layout.manifest(batch), str(error))
 
-    def is_whole(self, manifest: Manifest) -> bool:
+    def has_all_files(self, manifest: Manifest) -> bool:
         """Whether every file of the manifest is listed with the right size. Contents are not checked."""
         present = self.files()
         found = ((present.get(file.sha256), file) for file in manifest.files)

@@ -18,7 +18,7 @@ from threading import Lock
 
 from statestore.errors import DataCorrupted
 from statestore.failpoints import reach
-from statestore.local.directories import begun, sync, take_place
+from statestore.local.directories import create_staging_folder, swap_in, sync
 from statestore.objects.base import ObjectMissing
 from statestore.snapshots.hashes import sha256_of
 from statestore.snapshots.leases import Lease, drop_lease, put_lease
@@ -29,7 +29,7 @@ Progress = Callable[[int, int], None]
 
 
 @dataclass(frozen=True)
-class Restored:
+class RestoreResult:
     """The size and duration of a restore."""
 
     bytes: int
@@ -44,7 +44,7 @@ def restore_snapshot(
     pin_life_s: float,
     on_progress: Progress = lambda _done, _total: None,
     release: Callable[[], None] = lambda: None,
-) -> Restored:
+) -> RestoreResult:
     """Replace `folder` with the snapshot. `on_progress` is called with (bytes done, total bytes).
 
     `release` is called just before the old directory is replaced, to close the database in it.
@@ -56,13 +56,13 @@ def restore_snapshot(
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="pin") as background:
         pinned = background.submit(_pin, repository, manifest, pin_life_s)
         try:
-            _download(repository, manifest, begun(folder), on_progress)
+            _download(repository, manifest, create_staging_folder(folder), on_progress)
             reach("restore.downloaded")
         finally:
             drop_lease(repository.objects, pinned.result())
     release()
-    take_place(folder, points="restore")
-    return Restored(manifest.total_bytes, time.monotonic() - started)
+    swap_in(folder, points="restore")
+    return RestoreResult(manifest.total_bytes, time.monotonic() - started)
 
 
 def _pin(repository: Repository, manifest: Manifest, life_s: float) -> Lease:

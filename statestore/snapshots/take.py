@@ -29,16 +29,16 @@ from statestore.config import SnapshotConfig
 from statestore.errors import DataCorrupted, FormatUnsupported, Unavailable
 from statestore.failpoints import reach
 from statestore.objects.base import ObjectInfo, ObjectMissing
-from statestore.snapshots.hashes import Hashes
+from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.leases import DatedLease, drop_lease, put_dated_lease, read_leases
-from statestore.snapshots.manifest import Manifest, SnapshotFile, is_same
+from statestore.snapshots.manifest import Manifest, SnapshotFile, checksums_compatible
 from statestore.snapshots.repository import Repository
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Taken:
+class SnapshotResult:
     """The result of a snapshot. `referenced_bytes` is the size of all its files, including those that were reused.
 
     `written` is False if this version already had a snapshot.
@@ -56,8 +56,10 @@ class Taken:
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
-def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: Hashes, config: SnapshotConfig) -> Taken:
-    """Upload the directory `copy` as a snapshot. `about` is its manifest, still without the file list and write id.
+def take_snapshot(
+    repository: Repository, draft: Manifest, copy: Path, hashes: FileHashes, config: SnapshotConfig
+) -> SnapshotResult:
+    """Upload the directory `copy` as a snapshot. `draft` is its manifest, still without the file list and write id.
 
     Raises `Unavailable` if it must be retried: the storage is unreachable, garbage collection is running, or the pin
     has expired.
@@ -78,7 +80,7 @@ def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: H
     except BaseException:
         drop_lease(objects, pin)
         raise
-    manifest = Manifest(**{**vars(about), "files": files, "write_id": secrets.token_hex(16)})
+    manifest = Manifest(**{**vars(draft), "files": files, "write_id": secrets.token_hex(16)})
     # On an error the pin is kept, because a put that timed out may still succeed.
     written = objects.put_if_absent(layout.manifest(manifest.batch), manifest.encode())
     if not written and (other := _why_replace(repository, manifest)):
@@ -94,8 +96,8 @@ def take_snapshot(repository: Repository, about: Manifest, copy: Path, hashes: H
     reach("snapshot.manifest-put")
     drop_lease(objects, pin)
     reach("snapshot.unpinned")
-    return Taken(
-        batch=about.batch,
+    return SnapshotResult(
+        batch=draft.batch,
         written=written,
         files=len(files),
         uploaded_files=len(uploaded),
@@ -114,13 +116,13 @@ def _why_replace(repository: Repository, ours: Manifest) -> str:
         return ""
     except (ObjectMissing, DataCorrupted) as error:
         return str(error)
-    if (found.epoch, found.stores) == (ours.epoch, ours.stores) and is_same(found.digest, ours.digest):
+    if (found.epoch, found.stores) == (ours.epoch, ours.stores) and checksums_compatible(found.digest, ours.digest):
         return ""
     return f"epoch {found.epoch}, digest {found.digest}, stores {found.stores}"
 
 
 def _require_no_collection(repository: Repository, pin: DatedLease) -> None:
-    if read_leases(repository.objects, repository.layout.marks, pin.now_s).living:
+    if read_leases(repository.objects, repository.layout.marks, pin.now_s).active:
         raise Unavailable(
             "snapshot garbage collection is running",
             prefix=repository.layout.prefix,

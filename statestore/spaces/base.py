@@ -1,6 +1,6 @@
 """The storage backend interface: named "spaces" (column families), each a sorted map from bytes to bytes.
 
-A key-value store uses one space, and a windowed store one per segment. A backend (`Base`) has no transactions, and
+A key-value store uses one space, and a windowed store one per segment. A backend (`Backend`) has no transactions, and
 holds only committed data. One `write` is atomic across spaces, so a store's changes and its changelog offset are
 written together. Dropping a space deletes files, and needs no scan.
 """
@@ -57,7 +57,7 @@ class ChangeColumns:
         return zip(self.keys, self.values, strict=True)
 
 
-class Base(ABC):
+class Backend(ABC):
     """A storage backend, which holds committed data. Safe for one writer and any number of readers."""
 
     @property
@@ -102,7 +102,7 @@ class Base(ABC):
     ) -> Iterator[Entry]:
         """The entries with `lower` <= key <= `upper` in key order, as of this call. None is unbounded."""
 
-    def few(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
+    def short_scan(self, space: str, lower: bytes, upper: bytes) -> list[Entry] | None:
         """A fast path for short scans: the entries between two inclusive keys, in key order, as of this call.
 
         Returns None if there are too many, or if the backend has no such fast path. The caller then uses `scan`.
@@ -123,7 +123,7 @@ class Base(ABC):
         sync: return only when this write and all earlier ones are durable.
         """
 
-    def still(self) -> AbstractContextManager[object]:
+    def blocking_writes(self) -> AbstractContextManager[object]:
         """A context that blocks writers, so that several reads see one version.
 
         Only the in-memory backend implements it.

@@ -9,11 +9,11 @@ from threading import RLock
 from sortedcontainers import SortedDict
 
 from statestore.errors import InvalidStateStore
-from statestore.spaces.base import Base, Changes, Range
+from statestore.spaces.base import Backend, Changes, Range
 from statestore.store import Entry
 
 
-class MemoryBase(Base):
+class MemoryBackend(Backend):
     """Holds committed data in memory. A scan copies its entries, so it is a point-in-time view."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class MemoryBase(Base):
                     else:
                         entries[key] = value
 
-    def still(self) -> AbstractContextManager[object]:
+    def blocking_writes(self) -> AbstractContextManager[object]:
         return self._lock
 
     def estimate(self, space: str) -> int:

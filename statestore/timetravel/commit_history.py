@@ -10,22 +10,22 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from statestore.log.batch_log import Order, Recorded
-from statestore.snapshots.manifest import Step
+from statestore.log.batch_log import LoggedCommit, StreamProgress
+from statestore.snapshots.manifest import HistoryEntry
 
 # The version before the first batch: an empty store at changelog offset 0.
 BEGIN = -1
 
 
-class Known:
+class CommitHistory:
     """The known part of one task's commit history. `newest` is its last committed batch, or -1."""
 
     def __init__(self, newest: int) -> None:
         self.newest = newest
-        self.steps: dict[int, Step] = {}
+        self.steps: dict[int, HistoryEntry] = {}
         self._next: dict[int, int] = {}
 
-    def add(self, chain: Sequence[Step]) -> None:
+    def add(self, chain: Sequence[HistoryEntry]) -> None:
         """Add a sequence of consecutive commits.
 
         If a batch is already known, the earlier timestamp is kept, because it is closer to the commit. The stream time
@@ -38,7 +38,7 @@ class Known:
         for before, after in pairwise(chain):
             self._next[before.batch] = after.batch
 
-    def at(self, batch: int) -> Step | None:
+    def at(self, batch: int) -> HistoryEntry | None:
         """The task's last commit at or before `batch`, or None if a gap in the history makes that uncertain."""
         before = max((b for b in self.steps if b <= batch), default=None)
         if before is None:
@@ -52,7 +52,7 @@ class Known:
             return 1 << 62
         return self._next[batch] - 1 if batch in self._next else batch
 
-    def chain(self, first: int, last: int) -> list[Step] | None:
+    def chain(self, first: int, last: int) -> list[HistoryEntry] | None:
         """All commits from `first` to `last`, both inclusive, or None if one may be missing."""
         if first not in self.steps:
             return None
@@ -64,7 +64,7 @@ class Known:
             found.append(self.steps[after])
         return found if found[-1].batch == last else None
 
-    def after(self, batch: int) -> list[Step]:
+    def after(self, batch: int) -> list[HistoryEntry]:
         """The consecutive commits after `batch`, up to the first gap."""
         found = []
         while (following := self._next.get(batch)) is not None:
@@ -73,9 +73,11 @@ class Known:
         return found
 
 
-def known_of(recorded: Sequence[Recorded], store: str, chains: Iterable[Sequence[Step]]) -> Known:
+def build_history(
+    recorded: Sequence[LoggedCommit], store: str, chains: Iterable[Sequence[HistoryEntry]]
+) -> CommitHistory:
     """Build a task's history from its commit records and the `chains` of its manifests. `store` is its store's name."""
-    known = Known(recorded[-1].position.batch if recorded else BEGIN)
+    known = CommitHistory(recorded[-1].position.batch if recorded else BEGIN)
     if not recorded:
         known.add([_beginning(store)])
     for chain in (*_chains(recorded, store), *chains):
@@ -83,8 +85,8 @@ def known_of(recorded: Sequence[Recorded], store: str, chains: Iterable[Sequence
     return known
 
 
-def _chains(recorded: Sequence[Recorded], store: str) -> Iterable[list[Step]]:
-    chain: list[Step] = []
+def _chains(recorded: Sequence[LoggedCommit], store: str) -> Iterable[list[HistoryEntry]]:
+    chain: list[HistoryEntry] = []
     for number, one in enumerate(recorded):
         if number == 0 and one.follows:
             chain = [_beginning(store)]
@@ -95,10 +97,12 @@ def _chains(recorded: Sequence[Recorded], store: str) -> Iterable[list[Step]]:
     yield chain
 
 
-def _beginning(store: str) -> Step:
-    return Step(BEGIN, {store: 0}, 0, order=Order())
+def _beginning(store: str) -> HistoryEntry:
+    return HistoryEntry(BEGIN, {store: 0}, 0, order=StreamProgress())
 
 
-def _step(one: Recorded) -> Step:
+def _step(one: LoggedCommit) -> HistoryEntry:
     offsets = {name: at.offset for name, at in one.position.stores.items()}
-    return Step(one.position.batch, offsets, one.at_ms, one.position.ends, one.position.order, one.position.notes)
+    return HistoryEntry(
+        one.position.batch, offsets, one.at_ms, one.position.ends, one.position.order, one.position.notes
+    )

@@ -15,15 +15,15 @@ from statestore.config import TaskSpec
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import BatchesLog, DriverLog, Order
-from statestore.recovery.checks import why_of_another_timeline
-from statestore.recovery.facts import Found, SnapshotFound, gather
+from statestore.log.batch_log import BatchesLog, DriverLog, StreamProgress
+from statestore.recovery.checks import why_snapshot_diverged
+from statestore.recovery.facts import RecoveryFacts, SnapshotCandidate, collect_facts
 from statestore.runtime.clock import Moment
-from statestore.snapshots.manifest import Manifest, Step
-from statestore.snapshots.repository import Repository, Unreadable
+from statestore.snapshots.manifest import HistoryEntry, Manifest
+from statestore.snapshots.repository import Repository, UnreadableManifest
 from statestore.snapshots.service import Snapshots
-from statestore.timetravel.commit_history import BEGIN, known_of
-from statestore.timetravel.task_version import OutOfReach, PastTask
+from statestore.timetravel.commit_history import BEGIN, build_history
+from statestore.timetravel.task_version import OutOfReach, TaskVersions
 
 log = structlog.get_logger()
 # How many of a task's snapshots are read before the wanted batch, to build from, and after it, for their history.
@@ -31,10 +31,12 @@ _BEFORE = 3
 _AFTER = 2
 
 
-class Cut:
+class QueryVersion:
     """A query's tasks at one past batch. If `batch` is None it is found from `at_ms`, or else is the latest one."""
 
-    def __init__(self, tasks: Sequence[PastTask], driver: DriverLog, *, batch: int | None, at_ms: int | None) -> None:
+    def __init__(
+        self, tasks: Sequence[TaskVersions], driver: DriverLog, *, batch: int | None, at_ms: int | None
+    ) -> None:
         self.tasks = tasks
         self.driver = driver
         self.batch = self._batch_at(at_ms) if batch is None else batch
@@ -45,11 +47,11 @@ class Cut:
         """The latest batch as of `at_ms`, or the latest finished batch if that is None."""
         if at_ms is None:
             return self.driver.done
-        steps = [step for task in self.tasks for step in task.known.steps.values() if step.batch != BEGIN]
+        steps = [step for task in self.tasks for step in task.history.steps.values() if step.batch != BEGIN]
         later = [step.batch for step in steps if step.at_ms > at_ms]
         if not later:
             return self.driver.done
-        if len(later) == len(steps) and any(BEGIN not in task.known.steps for task in self.tasks):
+        if len(later) == len(steps) and any(BEGIN not in task.history.steps for task in self.tasks):
             oldest = min(steps, key=lambda step: step.at_ms)
             raise OutOfReach(
                 "time is before the oldest known batch", at_ms=at_ms, oldest_ms=oldest.at_ms, oldest=oldest.batch
@@ -67,8 +69,8 @@ class Cut:
         """
         return self._newest().batch
 
-    def _newest(self) -> Step:
-        steps = [step for task in self.tasks if (step := task.known.at(self.batch)) is not None]
+    def _newest(self) -> HistoryEntry:
+        steps = [step for task in self.tasks if (step := task.history.at(self.batch)) is not None]
         newest = max(steps, key=lambda step: step.batch, default=None)
         if newest is None or not newest.ends:
             raise OutOfReach("source offsets of this batch are no longer known", batch=self.batch)
@@ -76,7 +78,7 @@ class Cut:
 
     def require_known(self) -> None:
         """Raise `OutOfReach` unless every task's last commit at or before the batch is known for certain."""
-        unknown = [task.spec.number for task in self.tasks if task.known.at(self.batch) is None]
+        unknown = [task.spec.number for task in self.tasks if task.history.at(self.batch) is None]
         if unknown:
             raise self.out_of_reach(
                 OutOfReach(
@@ -86,12 +88,12 @@ class Cut:
                 )
             )
 
-    def order(self, task: int) -> Order | None:
+    def order(self, task: int) -> StreamProgress | None:
         """The task's stream time and late count after the batch, or None if they are not known."""
-        step = self.tasks[task].known.at(self.batch)
+        step = self.tasks[task].history.at(self.batch)
         return None if step is None else step.order
 
-    def orders(self) -> dict[int, Order]:
+    def orders(self) -> dict[int, StreamProgress]:
         """The `order` of every task, by task number. Raises `OutOfReach` if one is not known."""
         found = {past.spec.number: self.order(past.spec.number) for past in self.tasks}
         orders = {number: order for number, order in found.items() if order is not None}
@@ -101,7 +103,7 @@ class Cut:
 
     def notes(self) -> dict[int, dict[str, int]]:
         """The operators' notes after the batch, by task number, for the tasks that have any."""
-        steps = {past.spec.number: past.known.at(self.batch) for past in self.tasks}
+        steps = {past.spec.number: past.history.at(self.batch) for past in self.tasks}
         return {number: step.notes for number, step in steps.items() if step is not None and step.notes}
 
     def out_of_reach(self, error: OutOfReach) -> OutOfReach:
@@ -117,7 +119,7 @@ class Cut:
         return OutOfReach(error.message, hint=hint, **fields)
 
 
-def look_back(
+def read_query_version(
     specs: Sequence[TaskSpec],
     reader: Reader,
     admin: Admin,
@@ -125,17 +127,17 @@ def look_back(
     *,
     batch: int | None = None,
     at_ms: int | None = None,
-    any_timeline: bool = False,
-) -> Cut:
+    allow_diverged: bool = False,
+) -> QueryVersion:
     """Read a query's history around `batch` or `at_ms`, or else around its latest batch. Changes nothing.
 
-    any_timeline: also accept snapshots that diverge from the committed history, so that they can be compared.
+    allow_diverged: also accept snapshots that diverge from the committed history, so that they can be compared.
     """
     batches = BatchesLog(reader, specs[0].batches_topic, tasks=specs[0].tasks)
     driver = batches.driver_log()
     wanted = driver.done if batch is None and at_ms is None else batch
-    tasks = [_task_history(spec, reader, admin, batches, snapshots, wanted, at_ms, any_timeline) for spec in specs]
-    return Cut(tasks, driver, batch=batch, at_ms=at_ms)
+    tasks = [_task_history(spec, reader, admin, batches, snapshots, wanted, at_ms, allow_diverged) for spec in specs]
+    return QueryVersion(tasks, driver, batch=batch, at_ms=at_ms)
 
 
 def _task_history(
@@ -146,11 +148,11 @@ def _task_history(
     snapshots: Snapshots | None,
     batch: int | None,
     at_ms: int | None,
-    any_timeline: bool,
-) -> PastTask:
-    asked = Moment()
+    allow_diverged: bool,
+) -> TaskVersions:
+    read_at = Moment()
     recorded = batches.positions(spec.number)
-    found = gather(spec, reader, admin, recorded[-1].position if recorded else None, None, "", asked)
+    found = collect_facts(spec, reader, admin, recorded[-1].position if recorded else None, None, "", read_at)
     repository = None if snapshots is None else snapshots.repository(spec, found.batches_topic_id)
     manifests: list[Manifest] = []
     if repository is not None:
@@ -159,16 +161,16 @@ def _task_history(
         except RollforwardError as error:
             log.warning("snapshots cannot be read", task=spec.name, error=str(error))
     scheme = "" if repository is None else repository.objects.url.partition(":")[0]
-    offered = tuple(SnapshotFound("", scheme, manifest) for manifest in manifests)
-    positions = () if any_timeline else tuple(one.position for one in recorded)
-    found = replace(found, snapshots=offered, positions=positions)
+    candidate = tuple(SnapshotCandidate("", scheme, manifest) for manifest in manifests)
+    positions = () if allow_diverged else tuple(one.position for one in recorded)
+    found = replace(found, snapshots=candidate, positions=positions)
     chains = [manifest.steps for manifest in manifests if not _has_diverged(spec, manifest, found)]
-    return PastTask(spec, reader, repository, found, known_of(recorded, spec.store.name, chains))
+    return TaskVersions(spec, reader, repository, found, build_history(recorded, spec.store.name, chains))
 
 
-def _has_diverged(spec: TaskSpec, manifest: Manifest, found: Found) -> bool:
+def _has_diverged(spec: TaskSpec, manifest: Manifest, found: RecoveryFacts) -> bool:
     """Whether the snapshot diverges from the committed history. Its steps cannot be trusted then."""
-    reason = why_of_another_timeline(spec, manifest, found)
+    reason = why_snapshot_diverged(spec, manifest, found)
     if reason:
         log.error("snapshot does not match the committed history", task=spec.name, batch=manifest.batch, error=reason)
     return bool(reason)
@@ -183,7 +185,7 @@ def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Itera
         later = [b for b in repository.batches() if b > batch]
         at_most = later[:_AFTER][-1] if later else None
     for manifest in repository.newest_first(at_most=at_most):
-        if isinstance(manifest, Unreadable):
+        if isinstance(manifest, UnreadableManifest):
             continue
         is_after = manifest.batch > batch if batch is not None else manifest.taken_at_ms > (at_ms or 0)
         if is_after:

@@ -26,12 +26,12 @@ from statestore.local.checkpoint import ChangelogPosition, Checkpoint, TaskDatab
 from statestore.local.placement import Placement
 from statestore.objects.base import ObjectMissing
 from statestore.recovery.checks import why_not_snapshot
-from statestore.recovery.facts import Found
+from statestore.recovery.facts import RecoveryFacts
 from statestore.recovery.replay import Progress, stored_entries
-from statestore.snapshots.manifest import Manifest, Step
+from statestore.snapshots.manifest import HistoryEntry, Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
-from statestore.timetravel.commit_history import BEGIN, Known
+from statestore.timetravel.commit_history import BEGIN, CommitHistory
 
 T = TypeVar("T")
 _FOREVER_MS = 1 << 62
@@ -53,46 +53,51 @@ class TailIncomplete(Exception):
 
 
 @dataclass(frozen=True)
-class Base:
+class StartingPoint:
     """A starting point for building a past version: a snapshot, or the empty store if `manifest` is None.
 
     `chain` holds the task's commits from that point up to the wanted batch, both inclusive.
     """
 
     manifest: Manifest | None
-    chain: tuple[Step, ...]
+    chain: tuple[HistoryEntry, ...]
 
 
-class PastTask:
+class TaskVersions:
     """Builds past versions of one task's store, without owning the task or writing to Kafka.
 
     `repository` is None if snapshots are turned off.
     """
 
     def __init__(
-        self, spec: TaskSpec, reader: Reader, repository: Repository | None, found: Found, known: Known
+        self,
+        spec: TaskSpec,
+        reader: Reader,
+        repository: Repository | None,
+        facts: RecoveryFacts,
+        history: CommitHistory,
     ) -> None:
         self.spec = spec
-        self.known = known
+        self.history = history
         self._reader = reader
         self._repository = repository
-        self._found = found
+        self._facts = facts
 
-    def bases(self, batch: int) -> tuple[list[Base], str]:
+    def bases(self, batch: int) -> tuple[list[StartingPoint], str]:
         """The starting points from which `batch` can be built, nearest first, and the reasons that others were
         rejected.
         """
-        step = self.known.at(batch)
+        step = self.history.at(batch)
         if step is None:
             return [], "the task's commit history for that point is no longer available"
         if unreadable := self._why_unreadable(step):
             return [], unreadable
         found, reasons = [], []
-        for offered in self._found.snapshots:
-            manifest = offered.manifest
-            if manifest is None or manifest.batch > step.batch or self._found.position is None:
+        for candidate in self._facts.snapshots:
+            manifest = candidate.manifest
+            if manifest is None or manifest.batch > step.batch or self._facts.position is None:
                 continue
-            chain = self.known.chain(manifest.batch, step.batch)
+            chain = self.history.chain(manifest.batch, step.batch)
             refused = self._why_not(manifest, step)
             if chain is None:
                 refused = refused or "the commit history since the snapshot is incomplete"
@@ -101,32 +106,32 @@ class PastTask:
             if refused or chain is None:
                 reasons.append(f"snapshot of batch {manifest.batch}: {refused}")
             else:
-                found.append(Base(manifest, tuple(chain)))
-        begin = self.known.chain(BEGIN, step.batch)
+                found.append(StartingPoint(manifest, tuple(chain)))
+        begin = self.history.chain(BEGIN, step.batch)
         refused = self._why_no_tail()
-        if begin is None or self._found.changelog_first > 0:
+        if begin is None or self._facts.changelog_first > 0:
             refused = refused or "the first changelog records or commit records are no longer available"
         if refused or begin is None:
             reasons.append(f"replay from the start of the changelog: {refused}")
         else:
-            found.append(Base(None, tuple(begin)))
+            found.append(StartingPoint(None, tuple(begin)))
         return found, "; ".join(reasons)
 
-    def _why_not(self, manifest: Manifest, step: Step) -> str:
+    def _why_not(self, manifest: Manifest, step: HistoryEntry) -> str:
         """Run recovery's checks on the snapshot as if `step` were the last commit.
 
         Tombstone retention is not checked, because reading the tail detects compaction directly.
         """
-        assert self._found.position is not None
+        assert self._facts.position is not None
         stores = {
             name: replace(at, offset=step.offsets.get(name, at.offset))
-            for name, at in self._found.position.stores.items()
+            for name, at in self._facts.position.stores.items()
         }
-        then = replace(self._found.position, batch=step.batch, stores=stores)
-        found = replace(self._found, position=then, delete_retention_ms=_FOREVER_MS)
-        return why_not_snapshot(self.spec, manifest, found, stores[self.spec.store.name])
+        then = replace(self._facts.position, batch=step.batch, stores=stores)
+        facts = replace(self._facts, position=then, delete_retention_ms=_FOREVER_MS)
+        return why_not_snapshot(self.spec, manifest, facts, stores[self.spec.store.name])
 
-    def _why_unreadable(self, step: Step) -> str:
+    def _why_unreadable(self, step: HistoryEntry) -> str:
         """Why a windowed store cannot be read at this step, or "" if it can."""
         if self.spec.store.retention_ms is None or step.order is not None:
             return ""
@@ -134,8 +139,8 @@ class PastTask:
 
     def _why_no_tail(self) -> str:
         """Why the changelog cannot be replayed at all, or "" if it can."""
-        position = self._found.position
-        if position is None or position.stores[self.spec.store.name].topic_id == self._found.changelog_topic_id:
+        position = self._facts.position
+        if position is None or position.stores[self.spec.store.name].topic_id == self._facts.changelog_topic_id:
             return ""
         return "changelog topic was deleted and recreated"
 
@@ -149,17 +154,17 @@ class PastTask:
         *,
         pin_life_s: float,
         on_progress: Progress = lambda _done, _total: None,
-    ) -> tuple[Base, TaskDatabase]:
+    ) -> tuple[StartingPoint, TaskDatabase]:
         """Build the state at `batch` in `folder` and open it. Raises `OutOfReach` if it is no longer available.
 
         Also returns the starting point that was used, which is not the nearest one if that failed.
         """
         return self._first_of(batch, lambda base: (base, self._build_on(base, folder, rocks, pin_life_s, on_progress)))
 
-    def check(self, batch: int) -> Base:
+    def check(self, batch: int) -> StartingPoint:
         """Read the tail to check that `batch` can be built, and return the starting point. Raises `OutOfReach`."""
 
-        def whole(base: Base) -> Base:
+        def whole(base: StartingPoint) -> StartingPoint:
             reached = self._read_tail(base.chain, lambda _chunk, _done: None)
             if reached < base.chain[-1].batch:
                 raise TailIncomplete(reached)
@@ -167,7 +172,7 @@ class PastTask:
 
         return self._first_of(batch, whole)
 
-    def _first_of(self, batch: int, use: Callable[[Base], T]) -> T:
+    def _first_of(self, batch: int, use: Callable[[StartingPoint], T]) -> T:
         bases, refused = self.bases(batch)
         for base in bases:
             try:
@@ -183,7 +188,7 @@ class PastTask:
         raise OutOfReach("store version is no longer available", task=self.spec.name, batch=batch, reason=refused)
 
     def _build_on(
-        self, base: Base, folder: Path, rocks: RocksConfig, pin_life_s: float, on_progress: Progress
+        self, base: StartingPoint, folder: Path, rocks: RocksConfig, pin_life_s: float, on_progress: Progress
     ) -> TaskDatabase:
         if base.manifest is None:
             # Remove what an earlier attempt has left, to start from an empty store.
@@ -201,13 +206,13 @@ class PastTask:
             raise
         return database
 
-    def _require_version(self, base: Base, database: TaskDatabase) -> None:
+    def _require_version(self, base: StartingPoint, database: TaskDatabase) -> None:
         checkpoint = database.checkpoint()
         expected = None if base.manifest is None else (base.manifest.batch, base.manifest.stores)
         if expected != (None if checkpoint is None else (checkpoint.batch, checkpoint.stores)):
             raise DataCorrupted("restored store does not match its manifest", task=self.spec.name)
 
-    def _write_tail(self, base: Base, database: TaskDatabase, on_progress: Progress) -> None:
+    def _write_tail(self, base: StartingPoint, database: TaskDatabase, on_progress: Progress) -> None:
         store, last = self.spec.store.name, base.chain[-1]
         begin, placement = base.chain[0].offsets[store], Placement(self.spec.store)
 
@@ -225,7 +230,7 @@ class PastTask:
         database.database.write({space: entries})
         reach("past.built")
 
-    def _read_tail(self, chain: Sequence[Step], take: Callable[[list[Record], int], None]) -> int:
+    def _read_tail(self, chain: Sequence[HistoryEntry], take: Callable[[list[Record], int], None]) -> int:
         """Pass the records between a chain's first and last commit to `take`. Returns the last batch without gaps."""
         store = self.spec.store.name
         ends = sorted({step.offsets[store] for step in chain})
@@ -256,23 +261,23 @@ class PastTask:
 
     # Availability.
 
-    def is_whole(self, manifest: Manifest) -> bool:
+    def has_all_files(self, manifest: Manifest) -> bool:
         """Whether storage has every file of a snapshot, by name and size."""
-        return self._repository is not None and self._repository.is_whole(manifest)
+        return self._repository is not None and self._repository.has_all_files(manifest)
 
     def reachable(self, near: int) -> list[tuple[int, int]]:
         """The inclusive ranges of batches that can be built, from the snapshots before and after `near`."""
         found = []
         for manifest in self._manifests():
-            step = self.known.steps.get(manifest.batch) or Step(
+            step = self.history.steps.get(manifest.batch) or HistoryEntry(
                 manifest.batch, {name: at.offset for name, at in manifest.stores.items()}, manifest.version_at_ms
             )
             if not (self._why_not(manifest, step) or self._why_unreadable(step)):
-                found.append((manifest.batch, self.known.last_certain(manifest.batch)))
+                found.append((manifest.batch, self.history.last_certain(manifest.batch)))
         bases, _ = self.bases(near)
         start = bases[0].chain[0] if bases else self._nearest_before(near)
         if start is not None and not self._why_no_tail():
-            chain = [start, *self.known.after(start.batch)]
+            chain = [start, *self.history.after(start.batch)]
             try:
                 reached = self._read_tail(chain, lambda _chunk, _done: None)
             except OffsetsGone:
@@ -280,22 +285,22 @@ class PastTask:
             found += self._readable(step for step in chain if step.batch <= reached)
         return found
 
-    def _readable(self, chain: Iterable[Step]) -> Iterator[tuple[int, int]]:
+    def _readable(self, chain: Iterable[HistoryEntry]) -> Iterator[tuple[int, int]]:
         """The inclusive ranges of batches that the readable steps of a chain cover."""
         for unreadable, steps in groupby(chain, key=self._why_unreadable):
             if not unreadable:
                 first, *others = steps
-                yield first.batch, self.known.last_certain(others[-1].batch if others else first.batch)
+                yield first.batch, self.history.last_certain(others[-1].batch if others else first.batch)
 
     def _manifests(self) -> list[Manifest]:
-        return [offered.manifest for offered in self._found.snapshots if offered.manifest is not None]
+        return [candidate.manifest for candidate in self._facts.snapshots if candidate.manifest is not None]
 
-    def _nearest_before(self, near: int) -> Step | None:
+    def _nearest_before(self, near: int) -> HistoryEntry | None:
         """The fallback start if no chain reaches `near`: the latest snapshot before it, or else the empty store."""
-        batches = [m.batch for m in self._manifests() if m.batch <= near and m.batch in self.known.steps]
+        batches = [m.batch for m in self._manifests() if m.batch <= near and m.batch in self.history.steps]
         if batches:
-            return self.known.steps[max(batches)]
-        return self.known.steps.get(BEGIN) if self._found.changelog_first == 0 else None
+            return self.history.steps[max(batches)]
+        return self.history.steps.get(BEGIN) if self._facts.changelog_first == 0 else None
 
 
 def _first_lost(start: int, end: int, markers: set[int]) -> int | None:
@@ -303,6 +308,6 @@ def _first_lost(start: int, end: int, markers: set[int]) -> int | None:
     return next((offset for offset in range(start, end) if offset not in markers), None)
 
 
-def _last_complete_batch(chain: Sequence[Step], store: str, lost: int) -> int:
+def _last_complete_batch(chain: Sequence[HistoryEntry], store: str, lost: int) -> int:
     """The last batch that ends before the lost record."""
     return max(step.batch for step in chain if step.offsets[store] <= lost)

@@ -127,10 +127,10 @@ class AutoTransaction(Transaction):
         self._small = IndexedBatchTransaction(self.store, self.base)
         reach("spill.done")
 
-    def few(
+    def short_scan(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
-        return self._active.few(space, lower, upper, isolation)
+        return self._active.short_scan(space, lower, upper, isolation)
 
     def commit(self, space: str, metadata: Changes) -> None:
         self._require_whole()

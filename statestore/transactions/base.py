@@ -1,7 +1,7 @@
 """The interface of the mechanisms that isolate a store's uncommitted writes from its storage backend (KIP-844).
 
 Every store type reads and writes through a `Transaction`, so any store type works with any mechanism and any backend
-(`Base`). A "space" is a column family. One transaction is always open. `commit` applies its changes and the given
+(`Backend`). A "space" is a column family. One transaction is always open. `commit` applies its changes and the given
 metadata to the backend, atomically even across a crash, and starts the next.
 """
 
@@ -13,7 +13,7 @@ from functools import wraps
 from typing import Concatenate, ParamSpec, TypeVar
 
 from statestore.errors import RollforwardError, Unavailable
-from statestore.spaces.base import Base, Changes
+from statestore.spaces.base import Backend, Changes
 from statestore.store import Entry, Isolation
 
 T = TypeVar("T", bound="Transaction")
@@ -46,7 +46,7 @@ class Transaction(ABC):
     `<store>` or `<store>.*`.
     """
 
-    def __init__(self, store: str, base: Base) -> None:
+    def __init__(self, store: str, base: Backend) -> None:
         self.store = store
         self.base = base
         self._failed = False
@@ -134,7 +134,7 @@ class Transaction(ABC):
     ) -> Iterator[Entry]:
         """The entries in key order as of this call. READ_UNCOMMITTED merges uncommitted changes with committed data."""
 
-    def few(
+    def short_scan(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
         """A fast path for short scans: the entries between two inclusive keys, or None if the caller must use `scan`."""

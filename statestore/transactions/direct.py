@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from statestore.spaces.base import Base, Changes
+from statestore.spaces.base import Backend, Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction, noting_failure
 
@@ -16,7 +16,7 @@ from statestore.transactions.base import Transaction, noting_failure
 class DirectTransaction(Transaction):
     """A `Transaction` without isolation: both isolation levels see every write at once."""
 
-    def __init__(self, store: str, base: Base) -> None:
+    def __init__(self, store: str, base: Backend) -> None:
         super().__init__(store, base)
         self.dirty = False
 
@@ -69,10 +69,10 @@ class DirectTransaction(Transaction):
     ) -> Iterator[Entry]:
         return self.base.scan(space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse)
 
-    def few(
+    def short_scan(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
-        return self.base.few(space, lower, upper)
+        return self.base.short_scan(space, lower, upper)
 
     def commit(self, space: str, metadata: Changes) -> None:
         """Write the metadata. The changes are already in the backend."""

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from statestore.failpoints import reach
-from statestore.spaces.base import Base, ChangeColumns, Changes
+from statestore.spaces.base import Backend, ChangeColumns, Changes
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction
 from statestore.transactions.range_tombstones import EVERYTHING
-from statestore.transactions.write_buffer import Overlay, merge
+from statestore.transactions.write_buffer import WriteBuffer, merge
 
 Copied = TypeVar("Copied")
 Read = TypeVar("Read")
@@ -24,11 +24,11 @@ ENTRY_OVERHEAD_BYTES = 200
 
 
 class IndexedBatchTransaction(Transaction):
-    """A transaction with one in-memory write buffer (`Overlay`) per column family."""
+    """A transaction with one in-memory write buffer (`WriteBuffer`) per column family."""
 
-    def __init__(self, store: str, base: Base) -> None:
+    def __init__(self, store: str, base: Backend) -> None:
         super().__init__(store, base)
-        self.overlays: dict[str, Overlay] = {}
+        self.overlays: dict[str, WriteBuffer] = {}
         self.dropped: set[str] = set()
         self._bytes = 0
         # The number of commits and rollbacks. A scan is retried if this changes between reading the buffer and the
@@ -52,11 +52,11 @@ class IndexedBatchTransaction(Transaction):
     def memory_bytes(self) -> int:
         return self._bytes + ENTRY_OVERHEAD_BYTES * self.changes
 
-    def _overlay(self, space: str) -> Overlay:
+    def _overlay(self, space: str) -> WriteBuffer:
         overlay = self.overlays.get(space)
         if overlay is None:
             # Copy on write, because readers may be iterating over the dict.
-            overlay = Overlay()
+            overlay = WriteBuffer()
             self.overlays = {**self.overlays, space: overlay}
         return overlay
 
@@ -126,14 +126,14 @@ class IndexedBatchTransaction(Transaction):
         )
         return merge(base, changes, deleted, reverse=reverse) if changes or deleted else base
 
-    def few(
+    def short_scan(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
         overlay = self.overlays.get(space)
         if not overlay or isolation is Isolation.READ_COMMITTED:
-            return self.base.few(space, lower, upper)
+            return self.base.short_scan(space, lower, upper)
         (changes, deleted), base = self._read_consistently(
-            lambda: overlay.slice(lower, upper), lambda: self.base.few(space, lower, upper)
+            lambda: overlay.slice(lower, upper), lambda: self.base.short_scan(space, lower, upper)
         )
         return None if base is None else list(merge(iter(base), changes, deleted))
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from statestore.spaces.base import Range
 
 
-class Ranges:
+class RangeTombstones:
     """Disjoint key ranges in key order. Immutable, so readers can keep one while the writer continues."""
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
@@ -28,9 +28,9 @@ class Ranges:
     def __iter__(self) -> Iterator[Range]:
         return iter(self._ranges)
 
-    def with_range(self, added: Range) -> Ranges:
+    def with_range(self, added: Range) -> RangeTombstones:
         """A copy with one more range."""
-        return Ranges([*self._ranges, added])
+        return RangeTombstones([*self._ranges, added])
 
     def cover(self, key: bytes) -> bool:
         """Whether `key` lies in one of the ranges."""

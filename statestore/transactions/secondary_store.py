@@ -39,7 +39,7 @@ from statestore.spaces.base import ChangeColumns, Changes, Range
 from statestore.store import Entry, Isolation
 from statestore.transactions.base import Transaction, noting_failure, owns
 from statestore.transactions.commit_marker import CommitFile, Metadata
-from statestore.transactions.range_tombstones import EVERYTHING, Ranges
+from statestore.transactions.range_tombstones import EVERYTHING, RangeTombstones
 from statestore.transactions.write_buffer import merge
 
 T = TypeVar("T")
@@ -73,7 +73,7 @@ class SecondaryStoreTransaction(Transaction):
         self._config = config
         self._copy_bytes_max = copy_bytes_max
         self._temporary: Database | None = None
-        self._ranges: dict[str, Ranges] = {}
+        self._ranges: dict[str, RangeTombstones] = {}
         self._dropped: set[str] = set()
         self._numbered = 0
         self._bytes = 0
@@ -122,7 +122,7 @@ class SecondaryStoreTransaction(Transaction):
 
     def _delete_range(self, space: str, deleted: Range, *, drop: bool) -> None:
         # Record the range before its uncommitted values are deleted, or a reader would see the committed values again.
-        self._ranges = {**self._ranges, space: self._ranges.get(space, Ranges()).with_range(deleted)}
+        self._ranges = {**self._ranges, space: self._ranges.get(space, RangeTombstones()).with_range(deleted)}
         ends = [None if end is None else end.hex() for end in deleted]
         record = json.dumps({"space": space, "ends": ends, "drop": drop}).encode()
         self._numbered += 1
@@ -208,13 +208,13 @@ class SecondaryStoreTransaction(Transaction):
 
         return self._read_consistently(read)
 
-    def few(
+    def short_scan(
         self, space: str, lower: bytes, upper: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> list[Entry] | None:
         def read(base: Database | View) -> list[Entry] | None:
             if base is not self.base or not (isolation is Isolation.READ_COMMITTED or self._is_untouched(space)):
                 return None
-            return self.base.few(space, lower, upper)
+            return self.base.short_scan(space, lower, upper)
 
         return self._read_consistently(read)
 
@@ -323,7 +323,7 @@ class SecondaryStoreTransaction(Transaction):
             fields = json.loads(record)
             lower, upper = (None if end is None else bytes.fromhex(end) for end in fields["ends"])
             name = fields["space"]
-            self._ranges[name] = self._ranges.get(name, Ranges()).with_range((lower, upper))
+            self._ranges[name] = self._ranges.get(name, RangeTombstones()).with_range((lower, upper))
             if fields["drop"]:
                 self._dropped.add(name)
 

@@ -16,12 +16,12 @@ from threading import Lock
 
 from statestore.spaces.base import Change, ChangeColumns
 from statestore.store import Entry
-from statestore.transactions.range_tombstones import Ranges
+from statestore.transactions.range_tombstones import RangeTombstones
 
 _INSERT_MAX = 100
 
 
-class Overlay:
+class WriteBuffer:
     """The uncommitted changes of one column family. Safe for one writer and any number of readers."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Overlay:
         self._columns: ChangeColumns | None = None
         self._sorted: list[bytes] | None = None
         self._unsorted: list[bytes] = []
-        self._ranges = Ranges()
+        self._ranges = RangeTombstones()
         self._lock = Lock()
 
     def __len__(self) -> int:
@@ -75,7 +75,7 @@ class Overlay:
         with self._lock:
             self._materialize()
             self._ranges = self._ranges.with_range((lower, upper))
-            covered = Ranges([(lower, upper)])
+            covered = RangeTombstones([(lower, upper)])
             # Copy on write, because readers do not take the lock.
             self._changes = {key: value for key, value in self._changes.items() if not covered.cover(key)}
             self._forget_order()
@@ -107,7 +107,7 @@ class Overlay:
         return ChangeColumns(keys, list(map(self._changes.__getitem__, keys)))
 
     @property
-    def deleted(self) -> Ranges:
+    def deleted(self) -> RangeTombstones:
         """The deleted ranges. Changes in `items` are newer, and take precedence."""
         return self._ranges
 
@@ -116,12 +116,12 @@ class Overlay:
         with self._lock:
             self._changes = {}
             self._columns = None
-            self._ranges = Ranges()
+            self._ranges = RangeTombstones()
             self._forget_order()
 
     def slice(
         self, lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool = True, reverse: bool = False
-    ) -> tuple[list[Change], Ranges]:
+    ) -> tuple[list[Change], RangeTombstones]:
         """A copy of the changes between two keys, in key order, and the ranges that hide committed entries."""
         with self._lock:
             self._materialize()
@@ -158,7 +158,11 @@ def _ascending(keys: list[bytes]) -> bool:
 
 
 def merge(
-    base: Iterator[Entry], changes: Iterable[Entry | Change], deleted: Ranges | None = None, *, reverse: bool = False
+    base: Iterator[Entry],
+    changes: Iterable[Entry | Change],
+    deleted: RangeTombstones | None = None,
+    *,
+    reverse: bool = False,
 ) -> Iterator[Entry]:
     """Merge committed entries with uncommitted changes and range deletes. Both inputs must have the same key order."""
     if deleted:

@@ -34,7 +34,7 @@ from infra.stack import Stack
 from ops.machine.environment import cache_folder
 from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from tests.benchmarks import document, report
 from tests.benchmarks.__main__ import DOCS, shared_versions, tell
 from tests.benchmarks.systems import SYSTEMS
@@ -108,7 +108,7 @@ class Stores:
         finally:
             servers.close()
 
-    def recovered(self, objects: ObjectsConfig | None, way: Way) -> Figures:
+    def recovered(self, objects: ObjectsConfig | None, way: Strategy) -> Figures:
         """Recover on an empty disk. Every task must use the strategy `way`."""
         for world in self.worlds:
             # Keep the measured restore rates: a machine still has them after losing its stores.
@@ -192,9 +192,12 @@ def measure(keys: int, rounds: int, folder: Path, stack: Stack) -> dict[str, dic
     # One extra round comes first, to measure the rates that later estimates use.
     for number in range(rounds + 1):
         tell(f"round {number} of {rounds}")
-        both = {"full-replay": stores.recovered(None, Way.FULL_REPLAY), "kafka-streams": kafka_streams(stores, command)}
+        both = {
+            "full-replay": stores.recovered(None, Strategy.FULL_REPLAY),
+            "kafka-streams": kafka_streams(stores, command),
+        }
         for name, objects in places.items():
-            round_of = {**both, "rollforward": stores.recovered(objects, Way.SNAPSHOT)}
+            round_of = {**both, "rollforward": stores.recovered(objects, Strategy.SNAPSHOT)}
             tell(f"{name}: " + ", ".join(f"{system} {f['seconds']:.2f} s" for system, f in round_of.items()))
             if number > 0:
                 for system, figures in round_of.items():

@@ -12,7 +12,7 @@ from statestore.config import KafkaConfig, RocksConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener, Restoring
-from statestore.recovery.bulk_load import beside, load
+from statestore.recovery.bulk_load import load, replacement_database
 from statestore.recovery.full_replay import stored_entries
 from tests.benchmarks.storework import Keys
 from tests.benchmarks.topics import in_batches, produce
@@ -43,7 +43,7 @@ def _fill(servers: str, keys: Keys) -> None:
 def _replay(servers: str, folder: Path, count: int) -> tuple[float, float]:
     rocks = RocksConfig()
     cpu, wall = time.process_time(), time.monotonic()
-    with beside(folder, rocks) as database:
+    with replacement_database(folder, rocks) as database:
         records = load(
             database,
             Reader(KafkaConfig(servers)),

@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from statestore.columnar.columns import Timed, records_of
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
-from statestore.kafka.librdkafka import queue_but
+from statestore.kafka.librdkafka import queue_yielding_rejected
 
 PARTITIONS = 4
 QUEUED_MAX = 500_000
@@ -67,7 +67,7 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch], parti
     }
     producer = ck.Producer(settings)
     for batch in records:
-        for key, value, time_ms, _ in queue_but(producer, topic, batch, partition):
+        for key, value, time_ms, _ in queue_yielding_rejected(producer, topic, batch, partition):
             # The local queue is full: wait for the broker, and keep the records' timestamps.
             while len(producer) > QUEUED_MAX:
                 producer.poll(0.1)

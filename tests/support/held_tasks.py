@@ -5,12 +5,13 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from statestore.server.task import Opened, Task
+from statestore.server.opening import OpenResult
+from statestore.server.task import Task
 
 _open = Task.open
 
 
-def _open_and_hold(self: Task, *given: Any) -> Opened:
+def _open_and_hold(self: Task, *given: Any) -> OpenResult:
     opened, held = _open(self, *given), threading.Event()
 
     def hold() -> None:

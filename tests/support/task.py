@@ -33,23 +33,24 @@ from statestore.log.batch_log import (
     PLANNED,
     POSITION,
     BatchesLog,
-    Order,
+    CommitRecord,
     Planned,
-    Position,
     Range,
+    StreamProgress,
     encode,
     encode_fields,
 )
 from statestore.objects.base import ObjectStore
+from statestore.server.opening import OpenResult
 from statestore.server.rewrite import Rewrite, Rewritten
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import EMIT_NOTHING, SCHEMA
-from statestore.server.task import Opened, Task
+from statestore.server.task import Task
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.service import Snapshots
 from statestore.store import Isolation
-from statestore.timetravel.query_history import Cut, look_back
+from statestore.timetravel.query_history import QueryVersion, read_query_version
 from statestore.timetravel.task_version import OutOfReach
 
 COMPACT = {"cleanup.policy": "compact", "message.timestamp.type": "CreateTime"}
@@ -133,7 +134,7 @@ class TaskWorld:
         producer.close()
         return offsets[0]
 
-    def open(self) -> Opened:
+    def open(self) -> OpenResult:
         """Open the task under a new driver epoch. Returns the outcome of its recovery."""
         self.close()
         self.task = Task(
@@ -191,7 +192,7 @@ class TaskWorld:
         producer.produce(
             self.batches.name,
             key=POSITION,
-            value=encode(Position(batch, epoch, PLAN, at, {"0": batch + 1})),
+            value=encode(CommitRecord(batch, epoch, PLAN, at, {"0": batch + 1})),
             partition=self.spec.number,
         )
         producer.commit()
@@ -236,10 +237,12 @@ class TaskWorld:
             database.close()
             shutil.rmtree(folder)
 
-    def look_back(self, *, batch: int | None = None, at_ms: int | None = None, any_timeline: bool = False) -> Cut:
+    def look_back(
+        self, *, batch: int | None = None, at_ms: int | None = None, allow_diverged: bool = False
+    ) -> QueryVersion:
         """Look up the point in the task's history for a batch or a time."""
         about = (self.reader, self.admin, self.snapshots)
-        return look_back([self.spec], *about, batch=batch, at_ms=at_ms, any_timeline=any_timeline)
+        return read_query_version([self.spec], *about, batch=batch, at_ms=at_ms, allow_diverged=allow_diverged)
 
     def past(self, folder: Path, *, batch: int | None = None, at_ms: int | None = None) -> dict[bytes, bytes]:
         """The store's entries as of a batch or a time, without timestamps. The store is rebuilt in `folder`."""
@@ -300,7 +303,7 @@ def commit_batch(
     *,
     plan: str,
     ends: Mapping[str, int],
-    order: Order | None = None,
+    order: StreamProgress | None = None,
 ) -> None:
     """Stage and commit a batch of a running task, as the engine does."""
     staged = task.begin_stage(batch=batch, attempt=1, token=task.token, order=order)
@@ -331,7 +334,7 @@ def state_rows(changes: Changes, *, time_ms: int = 1, results: bool = False) -> 
     )
 
 
-def stage_rows(task: Task, batches: Iterable[pa.RecordBatch], order: Order | None = None, **notes: int) -> int:
+def stage_rows(task: Task, batches: Iterable[pa.RecordBatch], order: StreamProgress | None = None, **notes: int) -> int:
     """Stage the next batch of a task; gives its number."""
     staged = task.begin_stage(batch=task.committed_batch + 1, attempt=1, token=task.token)
     for rows in batches:
@@ -342,13 +345,15 @@ def stage_rows(task: Task, batches: Iterable[pa.RecordBatch], order: Order | Non
     return staged.batch
 
 
-def commit_rows(task: Task, batches: Iterable[pa.RecordBatch], order: Order | None = None, **notes: int) -> None:
+def commit_rows(
+    task: Task, batches: Iterable[pa.RecordBatch], order: StreamProgress | None = None, **notes: int
+) -> None:
     """Stage and commit the next batch of a task."""
     batch = stage_rows(task, batches, order, **notes)
     assert task.commit(batch=batch, attempt=1, plan=PLAN, ends={"0": batch + 1})
 
 
-def stage_windows(task: Task, windows: Mapping[tuple[bytes, int], bytes], order: Order | None) -> int:
+def stage_windows(task: Task, windows: Mapping[tuple[bytes, int], bytes], order: StreamProgress | None) -> int:
     """Stage the next batch of a task with windows: state and result of each key and start. Gives the batch's number."""
     batch = task.committed_batch + 1
     staged = task.begin_stage(batch=batch, attempt=1, token=task.token, order=order)

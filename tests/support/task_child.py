@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from statestore.config import ObjectsConfig, SnapshotConfig, UncommittedConfig
-from statestore.snapshots.collect import collect
+from statestore.snapshots.collect import collect_garbage
 from tests.support.task import TaskWorld
 
 
@@ -42,7 +42,7 @@ def do(world: TaskWorld, step: dict[str, Any]) -> Any:
             world.finish(step["done"])
             return vars(world.rewrite(step["batch"], world.spec.folder.with_name("rewrite")))
         case "collect":
-            return collect(world.repository, world.config).to_json()  # type: ignore[arg-type]
+            return collect_garbage(world.repository, world.config).to_json()  # type: ignore[arg-type]
     raise ValueError(step["do"])
 
 

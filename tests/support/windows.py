@@ -18,7 +18,7 @@ from pipelines.reads.store_reader import StoreReader
 from statestore.columnar.murmur3 import task_of
 from statestore.kafka.reader import Reader
 from statestore.layouts.segments import Segments, default_interval_ms
-from statestore.log.batch_log import BatchesLog, Order
+from statestore.log.batch_log import BatchesLog, StreamProgress
 from statestore.store import Isolation
 from tests.support.feed import read_topic
 from tests.support.pipeline import PipelineUnderTest
@@ -194,11 +194,13 @@ class WindowFeed:
         assert len(found) == len(rows), "a key in two tasks"
         return found
 
-    def orders(self, name: str) -> dict[int, Order]:
+    def orders(self, name: str) -> dict[int, StreamProgress]:
         """Stream time and late records of every task, as committed."""
         deployed = self.models[name].deployed
         log = BatchesLog(
             Reader(self.pipeline.settings.kafka_config()), deployed.batches_topic, tasks=deployed.query.tasks
         )
         positions = {task: log.position(task) for task in range(deployed.query.tasks)}
-        return {task: (position.order if position else None) or Order() for task, position in positions.items()}
+        return {
+            task: (position.order if position else None) or StreamProgress() for task, position in positions.items()
+        }

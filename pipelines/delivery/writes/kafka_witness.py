@@ -54,7 +54,7 @@ def are_latest(config: KafkaConfig, topic: str, records: pa.Table, starts: list[
 
 def _tail(config: KafkaConfig, topic: str, starts: list[int] | None, count: int) -> Iterator[tuple[int, Record]]:
     reader, partitions = Reader(config), range(Admin(config).describe([topic])[topic].partitions)
-    with reader.kept():
+    with reader.reusing_consumers():
         for partition, (first, end) in reader.begins_and_ends(topic, partitions).items():
             known = starts[partition] if starts is not None and partition < len(starts) else 0
             start = max(first, end - count - _TAIL if starts is None else known)

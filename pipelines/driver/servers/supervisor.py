@@ -236,7 +236,7 @@ class StoreServers:
         """
         living = [server for server in self._servers if server is not None and server.exit_code() is None]
         asked = [
-            (server, self._pings.submit(server.client.look, "ping", timeout_s=self._answer_timeout_s))
+            (server, self._pings.submit(server.client.query_status, "ping", timeout_s=self._answer_timeout_s))
             for server in living
         ]
         for server, answer in asked:
@@ -440,7 +440,7 @@ class StoreServers:
         if server is None or server.exit_code() is not None:
             return ServerStatus(number, False, [], {})
         try:
-            tasks = self._only_assigned(number, server.client.look("figures", timeout_s=_OBSERVE_S)["tasks"])
+            tasks = self._only_assigned(number, server.client.query_status("figures", timeout_s=_OBSERVE_S)["tasks"])
             restored = {one["task"]: one["percent"] / 100 for one in server.client.restoring()}
         except RollforwardError:
             return ServerStatus(number, False, [], {})

@@ -18,7 +18,7 @@ from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of, root_type
 from pipelines.formats.json.scanner import SHORT_DECIMAL, Bytes, Ints
 from pipelines.formats.row_decoder import fitted
 from pipelines.plan.types import SqlType, alike
-from statestore.columnar.jit import fixed
+from statestore.columnar.jit import read_only
 
 if TYPE_CHECKING:
     from pipelines.formats.base import Block
@@ -65,7 +65,7 @@ class BlockReader:
         sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
         symbols = (len(data) + sizes.cumsum() - sizes) << 32 | sizes << 1
         if self._symbols:
-            data = fixed(np.concatenate([data, np.frombuffer(b"".join(self._symbols), np.uint8)]))
+            data = read_only(np.concatenate([data, np.frombuffer(b"".join(self._symbols), np.uint8)]))
         stack, undecided = np.empty((scanner.DEPTH_MAX + 1, 3), np.int64), np.empty(len(raws), np.bool_)
 
         def scan(table: Ints, values: Ints, states: Bytes) -> int:

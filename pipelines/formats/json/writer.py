@@ -12,8 +12,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.texts import base64_texts, double_texts
-from statestore.columnar.buffers import Bools, Ends, Field, column_of, held, nulls_of
-from statestore.columnar.jit import compiled, fixed, inlined, memcpy
+from statestore.columnar.buffers import Bools, Ends, Field, as_field, column_of, nulls_of
+from statestore.columnar.jit import compiled, inlined, memcpy, read_only
 from statestore.errors import InvariantBroken
 
 __all__ = ["base64_texts", "json_objects", "json_texts", "ready"]
@@ -81,19 +81,19 @@ class _Texts:
 
     def measure(self, sizes: Places) -> None:
         """Add each row's output length to `sizes`."""
-        _measure_texts(self.before, held(self.texts), sizes)
+        _measure_texts(self.before, as_field(self.texts), sizes)
 
     def write(self, places: Places, text: Bytes) -> None:
         """Write each row's output at its offset in `places`, and advance that offset."""
-        _write_texts(self.before, held(self.texts), places, text)
+        _write_texts(self.before, as_field(self.texts), places, text)
 
 
 def _column(before: str, column: pa.Array) -> _Integers | _Texts:
-    piece = fixed(np.frombuffer(before.encode(), np.uint8))
+    piece = read_only(np.frombuffer(before.encode(), np.uint8))
     if not pa.types.is_integer(column.type):
         return _Texts(piece, pc.coalesce(json_texts(column), "null").cast(pa.binary()))
     numbers = column.fill_null(0).cast(pa.int64()).to_numpy()
-    return _Integers(piece, fixed(numbers), fixed(nulls_of(column)))
+    return _Integers(piece, read_only(numbers), read_only(nulls_of(column)))
 
 
 @inlined
@@ -204,8 +204,8 @@ def _collections(column: pa.ListArray) -> pa.StringArray:
 def _escaped(column: pa.StringArray) -> pa.StringArray:
     """Escape the strings for JSON, without adding the quotation marks."""
     _, raw, written = column.buffers()
-    ends = fixed(np.frombuffer(raw, np.int32)[column.offset : column.offset + len(column) + 1])
-    data = fixed(np.frombuffer(written, np.uint8))
+    ends = read_only(np.frombuffer(raw, np.int32)[column.offset : column.offset + len(column) + 1])
+    data = read_only(np.frombuffer(written, np.uint8))
     places = np.zeros(len(column) + 1, np.int64)
     _measure_escaped(data, ends, places[1:])
     places = places.cumsum()

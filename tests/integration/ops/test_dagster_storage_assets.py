@@ -12,7 +12,7 @@ from ops.machine.environment import settings_now
 from pipelines.config import names
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.snapshots.manifest import Manifest, SnapshotFile, Step
+from statestore.snapshots.manifest import HistoryEntry, Manifest, SnapshotFile
 from tests.support.ops.dagster_world import instance, report, world
 
 __all__ = ["instance", "world"]
@@ -30,7 +30,7 @@ def put_snapshot(world, task, batch):
         stores={"cities": ChangelogPosition("c", 10 * batch)},
         files=(SnapshotFile("1.sst", "0" * 64, 500),),
         write_id="w",
-        steps=(Step(batch, {"cities": 10 * batch}, 1_000, {"0": 100 * batch}),),
+        steps=(HistoryEntry(batch, {"cities": 10 * batch}, 1_000, {"0": 100 * batch}),),
     )
     repository.objects.put(repository.layout.manifest(batch), manifest.encode())
 

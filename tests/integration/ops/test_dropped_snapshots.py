@@ -13,7 +13,7 @@ from ops.actions.snapshots import collect_dropped, repositories
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy, execute
 from pipelines.metastore.statement import drop_pipeline
-from statestore.snapshots.collect import Collected
+from statestore.snapshots.collect import GcResult
 from statestore.snapshots.leases import put_lease
 from statestore.snapshots.repository import Repository
 from tests.release.pipelines.admin.test_pipelines import SQL, Written
@@ -61,7 +61,7 @@ class Storage:
         written.row = written.registry.pipeline(name)
         written.deployed, written.models = deployed_queries(written.row)[0], []
 
-    def collect(self, *, dry_run: bool = False) -> list[Collected]:
+    def collect(self, *, dry_run: bool = False) -> list[GcResult]:
         written, name = self.written, self.written.row.name
         return collect_dropped(written.registry, name, written.settings, lambda _t, _d: None, dry_run=dry_run)
 
@@ -112,6 +112,6 @@ def test_a_name_that_is_deployed_again_keeps_its_new_snapshots(storage: Storage)
     storage.age()
     assert sorted(old) == sorted(one.prefix for one in storage.collect())
     left = storage.repositories()
-    assert all(repository.is_whole(repository.read(0)) for repository in left)
+    assert all(repository.has_all_files(repository.read(0)) for repository in left)
     assert all(any(key.startswith(one.layout.prefix) for one in left) for key in storage.files())
     assert ROWS == storage.written.content(storage.written.deployed)

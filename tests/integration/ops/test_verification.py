@@ -13,12 +13,12 @@ from threading import Barrier
 from ops.actions.verification import _work_folder
 from pipelines.config.settings import Settings
 from statestore.integrity.store_check import StoreCheck
-from statestore.integrity.verification import Verified
+from statestore.integrity.verification import VerificationResult
 from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS, TaskWorld
 
 
-def verified(world: TaskWorld, settings: Settings, tell: Callable[[str, str], None]) -> Verified:
+def verified(world: TaskWorld, settings: Settings, tell: Callable[[str, str], None]) -> VerificationResult:
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     try:
         return StoreCheck(settings.kafka_config(), None, _work_folder, tell).with_changelog(world.spec, database, 100)

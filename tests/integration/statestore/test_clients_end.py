@@ -17,8 +17,8 @@ from statestore.errors import Fenced, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionalProducer
 from statestore.kafka.reader import Reader
-from statestore.runtime.allocator import give_back
-from statestore.server.fencing import own
+from statestore.runtime.allocator import trim
+from statestore.server.fencing import take_ownership
 from tests.support.statestore.fixtures import ONE
 from tests.support.task import TaskWorld
 from tests.support.waiting import await_
@@ -33,7 +33,7 @@ def threads() -> int:
 
 
 def memory() -> int:
-    give_back()
+    trim()
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -120,7 +120,7 @@ def test_who_may_not_own_a_task_leaves_no_producer(kafka: str, unique: str, tmp_
     had = threads()
     for _ in range(3):
         with pytest.raises(Fenced):
-            own(world.kafka, world.spec, world.log, epoch)
+            take_ownership(world.kafka, world.spec, world.log, epoch)
     await_threads(had)
 
 

@@ -17,7 +17,7 @@ from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.named import store_prefix
 from statestore.layouts.window import pack
 from statestore.local.checkpoint import TaskDatabase
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server.staging import SCHEMA
 from statestore.store import Isolation
 from tests.support.killed import run_child
@@ -90,7 +90,7 @@ def test_ten_times_the_budget_commits_in_bounded_memory(world, monkeypatch):
 @pytest.mark.parametrize("windowed", [False, True], ids=["plain", "windowed"])
 @pytest.mark.parametrize("mechanism", ["auto", "indexed_batch", "secondary_store"])
 def test_every_mechanism_gives_the_same_store(world, tmp_path, monkeypatch, mechanism, windowed):
-    monkeypatch.setattr("statestore.server.task_store.EXPIRED_AT_ONCE", 50)
+    monkeypatch.setattr("statestore.server.task_store.EXPIRED_PER_BATCH", 50)
     world.uncommitted = replace(SMALL, mechanism=mechanism)
     if windowed:
         world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=2 * MINUTE))
@@ -105,7 +105,7 @@ def test_every_mechanism_gives_the_same_store(world, tmp_path, monkeypatch, mech
             {key: draw.choice([None, draw.randbytes(40), b""]) for key in draw.sample(keys, 20 if pieces == 1 else 200)}
             for _ in range(pieces)
         ]
-        order = Order(now) if windowed else None
+        order = StreamProgress(now) if windowed else None
         stage_rows(world.running, [state_rows(dict.fromkeys(keys, b"replaced attempt"))], order)
         batch = stage_rows(world.running, map(state_rows, changes), order)
         spilled.append(world.running.store.spilled)
@@ -156,7 +156,7 @@ def test_readers_never_see_half_of_a_spilled_batch(world, monkeypatch):
     world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=2 * MINUTE))
     world.open()
     old = {pack(b"%d" % n, BEGIN): bytes(100) for n in range(500)}
-    commit_rows(world.running, [state_rows(old)], Order(BEGIN))
+    commit_rows(world.running, [state_rows(old)], StreamProgress(BEGIN))
     seen = set()
 
     def look(point):
@@ -165,7 +165,7 @@ def test_readers_never_see_half_of_a_spilled_batch(world, monkeypatch):
         seen.add(point)
         assert dict(world._plain(world.running.entries(None, None, Isolation.READ_COMMITTED))) == old
         if point == "secondary.in-copy":
-            beside = TaskDatabase.beside(world.spec.folder, ["s"], world.rocks)
+            beside = TaskDatabase.open_read_only(world.spec.folder, ["s"], world.rocks)
             with pytest.raises(Unavailable, match="in the middle of applying"):
                 verify_digest(world.spec, world.log, beside)
             beside.close()
@@ -173,7 +173,7 @@ def test_readers_never_see_half_of_a_spilled_batch(world, monkeypatch):
     monkeypatch.setattr("statestore.local.checkpoint._APPLYING_S", 0)
     monkeypatch.setattr("statestore.transactions.secondary_store.reach", look)
     new = {pack(b"%d" % n, BEGIN + 9 * MINUTE): bytes(100) for n in range(500)}
-    commit_rows(world.running, [state_rows(new)], Order(BEGIN + 9 * MINUTE))
+    commit_rows(world.running, [state_rows(new)], StreamProgress(BEGIN + 9 * MINUTE))
     assert (len(seen), world.entries()) == (2, new)
 
 

@@ -109,7 +109,7 @@ def test_columns_are_what_the_binding_gives(kafka: str, topic: str) -> None:
     consumer.close()
     # What is loaded before anybody reads is what reading needs.
     messages.ready()
-    loops: list[Any] = [messages.run, messages.copy, messages.give_back]
+    loops: list[Any] = [messages.run, messages.copy, messages.free_messages]
     assert [1, 1, 1] == [len(loop.signatures) for loop in loops]
 
 

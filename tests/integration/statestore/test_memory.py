@@ -101,7 +101,7 @@ def test_a_store_server_gives_memory_back_again_and_again(tmp_path: Path, monkey
 
     given: Queue[None] = Queue()
     monkeypatch.setattr(allocator, "EVERY_S", 0.01)
-    monkeypatch.setattr(allocator, "give_back", lambda: given.put(None))
+    monkeypatch.setattr(allocator, "trim", lambda: given.put(None))
     # It is for the whole process.
     monkeypatch.setattr(server, "keep_pandas_out", lambda: None)
     monkeypatch.setattr(server, "StoreServer", not_here)
@@ -117,7 +117,7 @@ MAPPED = """
 import ctypes
 from statestore import allocator
 
-allocator.give_back_often()
+allocator.trim_periodically()
 libc = ctypes.CDLL(None)
 libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
 

@@ -15,7 +15,7 @@ from statestore.errors import InvariantBroken, RollforwardError
 from statestore.kafka import messages
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
-from statestore.kafka.librdkafka import queue, queue_but
+from statestore.kafka.librdkafka import queue, queue_yielding_rejected
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
 from tests.support.transactions import await_ended
@@ -70,7 +70,7 @@ def test_headers_arrive_with_their_records_also_through_a_full_queue(kafka: str,
     records = records_of(RECORDS_SENT).append_column("headers", from_pairs(headers)).slice(1, 100)
     config = KafkaConfig(kafka)
     client = ck.Producer({"bootstrap.servers": kafka, "queue.buffering.max.messages": room})
-    for key, value, time_ms, own in queue_but(client, topic, records, 1):
+    for key, value, time_ms, own in queue_yielding_rejected(client, topic, records, 1):
         assert 0 == client.flush(30)
         client.produce(topic, key=key, value=value, partition=1, timestamp=time_ms, headers=list(own))
     assert 0 == client.flush(30)

@@ -67,7 +67,7 @@ def test_a_kept_consumer_reads_one_log_after_the_other(
     made: list[str] = []
     make = reader._new_consumer
     monkeypatch.setattr(reader, "_new_consumer", lambda isolation: made.append(isolation) or make(isolation))
-    with reader.kept():
+    with reader.reusing_consumers():
         for _ in range(3):
             assert values(reader.newest(topic, [0, 2])) == {0: {b"k": b"4"}, 2: {b"j": b"0"}}
             assert [r.value for chunk in reader.read(topic, 2, start=0) for r in chunk] == [b"0"]

@@ -13,7 +13,7 @@ import pytest
 from statestore.config import RocksConfig
 from statestore.errors import Unavailable
 from statestore.layouts.window import pack
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.store import Isolation
 from tests.support.statestore.fixtures import ONE, TWO
 from tests.support.task import PLAN, ROCKS, TaskWorld, commit_batch, keys_of, stage_windows
@@ -114,7 +114,7 @@ def test_windows_out_of_retention_are_not_known(kafka: str, unique: str, tmp_pat
         for at in range(5):
             start = begin + at * minute
             windows = {(ONE, start): b"%d" % at}
-            batch = stage_windows(world.running, windows, Order(start))
+            batch = stage_windows(world.running, windows, StreamProgress(start))
             assert world.running.commit(batch=batch, attempt=1, plan=PLAN)
         asked = pa.array([pack(ONE, begin + at * minute) for at in range(5)], pa.binary())
         found = world.running.read(asked)[0].to_pylist()

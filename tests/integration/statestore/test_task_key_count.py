@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from tests.support.task import PLAN, TaskWorld, keys_of, stage_windows
 
 KEYS = keys_of(0, 1, 15)
@@ -39,7 +39,7 @@ def test_expired_windows_are_not_counted(world):
         ({(key, BEGIN): b"2" for key in KEYS}, BEGIN),
         ({(key, later): b"1" for key in KEYS[:3]}, later),
     ):
-        batch = stage_windows(world.running, windows, Order(stream_time))
+        batch = stage_windows(world.running, windows, StreamProgress(stream_time))
         world.running.commit(batch=batch, attempt=1, plan=PLAN)
         counts.append(world.running.figures()["keys"])
     assert counts == [15, 15, 3]

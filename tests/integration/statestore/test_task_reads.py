@@ -15,7 +15,7 @@ import pytest
 
 from statestore.config import RocksConfig, ServerConfig
 from statestore.layouts.window import pack, unpack
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.server import task as module
 from statestore.server.client import StoreClient
 from statestore.server.read_hashes import CommittedHashes
@@ -34,7 +34,7 @@ OLD: Windows = {(A, BEGIN): b"old", (B, BEGIN + MINUTE): b"old"}
 # By its stream time the first window of `OLD` cannot be read any more, though its segment is still there.
 CHANGES: Windows = {(B, BEGIN + MINUTE): b"new", (A, BEGIN + 2 * MINUTE): b"new"}
 NEW: Windows = CHANGES
-OLD_ORDER, NEW_ORDER = Order(BEGIN + MINUTE), Order(BEGIN + 2 * MINUTE + 30_000)
+OLD_ORDER, NEW_ORDER = StreamProgress(BEGIN + MINUTE), StreamProgress(BEGIN + 2 * MINUTE + 30_000)
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def commit(task: Task, windows: Windows, order: Order) -> None:
+def commit(task: Task, windows: Windows, order: StreamProgress) -> None:
     assert task.commit(batch=stage_windows(task, windows, order), attempt=1, plan=PLAN)
 
 
@@ -167,7 +167,7 @@ class Driver:
         self.client, self.epoch = client, world.start_driver()
         client.open_task(world.spec, self.epoch)
 
-    def stage(self, batch: int, windows: Windows, order: Order) -> None:
+    def stage(self, batch: int, windows: Windows, order: StreamProgress) -> None:
         reading = self.client.read("q-0", epoch=self.epoch, batch=batch)
         _, token = reading.states(pa.array([pack(*window) for window in windows], pa.binary()))
         reading.close()

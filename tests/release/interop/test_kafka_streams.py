@@ -20,7 +20,7 @@ from statestore.context import RecordContext
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from statestore.streamtask import StreamTask
 from statestore.typed.serdes import STRING, ValueAndTimestamp
 from statestore.windows import Windowed
@@ -166,7 +166,7 @@ def test_kafka_streams_and_we_restore_each_others_changelogs(
         ours = Ours(config)
         with ours.task:
             ways = {plan.way for plan in ours.task.plans.values()}
-            assert ways == ({Way.ROLL_FORWARD} if disk == "kept" else {Way.FULL_REPLAY})
+            assert ways == ({Strategy.ROLL_FORWARD} if disk == "kept" else {Strategy.FULL_REPLAY})
             assert model(records + more) == ours.listed(keys), disk
     last = some(200, 230, now_ms)
     send(config.kafka, config.inputs[0], last)

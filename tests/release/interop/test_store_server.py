@@ -19,8 +19,8 @@ from ops.machine.environment import cache_folder
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.window import unpack
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.log.batch_log import POSITION, Order, Position, encode
-from statestore.recovery.planner import Way
+from statestore.log.batch_log import POSITION, CommitRecord, StreamProgress, encode
+from statestore.recovery.planner import Strategy
 from statestore.store import Isolation
 from tests.support.java import programs
 from tests.support.task import PLAN, TaskWorld, stage_windows
@@ -70,14 +70,14 @@ def listed(world: TaskWorld, kind: str) -> list[str]:
     return sorted(lines)
 
 
-def adopt(world: TaskWorld, order: Order | None) -> None:
+def adopt(world: TaskWorld, order: StreamProgress | None) -> None:
     """Write a commit record that covers the whole changelog."""
     world.close()
     before = world.log.position(0)
     assert before is not None
     topic = world.spec.store.changelog_topic
     at = {"s": ChangelogPosition(world.spec.store.changelog_topic_id, world.reader.begin_and_end(topic, 0)[1])}
-    position = Position(before.batch + 1, before.epoch, PLAN, at, {"0": before.batch + 2}, order)
+    position = CommitRecord(before.batch + 1, before.epoch, PLAN, at, {"0": before.batch + 2}, order)
     producer = TransactionalProducer(world.kafka, world.spec.transactional_id)
     producer.init()
     producer.begin()
@@ -102,13 +102,13 @@ def take_turns(world: TaskWorld, peer: Peer, kind: str, base_ms: int) -> None:
     theirs = peer.run(records)
     assert sorted(expected.values()) == theirs
 
-    order = Order(base_ms + WINDOW_MS) if kind == "windowed" else None
+    order = StreamProgress(base_ms + WINDOW_MS) if kind == "windowed" else None
     adopt(world, order)
-    assert Way.ROLL_FORWARD is world.open().plan.way
+    assert Strategy.ROLL_FORWARD is world.open().plan.way
     assert theirs == listed(world, kind)
     world.close()
     shutil.rmtree(world.spec.folder)
-    assert Way.FULL_REPLAY is world.open().plan.way
+    assert Strategy.FULL_REPLAY is world.open().plan.way
     assert theirs == listed(world, kind)
 
 
@@ -141,7 +141,7 @@ def test_a_windowed_querys_changelog_is_compatible_with_kafka_streams(kafka: str
         starts = [base_ms, base_ms + number * WINDOW_MS]
         windows = {(b"key-%02d" % key, start): b"%d" % (key * number) for key in range(20) for start in starts}
         windows[b"", base_ms] = b""
-        batch = stage_windows(world.running, windows, Order(base_ms + number * WINDOW_MS))
+        batch = stage_windows(world.running, windows, StreamProgress(base_ms + number * WINDOW_MS))
         assert world.running.commit(batch=batch, attempt=1, plan=PLAN, ends={"0": batch + 1})
     take_turns(world, peer, "windowed", base_ms)
     world.close()

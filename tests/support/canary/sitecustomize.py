@@ -16,7 +16,7 @@ def _position_outside_of_the_transaction() -> None:
     """Commit the task's commit record in a separate transaction, before the batch's records."""
     from statestore.failpoints import reach
     from statestore.kafka.producer import TransactionalProducer
-    from statestore.log.batch_log import POSITION, Position, encode
+    from statestore.log.batch_log import POSITION, CommitRecord, encode
     from statestore.server.task import Task
 
     original = Task._transaction
@@ -27,7 +27,7 @@ def _position_outside_of_the_transaction() -> None:
         other.begin()
         stores = self._position.stores if self._position else {}
         if stores:
-            value = encode(Position(staged.batch, self.epoch, plan, stores))
+            value = encode(CommitRecord(staged.batch, self.epoch, plan, stores))
             other.produce(self.spec.batches_topic, key=POSITION, value=value, partition=self.spec.number)
         other.flush()
         other.commit()

@@ -86,7 +86,7 @@ def task(folder: Path, total: int, bootstrap: str, application: str) -> dict[str
 
 def given_back(full: int, *, at_least: float) -> int | Literal[False]:
     """By how much the process is smaller than when it was full; False while it is by no more than that."""
-    allocator.give_back()
+    allocator.trim()
     back = full - resident("VmRSS")
     return back > at_least and back
 

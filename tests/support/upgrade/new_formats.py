@@ -16,7 +16,7 @@ from pipelines.scripts.definition import Script
 from pipelines.testing.definitions import EveryTopic, Memory
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.log import batch_log
-from statestore.log.batch_log import Done, Order, Planned, Position, Range, Refused
+from statestore.log.batch_log import CommitRecord, Done, Planned, PoisonRecord, Range, StreamProgress
 from tests.support.flows import FlowRun, message
 
 FILE = Path(__file__).parent / "golden" / "new_formats.json"
@@ -57,14 +57,21 @@ BATCH_LOG = {
         7,
         "hash",
         (Range("s", "id-s", 0, 5, 9), Range("u", "id-u", 2, 0, 4, input=1)),
-        refused=(Refused(2, 3, "it stops the driver", input=1),),
+        refused=(PoisonRecord(2, 3, "it stops the driver", input=1),),
         processing_ms=1_700_000_000_000,
         marks={"now": 104},
         replay=Range("p-replay", "id-replay", 0, 2, 2),
     ),
     batch_log.DONE: Done(6, {"newest": 104, "released": 74}, (12, 0)),
-    batch_log.POSITION: Position(
-        7, 3, "hash", {"r": ChangelogPosition("id-r", 40)}, {"0": 9, "1048578": 4}, Order(104, 1), "ab", {"pending": 1}
+    batch_log.POSITION: CommitRecord(
+        7,
+        3,
+        "hash",
+        {"r": ChangelogPosition("id-r", 40)},
+        {"0": 9, "1048578": 4},
+        StreamProgress(104, 1),
+        "ab",
+        {"pending": 1},
     ),
 }
 BUNDLE = Bundle({MAIN: b"import shop\n", "shop.py": b"", f"{FILES}a.csv": b"1\n"}, ("-n", "1"), "/p/job.py", "/p", {})

@@ -13,7 +13,7 @@ from ops.demo import flights as demo_flights
 from pipelines.config import names
 from statestore.config import KafkaConfig
 from statestore.kafka.producer import TransactionalProducer
-from statestore.log.batch_log import POSITION, Position, encode
+from statestore.log.batch_log import POSITION, CommitRecord, encode
 from tests import ROOT
 from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest
@@ -77,7 +77,9 @@ def test_a_table_is_read_whole_as_of_one_batch(rollforward, server, settings, ka
 
     producer = TransactionalProducer(KafkaConfig(kafka), unique, transactions=False)
     producer.produce(f"{unique}-hourly", key=b"short", value=b"not a row")
-    producer.produce(names.batches_topic(unique, "totals"), key=POSITION, value=encode(Position(2, 0, "")), partition=0)
+    producer.produce(
+        names.batches_topic(unique, "totals"), key=POSITION, value=encode(CommitRecord(2, 0, "")), partition=0
+    )
     producer.flush()
     with pytest.raises(rollforward.RollforwardError, match="broke off"):
         client.read_arrow(unique, "hourly")

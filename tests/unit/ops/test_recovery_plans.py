@@ -11,7 +11,7 @@ import pytest
 from ops.actions.recovery_plans import UNRECOVERABLE, _plan
 from statestore.config import StoreSpec, TaskSpec
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.log.batch_log import DONE, POSITION, BatchesLog, Position, encode, encode_fields
+from statestore.log.batch_log import DONE, POSITION, BatchesLog, CommitRecord, encode, encode_fields
 from tests.support.memory_log import MemoryLogs
 
 
@@ -28,7 +28,7 @@ def logs_of(batches: int, *, with_position: int) -> MemoryLogs:
         logs.transaction({("changes", 0): [(b"k", b"%d" % batch)]})
         at = ChangelogPosition("c", logs.end("changes", 0) - 1)
         if batch < with_position:
-            logs.transaction({("batches", 0): [(POSITION, encode(Position(batch, 1, "plan", {"s": at})))]})
+            logs.transaction({("batches", 0): [(POSITION, encode(CommitRecord(batch, 1, "plan", {"s": at})))]})
         logs.transaction({("batches", 1): [(DONE, encode_fields(batch=batch))]})
     return logs
 

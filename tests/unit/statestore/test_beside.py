@@ -38,7 +38,7 @@ def test_what_its_owner_deletes_is_no_damage(tmp_path: Path) -> None:
             until = time.monotonic() + 5
             looks = 0
             while time.monotonic() < until:
-                database = TaskDatabase.beside(folder, ["s"], ROCKS)
+                database = TaskDatabase.open_read_only(folder, ["s"], ROCKS)
                 assert database.checkpoint() is None
                 database.close()
                 looks += 1
@@ -56,4 +56,4 @@ def test_damage_that_stays_is_told(tmp_path: Path) -> None:
     for file in (tmp_path / "0").glob("*.sst"):
         file.unlink()
     with pytest.raises(TaskCorrupted, match="No such file"):
-        TaskDatabase.beside(tmp_path / "0", ["s"], ROCKS)
+        TaskDatabase.open_read_only(tmp_path / "0", ["s"], ROCKS)

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from statestore.columnar.jit import compiled, fixed
+from statestore.columnar.jit import compiled, read_only
 
 PROGRAM = """
 import sys
@@ -86,6 +86,6 @@ def test_a_function_that_no_file_can_be_kept_for_is_compiled() -> None:
 
 def test_what_is_fixed_is_the_same_array_that_nobody_writes_to() -> None:
     written = np.arange(3)
-    same = fixed(written)
+    same = read_only(written)
     written[0] = 7
     assert (same.tolist(), same.flags.writeable, written.flags.writeable) == ([7, 1, 2], False, True)

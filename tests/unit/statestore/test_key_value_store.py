@@ -10,7 +10,7 @@ from statestore.errors import InvalidStateStore
 from statestore.kinds.key_value import KeyValue
 from statestore.spaces.base import ChangeColumns
 from statestore.store import Isolation, after_prefix
-from statestore.transactions.write_buffer import Overlay, merge
+from statestore.transactions.write_buffer import WriteBuffer, merge
 from tests.support.statestore.fixtures import TRANSACTIONAL, Setup, TaskUnderTest
 
 COMMITTED = Isolation.READ_COMMITTED
@@ -157,7 +157,7 @@ changes = st.lists(st.tuples(st.binary(max_size=3), st.one_of(st.none(), st.bina
 @settings(max_examples=200, deadline=None)
 @given(base=st.dictionaries(st.binary(max_size=3), st.binary(max_size=2)), changed=changes, reverse=st.booleans())
 def test_merged_view_equals_a_dict(base: dict[bytes, bytes], changed: list, reverse: bool) -> None:
-    overlay = Overlay()
+    overlay = WriteBuffer()
     overlay.put_all(changed)
     model = dict(base)
     for key, value in changed:
@@ -178,7 +178,7 @@ def test_merged_view_equals_a_dict(base: dict[bytes, bytes], changed: list, reve
 def test_changes_that_come_in_order_are_those_that_come_one_by_one(
     batches: list[dict[bytes, bytes | None]], asked: bool
 ) -> None:
-    overlay, model = Overlay(), {}
+    overlay, model = WriteBuffer(), {}
     assert [] == overlay.slice(None, None)[0]
     for batch in batches:
         keys = sorted(batch)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from statestore.listener import RestoreLog, RestoreMeter, Restoring, told
+from statestore.listener import RestoreLog, RestoreMeter, Restoring, reporting_restore
 
 
 class Clock:
@@ -27,7 +27,7 @@ RESTORING = Restoring("s", "s-changelog", 0, start=1000, end=3000)
 def test_records_are_told_with_their_rate_and_the_time_left() -> None:
     clock = Clock()
     meter = RestoreMeter(clock)
-    with told(meter, RESTORING) as on_batch:
+    with reporting_restore(meter, RESTORING) as on_batch:
         assert {"unit": "records", "amount": 0, "percent": 0, "per_second": None, "left_s": None} == meter.figures()
         clock.now += 2
         # Half of the offsets are markers or were compacted away.
@@ -48,13 +48,13 @@ def test_a_snapshot_is_told_in_bytes_and_its_tail_in_records() -> None:
     assert {"unit": "bytes", "amount": 100, "percent": 25, "per_second": 100, "left_s": 3.0} == meter.figures()
     meter.on_snapshot_downloaded(done=400, total=400)
     assert meter.figures() is None
-    with told(meter, RESTORING):
+    with reporting_restore(meter, RESTORING):
         assert "records" == (meter.figures() or {})["unit"]
 
 
 def test_a_suspended_restore_is_over_for_now() -> None:
     meter = RestoreMeter(Clock())
-    with pytest.raises(OSError, match="gone"), told(meter, RESTORING) as on_batch:
+    with pytest.raises(OSError, match="gone"), reporting_restore(meter, RESTORING) as on_batch:
         on_batch(1001, 1)
         raise OSError("gone")
     assert meter.figures() is None
@@ -74,7 +74,7 @@ def test_a_long_restore_is_told_in_the_log_every_few_seconds() -> None:
         for done in range(100, 1_000, 100):
             clock.now += 2
             meter.on_snapshot_downloaded(done=done, total=1_000)
-        with told(meter, RESTORING) as on_batch:
+        with reporting_restore(meter, RESTORING) as on_batch:
             clock.now += 5
             on_batch(2_000, 1_000)
     assert [
@@ -87,7 +87,7 @@ def test_a_long_restore_is_told_in_the_log_every_few_seconds() -> None:
 
 def test_a_short_restore_has_no_line_of_its_progress() -> None:
     clock = Clock()
-    with capture_logs() as logged, told(RestoreMeter(clock), RESTORING) as on_batch:
+    with capture_logs() as logged, reporting_restore(RestoreMeter(clock), RESTORING) as on_batch:
         clock.now += 4
         on_batch(2_000, 1_000)
     assert [] == logged
@@ -95,7 +95,7 @@ def test_a_short_restore_has_no_line_of_its_progress() -> None:
 
 def test_the_log_of_a_program_s_restore_has_its_progress_too() -> None:
     clock = Clock()
-    with capture_logs() as logged, told(RestoreLog(clock), RESTORING) as on_batch:
+    with capture_logs() as logged, reporting_restore(RestoreLog(clock), RESTORING) as on_batch:
         clock.now += 5
         on_batch(2_000, 1_000)
     assert ["restore started", "restore in progress", "restore ended"] == [line["event"] for line in logged]

@@ -21,8 +21,8 @@ from statestore.kinds.base import Kind
 from statestore.kinds.key_value import KeyValue
 from statestore.kinds.window import Window
 from statestore.layouts import window as layout
-from statestore.local.directories import take_place
-from statestore.recovery.bulk_load import beside
+from statestore.local.directories import swap_in
+from statestore.recovery.bulk_load import replacement_database
 from statestore.rocks.database import Database
 from statestore.store import TransactionalMechanism
 from statestore.taskstores import TaskStores
@@ -96,12 +96,12 @@ class Task:
         for store in self.stores:
             store.close()
         values, windows = self.stores
-        with beside(self.task.committed, RocksConfig(), copied=self.task.database) as database:
+        with replacement_database(self.task.committed, RocksConfig(), copied=self.task.database) as database:
             self._load(database, values, KEYS)
             # The segments are new ones, and the old one expires.
             self._load(database, windows, [layout.pack(key, 200 + row % 60) for row, key in enumerate(KEYS)])
         self.task.close()
-        take_place(self.task.committed, points="load")
+        swap_in(self.task.committed, points="load")
 
     def _load(self, database: Database, store: Kind, keys: list[bytes]) -> None:
         for space, entries in store.load(Columns.of(keys, [b"new"] * len(keys), [0] * len(keys), len(keys))).items():

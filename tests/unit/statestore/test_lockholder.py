@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from statestore.local.directory_lock import FolderLock, end_zombie
+from statestore.local.directory_lock import FolderLock, kill_zombie
 from statestore.rocks.errors import LockHeld
 
 HOLDER = """
@@ -83,7 +83,7 @@ def test_close_releases_the_lock_while_a_copy_of_its_descriptor_is_open(folder: 
 def test_a_zombie_is_ended_and_the_folder_is_free(folder: Path, zombie: psutil.Process) -> None:
     with pytest.raises(LockHeld):
         FolderLock(folder)
-    assert end_zombie(folder)
+    assert kill_zombie(folder)
     FolderLock(folder).close()
     assert not zombie.is_running() or zombie.status() == psutil.STATUS_ZOMBIE
 
@@ -97,7 +97,7 @@ def test_a_zombie_is_known_when_the_clock_has_been_set(
     # The kernel computes the time of its boot from the clock.
     monkeypatch.setattr(psutil._psplatform, "boot_time", lambda: moved)
     assert psutil.Process(zombie.pid).create_time() == pytest.approx(created + moved_s)
-    assert end_zombie(folder)
+    assert kill_zombie(folder)
     FolderLock(folder).close()
 
 
@@ -105,11 +105,11 @@ def test_another_process_of_the_same_number_is_left_alone(folder: Path, zombie: 
     path = folder.with_name(f"{folder.name}.owner")
     about = json.loads(path.read_text())
     path.write_text(json.dumps({**about, "started_s": about["started_s"] - 100}))
-    assert not end_zombie(folder)
+    assert not kill_zombie(folder)
     path.write_text(json.dumps({"pid": psutil.Process().ppid(), "started_s": 0.0}))
-    assert not end_zombie(folder)
+    assert not kill_zombie(folder)
     path.write_text("")
-    assert not end_zombie(folder)
+    assert not kill_zombie(folder)
     assert zombie.is_running()
 
 

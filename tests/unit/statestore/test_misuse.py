@@ -14,7 +14,7 @@ from statestore import stores
 from statestore.committed import CommittedStores
 from statestore.config import KafkaConfig
 from statestore.context import ChangelogRecord
-from statestore.embedded.offset_metadata import CommitNote
+from statestore.embedded.offset_metadata import OffsetMetadata
 from statestore.errors import InvalidConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
@@ -72,12 +72,12 @@ def test_a_shorter_history_retention_drops_no_accepted_value_in_a_restore(task: 
 
 def test_offset_metadata_is_read_with_and_without_stream_times() -> None:
     released = '{"v":1,"owner":"o","number":3,"stores":{"a":["id",7],"b":["id",9]}}'
-    note = CommitNote("o", 3, {"a": ChangelogPosition("id", 7), "b": ChangelogPosition("id", 9)})
-    assert (note, released) == (CommitNote.decode(released), note.encode())
-    timed = CommitNote("o", 3, note.stores, {"b": 0}, {"clicks": "id"})
-    assert timed == CommitNote.decode(timed.encode())
+    note = OffsetMetadata("o", 3, {"a": ChangelogPosition("id", 7), "b": ChangelogPosition("id", 9)})
+    assert (note, released) == (OffsetMetadata.decode(released), note.encode())
+    timed = OffsetMetadata("o", 3, note.stores, {"b": 0}, {"clicks": "id"})
+    assert timed == OffsetMetadata.decode(timed.encode())
     many = {f"store-{number:034}": ChangelogPosition("x" * 14, 1) for number in range(60)}
-    assert len(CommitNote("o", 3, many, dict.fromkeys(many, 2**60), dict.fromkeys(many, "id")).encode()) <= 4096
+    assert len(OffsetMetadata("o", 3, many, dict.fromkeys(many, 2**60), dict.fromkeys(many, "id")).encode()) <= 4096
 
 
 CLIENTS = {

@@ -12,7 +12,7 @@ from statestore.columnar.murmur2 import partitions_of
 from statestore.config import StoreSpec
 from statestore.layouts.window import pack
 from statestore.local.placement import Placement
-from statestore.spaces.memory import MemoryBase
+from statestore.spaces.memory import MemoryBackend
 
 MINUTE = 60_000
 PLAIN = Placement(StoreSpec("s", "t", "id"))
@@ -20,9 +20,9 @@ WINDOWED = Placement(StoreSpec("s", "t", "id", retention_ms=2 * MINUTE))
 
 
 @pytest.fixture
-def stored() -> MemoryBase:
+def stored() -> MemoryBackend:
     """Keys a, ab and b in three minutes each, and a space that is not the store's."""
-    base = MemoryBase()
+    base = MemoryBackend()
     changes = [(pack(key, n * MINUTE), b"%d" % n) for n in range(3) for key in (b"b", b"a", b"ab")]
     base.write({**WINDOWED.placed(changes), "checkpoint": [(b"x", b"y")]})
     return base
@@ -31,7 +31,7 @@ def stored() -> MemoryBase:
 def test_without_windows_all_is_one_space_and_nothing_expires() -> None:
     keys = pa.array([b"a"], pa.binary())
     assert {"s": [(b"a", b"1")]} == PLAIN.placed([(b"a", b"1")])
-    assert keys == PLAIN.owners(keys)
+    assert keys == PLAIN.routing_keys(keys)
     assert [] == PLAIN.expired(["s", "checkpoint"], 10**15)
     assert [True] == PLAIN.live(keys, 10**15).tolist()
     records = records_of([(b"a", b"1", 5), (None, b"2", 6)])
@@ -51,15 +51,15 @@ def test_a_result_goes_where_its_key_without_a_window_goes_and_keeps_the_window_
     assert {-1: nothing} == WINDOWED.results(nothing, 3)
 
 
-def test_a_key_s_windows_belong_to_the_key_and_lie_by_their_time(stored: MemoryBase) -> None:
+def test_a_key_s_windows_belong_to_the_key_and_lie_by_their_time(stored: MemoryBackend) -> None:
     keys = pa.array([pack(b"a", 5), pack(b"a", 10**12)], pa.binary())
-    assert [b"a", b"a"] == WINDOWED.owners(keys).to_pylist()
+    assert [b"a", b"a"] == WINDOWED.routing_keys(keys).to_pylist()
     assert ["s.0", "s.60000", "s.120000"] == WINDOWED.spaces(stored.spaces())
     wanted = [pack(b"b", 2 * MINUTE), pack(b"a", 1), pack(b"ab", 0)]
     assert [b"2", None, b"0"] == WINDOWED.get_many(stored, wanted)
 
 
-def test_a_scan_goes_through_all_segments_in_the_order_of_keys(stored: MemoryBase) -> None:
+def test_a_scan_goes_through_all_segments_in_the_order_of_keys(stored: MemoryBackend) -> None:
     everything = [key for key, _ in WINDOWED.scan(stored)]
     assert sorted(everything) == everything
     assert 9 == len(everything)
@@ -67,7 +67,7 @@ def test_a_scan_goes_through_all_segments_in_the_order_of_keys(stored: MemoryBas
     assert [b"1", b"2"] == some
 
 
-def test_what_is_readable_is_exact_and_what_is_kept_goes_by_segment(stored: MemoryBase) -> None:
+def test_what_is_readable_is_exact_and_what_is_kept_goes_by_segment(stored: MemoryBackend) -> None:
     # At two minutes and a half the first window is out of retention; its segment may hold others that are not.
     now = 2 * MINUTE + 30_000
     assert {b"1", b"2"} == {value for _, value in WINDOWED.scan(stored, stream_time_ms=now)}
@@ -86,7 +86,7 @@ def test_columns_lie_where_their_rows_do(windows: list[tuple[bytes, int]], now: 
     placed = WINDOWED.placed(changes)
     found = WINDOWED.placed_arrays(column.slice(0, len(keys)), pa.array([value for _, value in changes], pa.binary()))
     assert placed == {space: list(zip(*(c.to_pylist() for c in its), strict=True)) for space, its in found.items()}
-    base = MemoryBase()
+    base = MemoryBackend()
     base.write(placed)
     assert [base.get(WINDOWED.space(key), key) for key in column.to_pylist()] == WINDOWED.states(
         base, column

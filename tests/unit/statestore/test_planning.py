@@ -12,10 +12,10 @@ import pytest
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
-from statestore.log.batch_log import Position
-from statestore.recovery.checks import CLOCKS_DIFFER_MS
-from statestore.recovery.facts import Found, SnapshotFound, gather
-from statestore.recovery.planner import Option, RecoveryPlan, Way, every_way, plan_recovery
+from statestore.log.batch_log import CommitRecord
+from statestore.recovery.checks import CLOCK_SKEW_MS
+from statestore.recovery.facts import RecoveryFacts, SnapshotCandidate, collect_facts
+from statestore.recovery.planner import RecoveryPlan, Strategy, StrategyOption, all_strategies, plan_recovery
 from statestore.recovery.rates import Rates, load_rates, save_rates
 from statestore.runtime.clock import Moment
 from statestore.snapshots.manifest import Manifest, SnapshotFile
@@ -31,19 +31,19 @@ def at(batch: int, offset: int, topic_id: str = "id") -> Checkpoint:
     return Checkpoint(batch, {"s": ChangelogPosition(topic_id, offset)}, written_at_ms=NOW)
 
 
-def position(batch: int, offset: int) -> Position:
-    return Position(batch, 1, "plan", {"s": ChangelogPosition("id", offset)})
+def position(batch: int, offset: int) -> CommitRecord:
+    return CommitRecord(batch, 1, "plan", {"s": ChangelogPosition("id", offset)})
 
 
-def snapshot(batch: int, offset: int, size: int = 100, **changed: object) -> SnapshotFound:
+def snapshot(batch: int, offset: int, size: int = 100, **changed: object) -> SnapshotCandidate:
     manifest = Manifest(
         "p", "q", 1, 4, "batches id", 1, "plan", 1, batch, NOW, NOW, {"s": ChangelogPosition("id", offset)},
         (SnapshotFile("f", "0" * 64, size),), "write id",
     )  # fmt: skip
-    return SnapshotFound(f"key {batch}", "file", replace(manifest, **changed))  # type: ignore[arg-type]
+    return SnapshotCandidate(f"key {batch}", "file", replace(manifest, **changed))  # type: ignore[arg-type]
 
 
-FOUND = Found(
+FOUND = RecoveryFacts(
     at(5, 50), "", position(5, 50), "id", 0, 51, DAY, NOW, batches_topic_id="batches id", rates=RATES,
     snapshots_problem="there is no snapshot",
 )  # fmt: skip
@@ -53,25 +53,25 @@ def made(**changed: object) -> RecoveryPlan:
     return plan_recovery(SPEC, replace(FOUND, **changed))  # type: ignore[arg-type]
 
 
-def plan(**changed: object) -> tuple[Way, int, int, bool]:
+def plan(**changed: object) -> tuple[Strategy, int, int, bool]:
     found = made(**changed)
     return found.way, found.start, found.end, found.discard_local
 
 
-def option(found: RecoveryPlan, way: Way, number: int = 0) -> Option:
+def option(found: RecoveryPlan, way: Strategy, number: int = 0) -> StrategyOption:
     return [option for option in found.ways if option.way is way][number]
 
 
 def test_a_store_at_the_committed_batch_needs_nothing() -> None:
-    assert (Way.NOTHING, 50, 50, False) == plan()
+    assert (Strategy.NOTHING, 50, 50, False) == plan()
 
 
 def test_unfinished_work_beside_a_store_at_the_committed_batch_is_rolled_back() -> None:
-    assert (Way.ROLL_BACK, 50, 50, False) == plan(leftovers=("folder.recovering",))
+    assert (Strategy.ROLL_BACK, 50, 50, False) == plan(leftovers=("folder.recovering",))
 
 
 def test_a_store_behind_rolls_forward_over_the_tail() -> None:
-    assert (Way.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=at(4, 40))
+    assert (Strategy.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=at(4, 40))
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_store_behind_rolls_forward_over_the_tail() -> None:
         ("older than the changelog's tombstone retention", {"checkpoint": replace(at(4, 40), written_at_ms=NOW - DAY)}),
         (
             "local store's age is unknown",
-            {"checkpoint": replace(at(4, 40), written_at_ms=NOW + CLOCKS_DIFFER_MS + 1)},
+            {"checkpoint": replace(at(4, 40), written_at_ms=NOW + CLOCK_SKEW_MS + 1)},
         ),
         (
             "local store was written with 8 state partitions, but the query has 4",
@@ -110,33 +110,35 @@ def test_a_store_behind_rolls_forward_over_the_tail() -> None:
     ],
 )
 def test_a_local_store_is_discarded_when(reason: str, changed: dict[str, object]) -> None:
-    assert (Way.FULL_REPLAY, 0, 50, True) == plan(**changed)
+    assert (Strategy.FULL_REPLAY, 0, 50, True) == plan(**changed)
     found = made(**changed)
     assert reason in found.reason
-    assert all(reason in option(found, way).refused for way in (Way.NOTHING, Way.ROLL_BACK, Way.ROLL_FORWARD))
+    assert all(
+        reason in option(found, way).refused for way in (Strategy.NOTHING, Strategy.ROLL_BACK, Strategy.ROLL_FORWARD)
+    )
 
 
 def test_a_local_store_whose_tail_was_cut_is_discarded() -> None:
     found = made(checkpoint=at(4, 40), changelog_first=41, snapshots=(snapshot(5, 50),))
-    assert (Way.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
-    assert "changelog starts after the local store's offset" == option(found, Way.ROLL_FORWARD).refused
+    assert (Strategy.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
+    assert "changelog starts after the local store's offset" == option(found, Strategy.ROLL_FORWARD).refused
 
 
 def test_a_local_store_of_this_plan_and_count_or_of_before_they_were_written_down_is_used() -> None:
-    assert (Way.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=replace(at(4, 40), plan="plan", tasks=4))
-    assert (Way.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=at(4, 40))
+    assert (Strategy.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=replace(at(4, 40), plan="plan", tasks=4))
+    assert (Strategy.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=at(4, 40))
 
 
 def test_an_old_store_with_nothing_to_replay_is_used() -> None:
-    assert (Way.NOTHING, 50, 50, False) == plan(checkpoint=replace(at(5, 50), written_at_ms=0))
+    assert (Strategy.NOTHING, 50, 50, False) == plan(checkpoint=replace(at(5, 50), written_at_ms=0))
 
 
 def test_before_the_first_commit_there_is_nothing_to_do() -> None:
-    assert (Way.NOTHING, 0, 0, False) == plan(position=None, checkpoint=None)
+    assert (Strategy.NOTHING, 0, 0, False) == plan(position=None, checkpoint=None)
 
 
 def test_a_store_without_committed_batch_is_discarded() -> None:
-    assert (Way.NOTHING, 0, 0, True) == plan(position=None)
+    assert (Strategy.NOTHING, 0, 0, True) == plan(position=None)
 
 
 def test_a_changelog_created_again_is_unrecoverable() -> None:
@@ -156,7 +158,7 @@ EMPTY_DISK = {"checkpoint": None}
 
 def test_an_empty_disk_takes_the_newest_snapshot_and_the_tail() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40), snapshot(3, 30)))
-    assert (Way.SNAPSHOT, "key 4", 40, 50, True) == (
+    assert (Strategy.SNAPSHOT, "key 4", 40, 50, True) == (
         found.way,
         found.snapshot,
         found.start,
@@ -168,25 +170,25 @@ def test_an_empty_disk_takes_the_newest_snapshot_and_the_tail() -> None:
 
 def test_a_far_tail_gives_way_to_a_snapshot_and_a_near_one_does_not() -> None:
     offered = (snapshot(5, 50),)
-    assert Way.SNAPSHOT is made(checkpoint=at(1, 10), snapshots=offered).way
-    assert Way.ROLL_FORWARD is made(checkpoint=at(4, 49), snapshots=(snapshot(4, 49, size=10_000),)).way
+    assert Strategy.SNAPSHOT is made(checkpoint=at(1, 10), snapshots=offered).way
+    assert Strategy.ROLL_FORWARD is made(checkpoint=at(4, 49), snapshots=(snapshot(4, 49, size=10_000),)).way
 
 
 def test_a_huge_snapshot_gives_way_to_a_short_changelog() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=10_000_000),))
-    assert Way.FULL_REPLAY is found.way
-    assert "slower than full replay" == option(found, Way.SNAPSHOT).refused
+    assert Strategy.FULL_REPLAY is found.way
+    assert "slower than full replay" == option(found, Strategy.SNAPSHOT).refused
 
 
 def test_costs_are_bytes_and_records_by_measured_rates() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=100),))
-    assert pytest.approx(RATES.begin_restore_s + 100 / 1000 + 1 + 10 / 10) == option(found, Way.SNAPSHOT).seconds
-    assert pytest.approx(1 + 1 + 50 / 10) == option(found, Way.FULL_REPLAY).seconds
-    assert found.seconds == option(found, Way.SNAPSHOT).seconds
+    assert pytest.approx(RATES.begin_restore_s + 100 / 1000 + 1 + 10 / 10) == option(found, Strategy.SNAPSHOT).seconds
+    assert pytest.approx(1 + 1 + 50 / 10) == option(found, Strategy.FULL_REPLAY).seconds
+    assert found.seconds == option(found, Strategy.SNAPSHOT).seconds
     assert [False, False, False, True, False] == [option.chosen for option in found.ways]
 
 
-def of(manifest_change: dict[str, Any]) -> SnapshotFound:
+def of(manifest_change: dict[str, Any]) -> SnapshotCandidate:
     return snapshot(4, 40, **manifest_change)
 
 
@@ -204,19 +206,19 @@ def of(manifest_change: dict[str, Any]) -> SnapshotFound:
         ("snapshot is ahead", snapshot(4, 51), {}),
         ("snapshot is older than the changelog's tombstone retention", of({"version_at_ms": NOW - DAY}), {}),
         ("snapshot's age is unknown", of({"version_at_ms": NOW + 2 * DAY}), {}),
-        ("manifest is unreadable", SnapshotFound("key", "file", None, "manifest is unreadable"), {}),
+        ("manifest is unreadable", SnapshotCandidate("key", "file", None, "manifest is unreadable"), {}),
     ],
 )  # fmt: skip
-def test_a_snapshot_is_refused_when(reason: str, offered: SnapshotFound, changed: dict[str, object]) -> None:
+def test_a_snapshot_is_refused_when(reason: str, offered: SnapshotCandidate, changed: dict[str, object]) -> None:
     found = made(**EMPTY_DISK, snapshots=(offered,), **changed)
-    assert Way.FULL_REPLAY is found.way
-    assert reason in option(found, Way.SNAPSHOT).refused
+    assert Strategy.FULL_REPLAY is found.way
+    assert reason in option(found, Strategy.SNAPSHOT).refused
 
 
 def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
     found = made(**EMPTY_DISK, changelog_first=41, snapshots=(snapshot(4, 40), snapshot(3, 41)))
     assert "key 3" == found.snapshot
-    assert "changelog starts after the snapshot's offset" == option(found, Way.SNAPSHOT).refused
+    assert "changelog starts after the snapshot's offset" == option(found, Strategy.SNAPSHOT).refused
 
 
 @pytest.mark.parametrize(
@@ -236,11 +238,13 @@ def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
         ("", [replace(position(4, 41), stores={"s": ChangelogPosition("old", 41)})]),
     ],
 )
-def test_a_snapshot_is_of_a_lost_timeline_where_the_positions_say_so(reason: str, positions: list[Position]) -> None:
+def test_a_snapshot_is_of_a_lost_timeline_where_the_positions_say_so(
+    reason: str, positions: list[CommitRecord]
+) -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, digest="a"),), positions=tuple(positions))
-    assert (Way.FULL_REPLAY if reason else Way.SNAPSHOT) is found.way
+    assert (Strategy.FULL_REPLAY if reason else Strategy.SNAPSHOT) is found.way
     assert (f"snapshot has diverged from the committed history: {reason}" if reason else "") == option(
-        found, Way.SNAPSHOT
+        found, Strategy.SNAPSHOT
     ).refused
 
 
@@ -250,25 +254,25 @@ def test_a_snapshot_of_a_batch_gone_back_to_is_not_compared_with_the_newest_one_
     found = made(
         checkpoint=None, position=asked, snapshots=(snapshot(5, 50, digest="of 5"),), positions=(position(7, 70),)
     )
-    assert "" == option(found, Way.SNAPSHOT).refused
+    assert "" == option(found, Strategy.SNAPSHOT).refused
 
 
 def test_after_a_refused_snapshot_the_next_older_one_is_taken() -> None:
-    broken = SnapshotFound("key 5", "file", None, "manifest is unreadable")
+    broken = SnapshotCandidate("key 5", "file", None, "manifest is unreadable")
     found = made(**EMPTY_DISK, snapshots=(broken, snapshot(4, 40, tasks=8), snapshot(3, 30, plan="earlier code")))
-    assert (Way.SNAPSHOT, "key 3", 30) == (found.way, found.snapshot, found.start)
-    assert 3 == len([o for o in found.ways if o.way is Way.SNAPSHOT])
+    assert (Strategy.SNAPSHOT, "key 3", 30) == (found.way, found.snapshot, found.start)
+    assert 3 == len([o for o in found.ways if o.way is Strategy.SNAPSHOT])
 
 
 def test_an_old_snapshot_of_the_committed_batch_is_used() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(5, 50, version_at_ms=0),))
-    assert (Way.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
+    assert (Strategy.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
 
 
 def test_a_changelog_whose_beginning_was_deleted_is_not_replayed() -> None:
     found = made(**EMPTY_DISK, changelog_first=5, snapshots=(snapshot(4, 40, size=10_000_000),))
-    assert Way.SNAPSHOT is found.way
-    assert "changelog records before offset 5 were deleted" == option(found, Way.FULL_REPLAY).refused
+    assert Strategy.SNAPSHOT is found.way
+    assert "changelog records before offset 5 were deleted" == option(found, Strategy.FULL_REPLAY).refused
 
 
 def test_a_changelog_whose_beginning_was_deleted_is_not_replayed_whatever_its_policy(
@@ -278,7 +282,7 @@ def test_a_changelog_whose_beginning_was_deleted_is_not_replayed_whatever_its_po
     logs.transaction({("c", 1): [(b"k", b"v")] * 60})
     monkeypatch.setattr(logs, "begin_and_end", lambda *_: (5, 61))
     monkeypatch.setattr(logs, "configs", lambda _: {"cleanup.policy": "compact,delete"})
-    found = gather(SPEC, logs, logs, position(5, 50), None, "", Moment())  # type: ignore[arg-type]
+    found = collect_facts(SPEC, logs, logs, position(5, 50), None, "", Moment())  # type: ignore[arg-type]
     with pytest.raises(Unrecoverable, match="changelog records before offset 5 were deleted"):
         plan_recovery(SPEC, found)
 
@@ -288,8 +292,8 @@ def test_a_changelog_that_begins_after_the_committed_position_is_not_replayed() 
     with pytest.raises(Unrecoverable, match="full replay: changelog records before offset 51 were deleted"):
         made(**lost)
     found = made(**lost, snapshots=(snapshot(5, 50),))
-    assert Way.SNAPSHOT is found.way
-    assert "changelog records before offset 51 were deleted" == option(found, Way.FULL_REPLAY).refused
+    assert Strategy.SNAPSHOT is found.way
+    assert "changelog records before offset 51 were deleted" == option(found, Strategy.FULL_REPLAY).refused
 
 
 def test_without_any_way_all_refusals_are_told() -> None:
@@ -307,11 +311,11 @@ def test_where_there_is_no_way_each_one_still_says_why() -> None:
         "roll forward: no local store",
         "snapshot: there is no snapshot",
         "full replay: 6.5 s, 0 bytes, 45 offsets: changelog records before offset 5 were deleted",
-    ] == [way.text() for way in every_way(SPEC, found)]
-    again = every_way(SPEC, replace(FOUND, changelog_topic_id="new"))
-    assert list(Way) == [way.way for way in again]
+    ] == [way.text() for way in all_strategies(SPEC, found)]
+    again = all_strategies(SPEC, replace(FOUND, changelog_topic_id="new"))
+    assert list(Strategy) == [way.way for way in again]
     assert {"changelog topic was deleted and recreated"} == {way.refused for way in again}
-    assert () == every_way(SPEC, replace(FOUND, position=None))
+    assert () == all_strategies(SPEC, replace(FOUND, position=None))
 
 
 def test_a_plan_s_ways_are_told_with_their_costs() -> None:
@@ -326,7 +330,7 @@ def test_a_snapshot_that_failed_is_not_tried_again() -> None:
     found = replace(FOUND, **EMPTY_DISK, snapshots=(snapshot(4, 40), snapshot(3, 30)))  # type: ignore[arg-type]
     again = plan_recovery(SPEC, found.without("key 4", "it could not be restored: gone"))
     assert "key 3" == again.snapshot
-    assert "it could not be restored: gone" == option(again, Way.SNAPSHOT).refused
+    assert "it could not be restored: gone" == option(again, Strategy.SNAPSHOT).refused
 
 
 # Rates.

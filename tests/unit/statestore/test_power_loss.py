@@ -233,9 +233,9 @@ def test_a_folder_with_holes_that_another_owner_writes_is_locked(indexed: tuple[
     content = manifest.read_bytes()
     for end in record_ends(content):
         manifest.write_bytes(content[:end])
-        if files.problem(folder / "committed"):
+        if files.find_inconsistency(folder / "committed"):
             break
-    assert files.problem(folder / "committed")
+    assert files.find_inconsistency(folder / "committed")
     with pytest.raises(LockHeld):
         assert TaskStores(folder).database
     owner.close()

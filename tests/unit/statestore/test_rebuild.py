@@ -16,7 +16,7 @@ from statestore.config import RocksConfig, StoreSpec
 from statestore.kafka.reader import Record
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import Placement
-from statestore.recovery.bulk_load import gathered
+from statestore.recovery.bulk_load import concatenated
 from statestore.recovery.full_replay import stored_entries as stored_columns
 from statestore.recovery.replay import stored_entries
 from statestore.rocks import files
@@ -93,7 +93,7 @@ def test_loaded_changes_equal_written_ones(kind: str, data: st.DataObject) -> No
         written = Database(Path(name, "written"), [space], CONFIG)
         loaded = TaskDatabase(Path(name, "loaded"), [space], CONFIG)
         written.write(placement.placed(stored_entries(records)))
-        pieces = list(gathered(columns_of(records, chunk), bytes_max))
+        pieces = list(concatenated(columns_of(records, chunk), bytes_max))
         for piece in pieces:
             for place, columns in placement.placed_columns(stored_columns(piece)).items():
                 loaded.database.load(place, columns)
@@ -104,7 +104,7 @@ def test_loaded_changes_equal_written_ones(kind: str, data: st.DataObject) -> No
         loaded.database.write({place: entries}, sync=True)
         loaded.database.flush()
         loaded.close()
-        assert "" == files.problem(Path(name, "loaded"))
+        assert "" == files.find_inconsistency(Path(name, "loaded"))
         again = TaskDatabase(Path(name, "loaded"), [space], CONFIG)
         checkpoint = again.checkpoint()
         assert checkpoint is not None and 3 == checkpoint.batch

@@ -59,7 +59,7 @@ def new_only(store: CachedKeyValue) -> Forwarded:
 
 
 def inner(store: CachedKeyValue) -> Entries:
-    return list(store._beneath.scan(store.name))
+    return list(store._inner.scan(store.name))
 
 
 def put(store: CachedKeyValue, *values: bytes | None, key: bytes = b"1", flush: bool = True) -> None:
@@ -212,7 +212,7 @@ class TestForwarding:
 
         store.put(b"1", b"a")
         with monkeypatch.context() as broken:
-            broken.setattr(store._beneath, "put", fail)
+            broken.setattr(store._inner, "put", fail)
             with pytest.raises(OSError, match="no space"):
                 store.flush_cache()
         assert [] == inner(store)
@@ -342,7 +342,7 @@ class TestLifecycle:
         steps = {
             "flush": (store.cached, "flush"),
             "close": (store.cached, "close"),
-            "beneath": (store._beneath, "close"),
+            "beneath": (store._inner, "close"),
         }
         done: list[str] = []
 

@@ -49,7 +49,7 @@ def test_flushing_goes_beside_writes_drops_copies_and_the_end(database: Database
     def flush() -> int:
         flushes = 0
         while not ended.is_set():
-            database.flush_ahead()
+            database.flush_concurrently()
             flushes += 1
         return flushes
 
@@ -63,7 +63,7 @@ def test_flushing_goes_beside_writes_drops_copies_and_the_end(database: Database
         database.close()
         ended.set()
         assert flushes.result(timeout=60) > 0
-    database.flush_ahead()
+    database.flush_concurrently()
     for folder in ("copy", "db"):
         found = Database(tmp_path / folder, [], RocksConfig())
         assert [b"again"] * 60 + [ENTRIES[60][1]] == [found.get("s", b"%05d" % number) for number in range(61)]
@@ -73,7 +73,7 @@ def test_flushing_goes_beside_writes_drops_copies_and_the_end(database: Database
 
 def test_what_was_written_before_a_flush_beside_writers_is_in_files(database: Database) -> None:
     assert [] == list(database.folder.glob("*.sst"))
-    database.flush_ahead()
+    database.flush_concurrently()
     assert [] != list(database.folder.glob("*.sst"))
 
 
@@ -155,7 +155,7 @@ def test_a_few_entries_are_those_that_a_scan_gives(
             database.put("s", lower, b"changed")
             continue
         expected = list(database.scan("s", lower=lower, upper=upper))
-        found = database.few("s", lower, upper)
+        found = database.short_scan("s", lower, upper)
         assert (expected if found is not None else []) == (found or [])
         assert found is not None or len(expected) >= 64
     database.close()
@@ -163,34 +163,34 @@ def test_a_few_entries_are_those_that_a_scan_gives(
 
 def test_a_few_entries_are_of_the_present_version(database: Database) -> None:
     ends = b"00010", b"00012"
-    assert ENTRIES[10:13] == database.few("s", *ends)
+    assert ENTRIES[10:13] == database.short_scan("s", *ends)
     database.put("s", b"00011", b"put")
-    assert [ENTRIES[10], (b"00011", b"put"), ENTRIES[12]] == database.few("s", *ends)
+    assert [ENTRIES[10], (b"00011", b"put"), ENTRIES[12]] == database.short_scan("s", *ends)
     database.write({"s": [(b"00010", None)]})
-    assert [(b"00011", b"put"), ENTRIES[12]] == database.few("s", *ends)
+    assert [(b"00011", b"put"), ENTRIES[12]] == database.short_scan("s", *ends)
     database.drop("s")
-    assert [] == database.few("s", *ends)
+    assert [] == database.short_scan("s", *ends)
     database.write({"s": [(b"00011", b"new")]})
-    assert [(b"00011", b"new")] == database.few("s", *ends)
+    assert [(b"00011", b"new")] == database.short_scan("s", *ends)
     database.close()
     with pytest.raises(InvalidStateStore):
-        database.few("s", *ends)
+        database.short_scan("s", *ends)
 
 
 def test_more_than_a_few_entries_are_for_a_scan(database: Database) -> None:
-    assert ENTRIES[:60] == database.few("s", b"", b"00059")
-    assert None is database.few("s", b"", b"00080")
-    assert ENTRIES[5:7] == database.few("s", b"00005", b"00006")
+    assert ENTRIES[:60] == database.short_scan("s", b"", b"00059")
+    assert None is database.short_scan("s", b"", b"00080")
+    assert ENTRIES[5:7] == database.short_scan("s", b"00005", b"00006")
 
 
 def test_a_few_of_an_inverted_range_leave_nothing_out_of_the_next(database: Database) -> None:
-    assert [] == database.few("s", b"00020", b"00010")
-    assert ENTRIES[15:17] == database.few("s", b"00015", b"00016")
+    assert [] == database.short_scan("s", b"00020", b"00010")
+    assert ENTRIES[15:17] == database.short_scan("s", b"00015", b"00016")
 
 
 def test_an_iterator_for_a_few_is_kept_between_writes_and_not_within_one(database: Database) -> None:
     def kept() -> object:
-        database.few("s", b"00001", b"00001")
+        database.short_scan("s", b"00001", b"00001")
         return (database._present.pinned or {}).get("s")
 
     first = kept()
@@ -200,7 +200,7 @@ def test_an_iterator_for_a_few_is_kept_between_writes_and_not_within_one(databas
         assert None is kept()
         # The write is through, and the one who makes it has not returned from it.
         database._families["s"].put(b"00001", b"new")
-        assert [(b"00001", b"new")] == database.few("s", b"00001", b"00001")
+        assert [(b"00001", b"new")] == database.short_scan("s", b"00001", b"00001")
     assert kept() not in (None, first)
 
 
@@ -215,7 +215,7 @@ def test_a_flipped_byte_is_corruption_and_not_the_end_of_a_few(database: Databas
         damaged = Database(tmp_path / "db", ["s"], RocksConfig())
         try:
             for key, value in ENTRIES:
-                assert [(key, value)] == damaged.few("s", key, key)
+                assert [(key, value)] == damaged.short_scan("s", key, key)
         finally:
             damaged.close()
 

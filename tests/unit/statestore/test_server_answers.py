@@ -9,7 +9,7 @@ import pytest
 
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig, StoreSpec, TaskSpec
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
-from statestore.local.directories import doubted
+from statestore.local.directories import corruption_marker
 from statestore.server.client import StoreClient
 from statestore.server.service import _QUERY_ROWS, StoreServer
 from statestore.server.task import Task, TaskState
@@ -69,7 +69,7 @@ def test_damage_that_a_query_meets_is_told_and_the_store_made_again(
     with pytest.raises(Unavailable, match=r"local store cannot be used .*block checksum mismatch"):
         asked(tmp_path)
     assert task.state is TaskState.BROKEN
-    assert doubted(task.spec.folder).exists()
+    assert corruption_marker(task.spec.folder).exists()
 
 
 def test_what_a_query_fails_of_for_the_moment_is_no_matter_of_its_task(
@@ -81,4 +81,4 @@ def test_what_a_query_fails_of_for_the_moment_is_no_matter_of_its_task(
     with pytest.raises(Unavailable, match=r"local store cannot be read .*Too many open files"):
         asked(tmp_path)
     assert task.state is TaskState.RUNNING
-    assert not doubted(task.spec.folder).exists()
+    assert not corruption_marker(task.spec.folder).exists()

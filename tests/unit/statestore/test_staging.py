@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from statestore.columnar.columns import Timed
 from statestore.errors import InvalidInput
 from statestore.layouts import timestamped
-from statestore.log.batch_log import Order
-from statestore.server.attempts import Staged
+from statestore.log.batch_log import StreamProgress
+from statestore.server.attempts import StagedAttempt
 from statestore.server.staging import EMIT_NOTHING, EMIT_TOMBSTONE, EMIT_VALUE, SCHEMA
 
 STREAM_TIME_MS = 99
@@ -52,8 +52,10 @@ def is_live(key: bytes) -> bool:
     return not key.startswith(b"expired")
 
 
-def staged_of(batches: list[list[Row]], bytes_max: int = 1 << 20) -> Staged:
-    staged = Staged(0, 1, 2, Order(STREAM_TIME_MS, 0), folder=Path(tempfile.gettempdir()), bytes_max=bytes_max)
+def staged_of(batches: list[list[Row]], bytes_max: int = 1 << 20) -> StagedAttempt:
+    staged = StagedAttempt(
+        0, 1, 2, StreamProgress(STREAM_TIME_MS, 0), folder=Path(tempfile.gettempdir()), bytes_max=bytes_max
+    )
     for rows in batches:
         staged.add(pa.RecordBatch.from_pylist([row._asdict() for row in rows], schema=SCHEMA))
     return staged

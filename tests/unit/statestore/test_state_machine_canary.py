@@ -13,9 +13,9 @@ from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.auto import AutoTransaction
 from statestore.transactions.commit_marker import CommitFile
 from statestore.transactions.indexed_batch import IndexedBatchTransaction
-from statestore.transactions.range_tombstones import Ranges
+from statestore.transactions.range_tombstones import RangeTombstones
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
-from statestore.transactions.write_buffer import Overlay
+from statestore.transactions.write_buffer import WriteBuffer
 from tests.release.statestore.test_state_machine import KeyValueMachine, live
 from tests.support.statestore.fixtures import Setup
 
@@ -49,7 +49,7 @@ def committed_reads_see_the_overlay(patch: pytest.MonkeyPatch) -> None:
 
 
 def nothing_is_deleted_by_range_at_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Overlay, "deleted", Ranges())
+    patch.setattr(WriteBuffer, "deleted", RangeTombstones())
 
 
 def spilling_loses_what_memory_held(patch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from statestore.kinds.key_value import KeyValue
 from statestore.local.checkpoint import TaskDatabase
 from statestore.position import Position
 from statestore.spaces.base import OWN_SPACES
-from statestore.spaces.memory import MemoryBase
+from statestore.spaces.memory import MemoryBackend
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.taskstores import TaskStores
 from statestore.transactions.indexed_batch import IndexedBatchTransaction
@@ -341,7 +341,7 @@ class TestCrashes:
 
 
 def test_an_indexed_batch_keeps_nothing_of_the_spaces_of_transactions_before() -> None:
-    transaction = IndexedBatchTransaction("s", MemoryBase())
+    transaction = IndexedBatchTransaction("s", MemoryBackend())
     for number in range(3):
         transaction.put(f"s.{number}", b"k", b"v")
         assert [f"s.{number}"] == list(transaction.overlays)

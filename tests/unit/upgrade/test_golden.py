@@ -22,7 +22,7 @@ from pipelines.registry import Registry
 from pipelines.sources.archive import Archive, read_piece
 from statestore.columnar.murmur3 import task_of
 from statestore.config import ObjectsConfig, RocksConfig, StoreSpec
-from statestore.embedded.offset_metadata import CommitNote
+from statestore.embedded.offset_metadata import OffsetMetadata
 from statestore.kafka.admin import Topic
 from statestore.kafka.reader import Record
 from statestore.local.checkpoint import TaskDatabase
@@ -180,7 +180,7 @@ def test_library_stores_open_and_commit_file_1_is_rolled_forward(folders):
 
 
 def test_offset_metadata_1_names_the_commit_and_the_changelog_offsets():
-    note = CommitNote.decode((GOLDEN / "offset_metadata.json").read_text())
+    note = OffsetMetadata.decode((GOLDEN / "offset_metadata.json").read_text())
     fields = golden("offset_metadata.json")
     assert (fields["owner"], fields["number"]) == (note.owner, note.number)
     assert {"counts", "windows", "sessions", "versions"} == set(note.stores)

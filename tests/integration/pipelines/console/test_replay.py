@@ -16,7 +16,7 @@ from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
-from statestore.log.batch_log import Planned, Range, Refused
+from statestore.log.batch_log import Planned, PoisonRecord, Range
 from tests.support.chains import Killed
 from tests.support.feed import read_topic
 
@@ -192,4 +192,4 @@ def test_a_poison_correction_is_found_by_its_offset_in_the_replay_topic():
         return "bad" if tried.replay.start <= 13 < tried.replay.end and not tried.refused else None
 
     found = replay_without_poison_records(planned, failure, max_records=5, stateless=False)
-    assert replace(planned, refused=(Refused(0, 13, "bad"),)) == found
+    assert replace(planned, refused=(PoisonRecord(0, 13, "bad"),)) == found

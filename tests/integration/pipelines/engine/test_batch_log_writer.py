@@ -93,7 +93,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
     assert 0 == journal._read_log().done
 
 
-@pytest.mark.parametrize("failing", ["require_newest_at_once", "TransactionalProducer"])
+@pytest.mark.parametrize("failing", ["require_newest_nonblocking", "TransactionalProducer"])
 def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
     journal: BatchLogWriter, unique: str, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:

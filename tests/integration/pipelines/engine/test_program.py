@@ -18,7 +18,7 @@ from pipelines.sources.parts import KafkaPart, SourcePart
 from pipelines.testing.memory import MemoryQuery, Message
 from statestore.config import RocksConfig, ServerConfig
 from statestore.kafka.producer import TransactionalProducer
-from statestore.log.batch_log import Range, Refused
+from statestore.log.batch_log import PoisonRecord, Range
 from statestore.server.client import StoreClient
 from statestore.server.service import StoreServer
 from tests.support.programs import WORDS, word_count, word_stage, words
@@ -120,7 +120,7 @@ def test_without_a_shuffle_a_poison_record_is_a_dead_letter_and_rows_keep_their_
     ]
     copy = Branch((0,), words, WORDS, (SparkSegment(lambda frame, _: frame.selectExpr(*columns)),))
     runner = ProgramRunner(word_stage([served.source], served.output), Program((copy,), Routing.SOURCE))
-    batch = replace(served.batch(["a", "bad", "c"]), refused=(Refused(1, 0, "it failed"),))
+    batch = replace(served.batch(["a", "bad", "c"]), refused=(PoisonRecord(1, 0, "it failed"),))
     served.commit(0, runner.run(spark, batch, served.attempts(0)))
     found = sorted((r.value, dict(r.headers)) for r in served.records(served.output))
     assert [(b"a", {"h": b"a"}), (b"c", {"h": b"c"})] == found

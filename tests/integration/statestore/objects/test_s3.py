@@ -21,7 +21,7 @@ from statestore.config import ObjectsConfig, SnapshotConfig
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.objects.base import UnfinishedUpload
 from statestore.objects.s3 import S3Objects
-from statestore.snapshots.collect import collect
+from statestore.snapshots.collect import collect_garbage
 from statestore.snapshots.layout import TaskLayout
 from statestore.snapshots.repository import Repository
 from tests.support.s3 import Body, RunningServer, S3ProxyServer, SlowDowns
@@ -428,14 +428,14 @@ def test_collection_aborts_old_uploads_and_leaves_the_one_that_runs(server: Runn
     with ThreadPoolExecutor(1) as workers:
         running = workers.submit(store.upload, tmp_path / "large", repository.layout.file("c" * 64))
         assert sending.wait(60)
-        assert 2 == collect(repository, config, dry_run=True).uploads_aborted
+        assert 2 == collect_garbage(repository, config, dry_run=True).uploads_aborted
         assert 4 == len(list(store.unfinished("p/")))
-        assert 2 == collect(repository, config).uploads_aborted
+        assert 2 == collect_garbage(repository, config).uploads_aborted
         collected.set()
         running.result(60)
     assert 2 * PART == store.head(repository.layout.file("c" * 64)).bytes  # type: ignore[union-attr]
     assert [elsewhere] == [u.id for u in store.unfinished("p/")]
-    assert 0 == collect(repository, config).uploads_aborted
+    assert 0 == collect_garbage(repository, config).uploads_aborted
 
 
 def test_collection_goes_on_where_uploads_may_not_be_listed(s3proxy: S3ProxyServer) -> None:
@@ -448,4 +448,4 @@ def test_collection_goes_on_where_uploads_may_not_be_listed(s3proxy: S3ProxyServ
     store._client.meta.events.register("before-send.s3.ListMultipartUploads", deny)
     config = SnapshotConfig(ObjectsConfig("file:///unused"), minimum_age_s=1200, pin_life_s=600)
     repository = Repository(store, TaskLayout("p/q/id/0/", "id"))
-    assert 0 == collect(repository, config).uploads_aborted
+    assert 0 == collect_garbage(repository, config).uploads_aborted

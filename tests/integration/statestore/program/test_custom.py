@@ -14,7 +14,7 @@ from statestore.committed import CommittedStores
 from statestore.context import ChangelogRecord, StoreContext
 from statestore.errors import InvalidInput, InvalidStateStore
 from statestore.failpoints import arm, is_armed
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from statestore.stores import custom_store_builder
 from statestore.streamtask import StreamTask
 from statestore.taskstores import TaskStores
@@ -86,7 +86,9 @@ def test_what_is_not_committed_is_gone_and_a_store_without_transactions_is_wiped
     again = program()
     assert dict.fromkeys(KINDS, before["memory"]) == again.content()
     assert {"memory": 20, "appended": 20, "replaced": 0} == again.restored()
-    assert (Way.FULL_REPLAY, Way.NOTHING) == tuple(again.task.plans[name].way for name in ("appended", "replaced"))
+    assert (Strategy.FULL_REPLAY, Strategy.NOTHING) == tuple(
+        again.task.plans[name].way for name in ("appended", "replaced")
+    )
 
 
 def test_a_transactional_store_is_believed_where_it_stands(program: Open, feed: Input) -> None:

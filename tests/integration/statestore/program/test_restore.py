@@ -41,7 +41,7 @@ from statestore.query.queries import KeyQuery
 from statestore.query.request import QueryableStoreType, StateQueryRequest, StoreQueryParameters
 from statestore.query.result import FailureReason
 from statestore.query.stores import QueryableStores
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from statestore.runtime.clock import Moment, now_ms
 from statestore.store import Isolation
 from statestore.taskstores import TaskStores, restoring_file
@@ -58,15 +58,15 @@ COMMITTED = ChangelogPosition("id", 50)
 
 class TestPlan:
     def test_a_store_at_the_committed_offset_needs_nothing(self) -> None:
-        assert Way.NOTHING is plan_restore("s", replace(LOCAL, offset=50), COMMITTED, CHANGELOG, NOW).way
+        assert Strategy.NOTHING is plan_restore("s", replace(LOCAL, offset=50), COMMITTED, CHANGELOG, NOW).way
 
     def test_a_store_behind_takes_the_tail_up_to_the_commit_and_not_what_lies_behind_it(self) -> None:
         plan = plan_restore("s", LOCAL, COMMITTED, CHANGELOG, NOW)
-        assert (Way.ROLL_FORWARD, 40, 50) == (plan.way, plan.start, plan.end)
+        assert (Strategy.ROLL_FORWARD, 40, 50) == (plan.way, plan.start, plan.end)
 
     def test_without_a_word_of_the_commit_all_there_is_counts(self) -> None:
         plan = plan_restore("s", LOCAL, None, CHANGELOG, NOW)
-        assert (Way.ROLL_FORWARD, 40, 60) == (plan.way, plan.start, plan.end)
+        assert (Strategy.ROLL_FORWARD, 40, 60) == (plan.way, plan.start, plan.end)
 
     @pytest.mark.parametrize(
         ("case", "local", "first"),
@@ -82,18 +82,18 @@ class TestPlan:
     def test_a_local_store_is_restored_in_full_when_it_is(self, case: str, local: StoreVersion, first: int) -> None:
         changelog = replace(CHANGELOG, first=first, cleanup_policy="compact,delete")
         plan = plan_restore("s", local, COMMITTED, changelog, NOW)
-        assert (Way.FULL_REPLAY, first, 50) == (plan.way, plan.start, plan.end)
+        assert (Strategy.FULL_REPLAY, first, 50) == (plan.way, plan.start, plan.end)
 
     def test_a_compacted_changelog_that_lost_its_head_does_not_give_a_store(self) -> None:
         beheaded = replace(CHANGELOG, first=41)
         for local in (StoreVersion(), LOCAL):
             with pytest.raises(Unrecoverable, match="before offset 41 were deleted"):
                 plan_restore("s", local, COMMITTED, beheaded, NOW)
-        assert Way.ROLL_FORWARD is plan_restore("s", replace(LOCAL, offset=41), COMMITTED, beheaded, NOW).way
+        assert Strategy.ROLL_FORWARD is plan_restore("s", replace(LOCAL, offset=41), COMMITTED, beheaded, NOW).way
 
     def test_an_old_store_that_misses_nothing_is_used(self) -> None:
         old = replace(LOCAL, offset=50, written_at_ms=NOW - 2 * DAY)
-        assert Way.NOTHING is plan_restore("s", old, COMMITTED, CHANGELOG, NOW).way
+        assert Strategy.NOTHING is plan_restore("s", old, COMMITTED, CHANGELOG, NOW).way
 
     @pytest.mark.parametrize("changed", [{"topic_id": "other"}, {"end": 49}])
     def test_a_changelog_that_lost_what_was_committed_is_refused(self, changed: dict[str, object]) -> None:
@@ -124,7 +124,7 @@ def test_a_suppression_buffer_is_restored_from_its_records(tmp_path: Path) -> No
     records = [Record(r.key, r.value, at, r.timestamp_ms, r.headers) for at, r in enumerate(logged)]
     reader: Any = SimpleNamespace(read=lambda *_, **__: iter([records]))
     restored.init(after)
-    restore_store(restored, RestorePlan(Way.FULL_REPLAY, "", 0, 1), CHANGELOG, reader, RestoreListener(), Moment())
+    restore_store(restored, RestorePlan(Strategy.FULL_REPLAY, "", 0, 1), CHANGELOG, reader, RestoreListener(), Moment())
     assert (1, 7, b"old") == (
         restored.num_records,
         restored.min_timestamp_ms,
@@ -160,24 +160,28 @@ class TestAge:
         chunks = [[Record(b"new", b"%d" % offset, offset, NOW)] for offset in (40, 45)]
         return SimpleNamespace(read=lambda *_, **__: iter(chunks))
 
-    @pytest.mark.parametrize("way", [Way.ROLL_FORWARD, Way.FULL_REPLAY, Way.NOTHING])
+    @pytest.mark.parametrize("way", [Strategy.ROLL_FORWARD, Strategy.FULL_REPLAY, Strategy.NOTHING])
     def test_a_restored_store_is_as_old_as_the_question_and_until_then_as_old_as_it_was(
-        self, stores: TaskStores, store: KeyValue, reader: Any, way: Way
+        self, stores: TaskStores, store: KeyValue, reader: Any, way: Strategy
     ) -> None:
         began_ms, asked, seen = store.committed_version.written_at_ms, a_moment_ago(), list[int]()
         stores.version_at_ms = asked.at_ms
         asking = Asking(lambda: seen.append(store.committed_version.written_at_ms))
         restore_store(store, RestorePlan(way, "", 40, 50), CHANGELOG, reader, asking, asked)
         assert (50, asked.at_ms) == (store.committed_offset(), store.committed_version.written_at_ms)
-        meanwhile = {Way.ROLL_FORWARD: [began_ms] * 2, Way.FULL_REPLAY: [asked.at_ms] * 2, Way.NOTHING: []}
+        meanwhile = {
+            Strategy.ROLL_FORWARD: [began_ms] * 2,
+            Strategy.FULL_REPLAY: [asked.at_ms] * 2,
+            Strategy.NOTHING: [],
+        }
         assert meanwhile[way] == seen
 
-    @pytest.mark.parametrize("way", [Way.ROLL_FORWARD, Way.FULL_REPLAY])
+    @pytest.mark.parametrize("way", [Strategy.ROLL_FORWARD, Strategy.FULL_REPLAY])
     def test_what_was_read_when_deletions_may_be_gone_does_not_go_into_the_store(
-        self, store: KeyValue, reader: Any, way: Way, monkeypatch: pytest.MonkeyPatch
+        self, store: KeyValue, reader: Any, way: Strategy, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         # The local store was an hour old.
-        age_s = DAY / 1000 - (3_500 if way is Way.ROLL_FORWARD else 0)
+        age_s = DAY / 1000 - (3_500 if way is Strategy.ROLL_FORWARD else 0)
         listener = Asking(lambda: monkeypatch.setattr(Moment, "age_s", lambda _: age_s))
         with pytest.raises(Unavailable, match="longer than the changelog keeps tombstones"):
             restore_store(store, RestorePlan(way, "", 40, 50), CHANGELOG, reader, listener, Moment())
@@ -188,7 +192,7 @@ class TestAge:
     ) -> None:
         monkeypatch.setattr(Moment, "age_s", lambda _: DAY / 1000)
         nothing: Any = SimpleNamespace(read=lambda *_, **__: iter(()))
-        plan = RestorePlan(Way.ROLL_FORWARD, "", 40, 50)
+        plan = RestorePlan(Strategy.ROLL_FORWARD, "", 40, 50)
         with pytest.raises(Unavailable, match="keeps tombstones"):
             restore_store(store, plan, CHANGELOG, nothing, RestoreListener(), Moment())
         assert 40 == store.committed_offset()
@@ -209,8 +213,8 @@ class TestAge:
         database: Any = SimpleNamespace(spaces=list, write=lambda changes, **_: written.append(changes))
         nobody: Any = None
         with pytest.raises(Unavailable, match="keeps tombstones") if is_late else nullcontext():
-            plan, told = RestorePlan(Way.FULL_REPLAY, "", 0, 50), RestoreListener()
-            load_store(store, plan, CHANGELOG, database, nobody, told, asked=asked, piece_bytes=1)
+            plan, told = RestorePlan(Strategy.FULL_REPLAY, "", 0, 50), RestoreListener()
+            load_store(store, plan, CHANGELOG, database, nobody, told, read_at=asked, piece_bytes=1)
         expected = replace(store.committed_version, offset=50, topic_id="id", written_at_ms=asked.at_ms)
         version = dict([stores.version_entries("s", expected)])
         assert ([] if is_late else [version]) == written
@@ -291,8 +295,8 @@ def test_after_a_clean_close_only_memory_is_restored(start: Start, feed: Input) 
     program.task.close()
     told = Told()
     again = start(listener=told)
-    expected = dict.fromkeys((*program.of, "windows", "cached"), Way.NOTHING.value)
-    assert {**expected, "memory": Way.FULL_REPLAY.value} == ways(again)
+    expected = dict.fromkeys((*program.of, "windows", "cached"), Strategy.NOTHING.value)
+    assert {**expected, "memory": Strategy.FULL_REPLAY.value} == ways(again)
     first, *batches, last = told.events
     assert (("start", "memory", 0), ("end", "memory", 30)) == (first, last)
     # Kafka decides in how many batches the records come.
@@ -467,7 +471,7 @@ class TestRefusals:
             if store == "auto":
                 raise Unrecoverable("kafka has lost its tail")
             plan = plan_restore(store, *facts)
-            return replace(plan, way=Way.FULL_REPLAY, start=0) if store == "indexed" else plan
+            return replace(plan, way=Strategy.FULL_REPLAY, start=0) if store == "indexed" else plan
 
         monkeypatch.setattr(tasksession, "plan_restore", planned)
         with pytest.raises(Unrecoverable, match="lost its tail"):
@@ -565,7 +569,7 @@ def test_one_damaged_store_is_restored_and_results_stay_exact(
     program.counts["direct"].put("k0", 999)
     program.task.close()
     again = start(of=("indexed", "direct"))
-    assert (Way.FULL_REPLAY.value, Way.NOTHING.value) == (ways(again)["direct"], ways(again)["indexed"])
+    assert (Strategy.FULL_REPLAY.value, Strategy.NOTHING.value) == (ways(again)["direct"], ways(again)["indexed"])
     feed.send(10)
     again.run()
     assert feed.expected(again) == again.content()
@@ -573,9 +577,9 @@ def test_one_damaged_store_is_restored_and_results_stay_exact(
 
 
 @pytest.mark.case("TX-17")
-@pytest.mark.parametrize(("of", "way"), [("direct", Way.FULL_REPLAY), ("indexed", Way.NOTHING)])
+@pytest.mark.parametrize(("of", "way"), [("direct", Strategy.FULL_REPLAY), ("indexed", Strategy.NOTHING)])
 def test_an_unclean_close_costs_a_restore_only_without_transactions(
-    start: Start, feed: Input, of: str, way: Way
+    start: Start, feed: Input, of: str, way: Strategy
 ) -> None:
     program = start(of=(of,))
     feed.send(30)
@@ -613,7 +617,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
     asleep(monkeypatch, 2 * 86_400)
     again = start(of=("indexed",))
     plan = again.task.plans["indexed"]
-    assert Way.FULL_REPLAY is plan.way
+    assert Strategy.FULL_REPLAY is plan.way
     assert plan.reason.startswith("local store is older than the changelog's tombstone retention")
     assert feed.expected(again) == again.content()
 
@@ -623,7 +627,7 @@ def test_clean_restarts_one_after_the_other_restore_nothing(start: Start, feed: 
     of = ("direct", "indexed", "secondary", "auto")
     for _ in range(4):
         program = start(of=of)
-        assert feed.sent.total() == 0 or {Way.NOTHING.value} == set(ways(program).values())
+        assert feed.sent.total() == 0 or {Strategy.NOTHING.value} == set(ways(program).values())
         feed.send(10)
         program.run()
         program.task.close()

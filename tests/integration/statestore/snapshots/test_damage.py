@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 
 from statestore.errors import TaskCorrupted, Unavailable, Unrecoverable
-from statestore.local.directories import doubted
+from statestore.local.directories import corruption_marker
 from statestore.local.placement import Placement
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from statestore.server.task import TaskState
 from tests.support.task import TaskWorld
 
@@ -34,7 +34,7 @@ def reopened_damaged(world: TaskWorld) -> None:
     world.running._database.database.flush()  # type: ignore[union-attr]
     world.close()
     damage(world.spec.folder)
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
 
 
 def read(world: TaskWorld) -> object:
@@ -45,7 +45,7 @@ def meets_damage(work: Callable[[], object], world: TaskWorld) -> None:
     with pytest.raises(Unavailable, match="local store cannot be used"):
         work()
     assert TaskState.BROKEN is world.running.state
-    assert doubted(world.spec.folder).exists()
+    assert corruption_marker(world.spec.folder).exists()
 
 
 def test_a_damaged_store_stays_where_nothing_can_take_its_place(
@@ -54,12 +54,12 @@ def test_a_damaged_store_stays_where_nothing_can_take_its_place(
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     with monkeypatch.context() as patch:
-        patch.setattr("statestore.recovery.checks.why_beheaded", lambda *_: "changelog's records were deleted")
+        patch.setattr("statestore.recovery.checks.why_start_truncated", lambda *_: "changelog's records were deleted")
         with pytest.raises(Unrecoverable, match="local store is marked as corrupt"):
             world.open()
     assert any(world.spec.folder.iterdir())
-    assert doubted(world.spec.folder).exists()
-    assert Way.FULL_REPLAY is world.open().plan.way
+    assert corruption_marker(world.spec.folder).exists()
+    assert Strategy.FULL_REPLAY is world.open().plan.way
     assert MANY == world.entries()
 
 
@@ -67,17 +67,17 @@ def test_damage_that_a_read_meets_is_answered_with_another_way(world: TaskWorld)
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     plan = world.open().plan
-    assert (Way.FULL_REPLAY, True) == (plan.way, "local store is marked as corrupt" in plan.reason)
+    assert (Strategy.FULL_REPLAY, True) == (plan.way, "local store is marked as corrupt" in plan.reason)
     assert MANY == world.entries()
-    assert not doubted(world.spec.folder).exists()
-    assert Way.NOTHING is world.open().plan.way
+    assert not corruption_marker(world.spec.folder).exists()
+    assert Strategy.NOTHING is world.open().plan.way
 
 
 def test_a_process_that_dies_behind_the_damage_leaves_word_of_it(world: TaskWorld) -> None:
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     world.close()
-    assert Way.FULL_REPLAY is world.open().plan.way
+    assert Strategy.FULL_REPLAY is world.open().plan.way
     assert MANY == world.entries()
 
 
@@ -86,7 +86,7 @@ def test_a_snapshot_of_damaged_files_is_met_once(world: TaskWorld) -> None:
     world.snapshot()
     meets_damage(lambda: read(world), world)
     opened = world.open()
-    assert Way.FULL_REPLAY is opened.plan.way
+    assert Strategy.FULL_REPLAY is opened.plan.way
     [refused] = [way.refused for way in opened.plan.ways if way.snapshot]
     assert "rocksdb failed" in refused
     assert MANY == world.entries()
@@ -100,7 +100,7 @@ def test_a_snapshot_from_before_the_damage_is_taken(world: TaskWorld) -> None:
     damage(world.spec.folder)
     world.open()
     meets_damage(lambda: read(world), world)
-    assert Way.SNAPSHOT is world.open().plan.way
+    assert Strategy.SNAPSHOT is world.open().plan.way
     assert MANY == world.entries()
 
 
@@ -117,6 +117,6 @@ def test_what_is_not_the_files_fault_leaves_them_where_they_are(
         patch.setattr(Placement, "states", too_many)
         with pytest.raises(Unavailable, match="Too many open files"):
             world.running.read(pa.array([b"never written"], pa.binary()))
-    assert not doubted(world.spec.folder).exists()
-    assert Way.NOTHING is world.open().plan.way
+    assert not corruption_marker(world.spec.folder).exists()
+    assert Strategy.NOTHING is world.open().plan.way
     assert MANY == world.entries()

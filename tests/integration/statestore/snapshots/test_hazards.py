@@ -16,13 +16,13 @@ from structlog.testing import capture_logs
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.kafka.producer import TransactionalProducer
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
-from statestore.local.directories import unfinished
-from statestore.log.batch_log import Position
+from statestore.local.directories import staging_folder
+from statestore.log.batch_log import CommitRecord
 from statestore.recovery import facts
-from statestore.recovery.facts import Found
-from statestore.recovery.planner import Way
+from statestore.recovery.facts import RecoveryFacts
+from statestore.recovery.planner import Strategy
 from statestore.runtime.clock import now_ms
-from statestore.server.fencing import own
+from statestore.server.fencing import take_ownership
 from statestore.server.task import Task
 from tests.support.task import COMPACT, ROCKS, TaskWorld, commit_batch
 
@@ -71,9 +71,11 @@ ANOTHER: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("snapshot", "way"), [(True, Way.SNAPSHOT), (False, Way.FULL_REPLAY)], ids=["s", "r"])
+@pytest.mark.parametrize(
+    ("snapshot", "way"), [(True, Strategy.SNAPSHOT), (False, Strategy.FULL_REPLAY)], ids=["s", "r"]
+)
 @pytest.mark.parametrize("reason", ANOTHER)
-def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot: bool, way: Way) -> None:
+def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot: bool, way: Strategy) -> None:
     written(world, snapshot=snapshot)
     rewrite(world, lambda said: said.update(ANOTHER[reason]))
     if snapshot:
@@ -82,10 +84,12 @@ def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot
     opened = world.open()
     assert way is opened.plan.way
     assert opened.plan.reason.startswith(reason)
-    refused = [o.refused for o in opened.plan.ways if o.way in (Way.NOTHING, Way.ROLL_BACK, Way.ROLL_FORWARD)]
+    refused = [
+        o.refused for o in opened.plan.ways if o.way in (Strategy.NOTHING, Strategy.ROLL_BACK, Strategy.ROLL_FORWARD)
+    ]
     assert [True] * 3 == [text.startswith(reason) for text in refused]
     assert KEPT == world.entries()
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
 
 
 @pytest.mark.parametrize("way", ["commit", "tail", "replay", "load"])
@@ -111,7 +115,7 @@ def test_a_local_store_of_a_lost_timeline_is_replaced_where_kafka_has_passed_it(
     rewrite(world, lambda said: said.update(digest="0" * 16))
     world.commit_elsewhere({b"c": b"3"})
     plan = world.open().plan
-    assert Way.FULL_REPLAY is plan.way
+    assert Strategy.FULL_REPLAY is plan.way
     assert plan.reason.startswith(
         "local store has diverged from the committed history: a different batch 1 was committed"
     )
@@ -121,7 +125,7 @@ def test_a_local_store_of_a_lost_timeline_is_replaced_where_kafka_has_passed_it(
 def test_a_store_of_before_it_said_of_what_it_is_stays_in_use(world: TaskWorld) -> None:
     written(world)
     rewrite(world, lambda said: (said.pop("plan"), said.pop("tasks"), said.pop("digest")))
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
     assert KEPT == world.entries()
 
 
@@ -158,7 +162,7 @@ def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_pol
     world.admin.trim(topic, 0, before=1)
     world.admin.configure(topic, {"cleanup.policy": policy})
     # The local store has all.
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
     world.close()
     shutil.rmtree(world.spec.folder)
     with pytest.raises(Unrecoverable, match="full replay: changelog records before offset 1 were deleted"):
@@ -179,9 +183,9 @@ def test_a_replay_longer_than_deletions_are_kept_is_given_up(
     with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     # What was read must not be taken for a store by the next opening.
-    assert not (unfinished(world.spec.folder) if way == "load" else world.spec.folder).exists()
+    assert not (staging_folder(world.spec.folder) if way == "load" else world.spec.folder).exists()
     monkeypatch.undo()
-    assert Way.FULL_REPLAY is world.open().plan.way
+    assert Strategy.FULL_REPLAY is world.open().plan.way
     assert KEPT == world.entries()
 
 
@@ -191,19 +195,19 @@ def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
     """Young enough when the plan was made; by the end of the replay a deletion since then may have been dropped."""
     written(world)
     world.commit_elsewhere({b"b": b"2"})
-    gather = facts.gather
+    gather = facts.collect_facts
 
-    def nearly_too_old(*about: Any) -> Found:
+    def nearly_too_old(*about: Any) -> RecoveryFacts:
         found = gather(*about)
         assert found.checkpoint is not None
         return replace(found, now_ms=found.checkpoint.written_at_ms + found.delete_retention_ms - 1)
 
-    monkeypatch.setattr("statestore.server.opening.gather", nearly_too_old)
+    monkeypatch.setattr("statestore.server.opening.collect_facts", nearly_too_old)
     with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
     assert not world.spec.folder.exists()
     monkeypatch.undo()
-    assert Way.FULL_REPLAY is world.open().plan.way
+    assert Strategy.FULL_REPLAY is world.open().plan.way
     assert KEPT == world.entries()
 
 
@@ -258,7 +262,7 @@ def test_the_log_has_every_refusal_where_there_is_no_way(world: TaskWorld) -> No
     [told] = [line for line in logged if line["event"] == "task cannot be recovered"]
     assert "error" == told["log_level"]
     reason = "changelog topic was deleted and recreated"
-    assert [f"{way.value}: {reason}" for way in Way] == told["ways"]
+    assert [f"{way.value}: {reason}" for way in Strategy] == told["ways"]
     assert 1 == checkpoint(world).batch
 
 
@@ -271,14 +275,14 @@ def test_a_manifest_of_another_format_is_refused(world: TaskWorld) -> None:
     objects.put(key, json.dumps({**json.loads(objects.get(key)), "format": 3}).encode())
     rewrite(world, lambda said: said.update(format=2))
     opened = world.open()
-    assert Way.FULL_REPLAY is opened.plan.way
-    refused = next(option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT)
+    assert Strategy.FULL_REPLAY is opened.plan.way
+    refused = next(option.refused for option in opened.plan.ways if option.way is Strategy.SNAPSHOT)
     assert f"snapshot has an unsupported format version key=`{key}` found=`3` supported=`[1, 2]`" == refused
     assert KEPT == world.entries()
 
 
 def test_a_position_makes_the_checkpoint_of_a_store_that_stands_there() -> None:
-    assert Checkpoint(3, {}, 77, plan="p", tasks=4) == Position(3, 1, "p").checkpoint(4, 77)
+    assert Checkpoint(3, {}, 77, plan="p", tasks=4) == CommitRecord(3, 1, "p").checkpoint(4, 77)
 
 
 # How old a version is.
@@ -318,7 +322,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
     world.commit_elsewhere({b"a": None, b"b": b"2"})
     asleep(monkeypatch, 2 * 86_400)
     plan = world.open().plan
-    assert Way.FULL_REPLAY is plan.way
+    assert Strategy.FULL_REPLAY is plan.way
     assert plan.reason.startswith("local store is older than the changelog's tombstone retention")
 
 
@@ -334,11 +338,11 @@ def test_a_version_that_was_caught_up_with_is_as_old_as_the_look_at_its_position
         rewrite(world, lambda said: said.update(format=2))
 
     def owned(*about: Any, **kwargs: Any) -> Any:
-        found = own(*about, **kwargs)
+        found = take_ownership(*about, **kwargs)
         asleep(monkeypatch, 3_600)
         return found
 
-    monkeypatch.setattr("statestore.server.task.own", owned)
+    monkeypatch.setattr("statestore.server.task.take_ownership", owned)
     world.open()
     monkeypatch.undo()
     world.close()

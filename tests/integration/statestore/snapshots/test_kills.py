@@ -15,8 +15,8 @@ import pytest
 
 from statestore.config import ObjectsConfig
 from statestore.failpoints import COLLECT_POINTS, LOAD_POINTS, RESTORE_POINTS, ROLLBACK_POINTS, SNAPSHOT_POINTS
-from statestore.recovery.planner import Way
-from statestore.snapshots.collect import collect
+from statestore.recovery.planner import Strategy
+from statestore.snapshots.collect import collect_garbage
 from tests.support.killed import prepare, run_child
 from tests.support.task import TaskWorld, config_of
 
@@ -121,14 +121,14 @@ def _collect_after_leases(world: TaskWorld) -> None:
     from unittest.mock import patch
 
     assert world.config is not None
-    real = collect.__globals__["put_dated_lease"]
+    real = collect_garbage.__globals__["put_dated_lease"]
 
     def later(*arguments: Any) -> Any:
         lease = real(*arguments)
         return replace(lease, now_s=lease.now_s + 3600)
 
-    with patch.dict(collect.__globals__, {"put_dated_lease": later}):
-        collect(world.repository, world.config)
+    with patch.dict(collect_garbage.__globals__, {"put_dated_lease": later}):
+        collect_garbage(world.repository, world.config)
 
 
 @pytest.mark.full
@@ -169,7 +169,7 @@ def test_killed_while_rebuilding_from_the_whole_changelog(world: TaskWorld, poin
     assert (renamed or between) is world.spec.folder.with_name("0.replaced").exists()
     opened = world.open()
     # What was complete is not made again.
-    assert (Way.NOTHING if renamed or between else Way.FULL_REPLAY) is opened.plan.way
+    assert (Strategy.NOTHING if renamed or between else Strategy.FULL_REPLAY) is opened.plan.way
     expected = model | dict.fromkeys(list(model)[::3], "new")
     assert {key.encode(): value.encode() for key, value in expected.items()} == world.entries()
     assert not world.spec.folder.with_name("0.recovering").exists()
@@ -182,7 +182,7 @@ def test_killed_while_rolling_back(world: TaskWorld, point: str, tmp_path: Path)
     world.spec.folder.with_name("0.recovering").mkdir()
     answers, killed = run_child(world, [OPEN], tmp_path / "points", kill_at=point)
     assert killed and [] == answers
-    assert Way.ROLL_BACK is world.open().plan.way
+    assert Strategy.ROLL_BACK is world.open().plan.way
     assert model_at(0) == world.entries()
     assert not world.spec.folder.with_name("0.recovering").exists()
 
@@ -202,7 +202,7 @@ def test_killed_while_collecting(kafka: str, unique: str, storage: Storage, poin
     require_sound(world, tmp_path, committed=2)
     # The next collection ends what the killed one began.
     storage.age(3600)
-    collected = collect(world.repository, config)
+    collected = collect_garbage(world.repository, config)
     assert (2,) == collected.snapshots_kept
     named = {file.sha256 for file in world.repository.read(2).files}
     assert named == set(world.repository.files())

@@ -8,9 +8,9 @@ import pytest
 from statestore.integrity.verification import verify, verify_digest
 from statestore.layouts.named import store_prefix
 from statestore.layouts.window import pack
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.recovery.rates import Rates, save_rates
-from statestore.snapshots.manifest import Step
+from statestore.snapshots.manifest import HistoryEntry
 from tests.support.task import commit_rows, state_rows
 
 LEFT, RIGHT = store_prefix("left"), store_prefix("right")
@@ -64,7 +64,7 @@ def test_named_stores_expire_with_their_windows_and_need_no_result_topic(world, 
     world.open()
     for now in (BEGIN, BEGIN + 9 * MINUTE):
         windows = {pack(prefix + b"k", now): b"v" for prefix in (b"", LEFT, RIGHT)}
-        commit_rows(world.running, [state_rows(windows)], Order(now))
+        commit_rows(world.running, [state_rows(windows)], StreamProgress(now))
     world.close()
     shutil.rmtree(world.spec.folder)
     world.open()
@@ -72,4 +72,4 @@ def test_named_stores_expire_with_their_windows_and_need_no_result_topic(world, 
 
 
 def test_a_step_without_notes_is_written_as_before():
-    assert Step(1, {"s": 2}, 3).encode() == b'{"batch":1,"offsets":{"s":2},"at_ms":3,"ends":{},"order":null}'
+    assert HistoryEntry(1, {"s": 2}, 3).encode() == b'{"batch":1,"offsets":{"s":2},"at_ms":3,"ends":{},"order":null}'

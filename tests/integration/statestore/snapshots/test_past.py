@@ -18,9 +18,9 @@ from statestore.layouts.timestamped import pack
 from statestore.local.checkpoint import TaskDatabase
 from statestore.log.batch_log import POSITION, Planned
 from statestore.server.rewrite import Rewrite
-from statestore.snapshots.manifest import Step
+from statestore.snapshots.manifest import HistoryEntry
 from statestore.store import Isolation
-from statestore.timetravel.commit_history import BEGIN, Known
+from statestore.timetravel.commit_history import BEGIN, CommitHistory
 from statestore.timetravel.task_version import OutOfReach
 from tests.integration.statestore.snapshots.test_tombstones import EAGER, records
 from tests.support.task import COMPACT, PLAN, TaskWorld, config_of
@@ -180,8 +180,8 @@ def test_a_changelog_made_again_gives_no_tail(world: TaskWorld, tmp_path: Path) 
         world.past(tmp_path / "past", batch=2)
 
 
-def step(batch: int) -> Step:
-    return Step(batch, {"s": batch * 10}, batch * 1000)
+def step(batch: int) -> HistoryEntry:
+    return HistoryEntry(batch, {"s": batch * 10}, batch * 1000)
 
 
 def test_a_rewrite_that_is_interrupted_leaves_no_transaction_open(world: TaskWorld) -> None:
@@ -233,8 +233,8 @@ def test_states_of_time_0_are_rewritten_as_their_changelog_gives_them_back(world
 
 
 def test_a_batch_between_two_that_may_have_one_between_them_is_not_certain() -> None:
-    known = Known(9)
-    known.add([Step(BEGIN, {"s": 0}, 0), step(1), step(4)])
+    known = CommitHistory(9)
+    known.add([HistoryEntry(BEGIN, {"s": 0}, 0), step(1), step(4)])
     known.add([step(6), step(9)])
     certain = {batch: found.batch for batch in range(12) if (found := known.at(batch)) is not None}
     assert {0: -1, 1: 1, 2: 1, 3: 1, 4: 4, 6: 6, 7: 6, 8: 6, 9: 9, 10: 9, 11: 9} == certain

@@ -11,7 +11,7 @@ from statestore.errors import Fenced
 from statestore.failpoints import PAST_POINTS, REWRITE_POINTS
 from statestore.kafka.groups import GroupOffsets
 from statestore.log.batch_log import DriverLog
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from tests.integration.statestore.snapshots.test_kills import OPEN, SNAPSHOT, commit, model_at
 from tests.support.killed import run_child
 from tests.support.task import TaskWorld
@@ -49,7 +49,7 @@ def test_killed_while_going_back(world: TaskWorld, point: str, tmp_path: Path) -
     opened = world.open()
     assert ((3, 3, {"0": 2}) if went else (2, 2, {"0": 3})) == stands(world)
     assert (2 if went else None) == group_offset(world)
-    assert (Way.ROLL_FORWARD if went else Way.NOTHING) is opened.plan.way
+    assert (Strategy.ROLL_FORWARD if went else Strategy.NOTHING) is opened.plan.way
     assert model_at(1 if went else 2) == world.entries()
     if not went:
         # It can be done again, and an empty disk gives the same.

@@ -173,7 +173,7 @@ def test_one_that_fails_is_due_again_half_a_minute_later(
 def test_the_thread_takes_them_outlives_what_fails_and_ends(
     world: TaskWorld, clock: Clock, due: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("statestore.server.snapshotter._LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("statestore.server.snapshotter._POLL_INTERVAL_S", 0.01)
     world.open()
     world.commit(some(10))
     snapshotter, failed = due(), threading.Event()

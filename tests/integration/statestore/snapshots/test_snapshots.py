@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from statestore.errors import DataCorrupted, Unavailable
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from statestore.snapshots.leases import put_lease
 from tests.support.task import TaskWorld, config_of
 
@@ -41,11 +41,11 @@ def test_an_empty_disk_comes_back_from_snapshot_and_tail(world: TaskWorld) -> No
     world.commit(newer)
     lose_disk(world)
     opened = world.open()
-    assert Way.SNAPSHOT is opened.plan.way
+    assert Strategy.SNAPSHOT is opened.plan.way
     assert 500 == opened.records
     assert model == world.entries()
     # The version is current: a restart now needs nothing.
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
     assert model == world.entries()
 
 
@@ -165,7 +165,7 @@ def test_a_damaged_file_is_refused_and_the_next_older_snapshot_taken(world: Task
     objects.put(layout.file(only_new[0].sha256), bytes(body))
     lose_disk(world)
     opened = world.open()
-    assert (Way.SNAPSHOT, layout.manifest(0)) == (opened.plan.way, opened.plan.snapshot)
+    assert (Strategy.SNAPSHOT, layout.manifest(0)) == (opened.plan.way, opened.plan.snapshot)
     refusals = [option.refused for option in opened.plan.ways if option.snapshot == layout.manifest(1)]
     assert "does not match its checksum" in refusals[0]
     assert model == world.entries()
@@ -189,7 +189,7 @@ def test_whatever_is_broken_in_storage_the_changelog_gives_the_store(world: Task
         objects.delete(files)
     lose_disk(world)
     opened = world.open()
-    assert Way.FULL_REPLAY is opened.plan.way
+    assert Strategy.FULL_REPLAY is opened.plan.way
     assert model == world.entries()
 
 
@@ -202,8 +202,8 @@ def test_storage_that_is_away_costs_the_snapshot_way_only(world: TaskWorld, tmp_
     shutil.rmtree(tmp_path / "objects")
     (tmp_path / "objects").write_text("a file where the folder was")
     opened = world.open()
-    assert Way.FULL_REPLAY is opened.plan.way
-    assert "snapshots cannot be read" in next(o.refused for o in opened.plan.ways if o.way is Way.SNAPSHOT)
+    assert Strategy.FULL_REPLAY is opened.plan.way
+    assert "snapshots cannot be read" in next(o.refused for o in opened.plan.ways if o.way is Strategy.SNAPSHOT)
     assert model == world.entries()
 
 
@@ -228,7 +228,7 @@ def test_a_local_store_stays_until_its_replacement_is_whole(world: TaskWorld, tm
         '{"replay_records_per_s": 1.0, "restore_bytes_per_s": {"file": 1e12}}'
     )
     opened = world.open()
-    assert Way.ROLL_FORWARD is opened.plan.way
+    assert Strategy.ROLL_FORWARD is opened.plan.way
     assert any("could not be restored" in option.refused for option in opened.plan.ways)
     assert model == world.entries()
 

@@ -31,24 +31,24 @@ from statestore.errors import RollforwardError, Unrecoverable
 from statestore.layouts.timestamped import pack
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint, TaskDatabase
-from statestore.log.batch_log import DONE, POSITION, BatchesLog, Position, encode, encode_fields
+from statestore.log.batch_log import DONE, POSITION, BatchesLog, CommitRecord, encode, encode_fields
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.objects.local import LocalObjects
 from statestore.objects.s3 import S3Objects
-from statestore.recovery.executor import BringUp
-from statestore.recovery.facts import gather, with_done, with_snapshots
-from statestore.recovery.planner import patience_with_snapshots_s
+from statestore.recovery.executor import RecoveryExecutor
+from statestore.recovery.facts import collect_facts, with_finished_batch, with_snapshots
+from statestore.recovery.planner import snapshot_listing_timeout_s
 from statestore.recovery.rates import Rates
 from statestore.runtime.clock import Moment
-from statestore.snapshots.collect import collect
-from statestore.snapshots.copy import Steps, describe
-from statestore.snapshots.hashes import Hashes
+from statestore.snapshots.collect import collect_garbage
+from statestore.snapshots.copy import BatchHistory, draft_manifest
+from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.snapshots.service import Snapshots
 from statestore.snapshots.take import take_snapshot
-from statestore.timetravel.query_history import Cut, look_back
+from statestore.timetravel.query_history import QueryVersion, read_query_version
 from statestore.timetravel.task_version import OutOfReach
 from tests.support.faulty import KINDS, FaultyObjects
 from tests.support.memory_log import MemoryLogs
@@ -86,8 +86,8 @@ class SnapshotMachine(RuleBasedStateMachine):
         self.snapshots = Snapshots(CONFIG, self.objects)
         self.repository = self.snapshots.repository(self.spec, "b")
         self.models: dict[int, Model] = {-1: {}}
-        self.position: Position | None = None
-        self.steps, self.hashes = Steps(), Hashes()
+        self.position: CommitRecord | None = None
+        self.steps, self.hashes = BatchHistory(), FileHashes()
         self.database = self._open()
         self.is_compacted = False
         self.checked: list[object] = []
@@ -126,13 +126,13 @@ class SnapshotMachine(RuleBasedStateMachine):
         self.database.database.write({"s": written.items(), space: entries})
         self.steps.add(position)
 
-    def _commit(self, changes: Changes) -> Position:
+    def _commit(self, changes: Changes) -> CommitRecord:
         """In Kafka alone. A batch ends behind its last record, where its marker stands."""
         offset = 0 if self.position is None else self.position.stores["s"].offset
         if changes:
             offset = self.logs.end(*CHANGES) + len(changes)
         batch = self.batch + 1
-        self.position = Position(batch, 1, "plan", {"s": ChangelogPosition("c", offset)}, {"0": batch + 1})
+        self.position = CommitRecord(batch, 1, "plan", {"s": ChangelogPosition("c", offset)}, {"0": batch + 1})
         record = (POSITION, encode(self.position))
         self.logs.transaction({CHANGES: list(changes.items()), BATCHES: [record]})
         self.logs.transaction({("batches", 1): [(DONE, encode_fields(batch=batch))]})
@@ -159,13 +159,13 @@ class SnapshotMachine(RuleBasedStateMachine):
         """The newest version is snapshotted, or the attempt fails somewhere; a collection may come in between."""
         self._attempt(faults, seed, lambda: self._take("copy", self.hashes), self._collect)
 
-    def _take(self, name: str, hashes: Hashes) -> None:
+    def _take(self, name: str, hashes: FileHashes) -> None:
         copy = self.folder / name
         self.database.database.copy_to(copy)
         try:
             checkpoint = self.database.checkpoint()
             assert checkpoint is not None and self.position is not None
-            about = describe(self.spec, "b", self.position, checkpoint, self.steps.since_last())
+            about = draft_manifest(self.spec, "b", self.position, checkpoint, self.steps.since_last())
             about = replace(about, taken_at_ms=self.now_ms)
             take_snapshot(self.repository, about, copy, hashes, CONFIG)
             self.steps.forget(about.batch)
@@ -175,11 +175,11 @@ class SnapshotMachine(RuleBasedStateMachine):
     @rule(faults=some_faults, seed=some_seed)
     def collect(self, faults: set[str], seed: int) -> None:
         """A collection, or a part of one; a snapshot may be begun in between."""
-        beside = (lambda: self._take("beside", Hashes())) if self.batch >= 0 else None
+        beside = (lambda: self._take("beside", FileHashes())) if self.batch >= 0 else None
         self._attempt(faults, seed, self._collect, beside)
 
     def _collect(self) -> None:
-        collect(self.repository, CONFIG)
+        collect_garbage(self.repository, CONFIG)
 
     def _attempt(
         self, faults: set[str], seed: int, work: Callable[[], None], beside: Callable[[], None] | None
@@ -227,7 +227,7 @@ class SnapshotMachine(RuleBasedStateMachine):
     ) -> None:
         """The owner dies, the disk with it or not, after batches that committed and were not applied."""
         self.database.close()
-        self.hashes, self.steps = Hashes(), Steps()
+        self.hashes, self.steps = FileHashes(), BatchHistory()
         for changes in unapplied:
             self._commit(changes)
         if loses_disk:
@@ -241,14 +241,14 @@ class SnapshotMachine(RuleBasedStateMachine):
         """As an opened task does."""
         database = self._open() if (self.folder / "0").exists() else None
         checkpoint = None if database is None else database.checkpoint()
-        standing = BatchesLog(self.logs, "batches", tasks=1).standing(0)  # type: ignore[arg-type]
-        found = gather(self.spec, self.logs, self.logs, standing.position, checkpoint, "", Moment())  # type: ignore[arg-type]
-        found = with_done(found, self.spec, self.logs, standing.done, transactions=transactions)  # type: ignore[arg-type]
+        progress = BatchesLog(self.logs, "batches", tasks=1).task_progress(0)  # type: ignore[arg-type]
+        found = collect_facts(self.spec, self.logs, self.logs, progress.position, checkpoint, "", Moment())  # type: ignore[arg-type]
+        found = with_finished_batch(found, self.spec, self.logs, progress.done, transactions=transactions)  # type: ignore[arg-type]
         rates = Rates(replay_records_per_s=1.0) if prefers_snapshots else Rates()
         found = replace(found, now_ms=self.now_ms, rates=rates)
-        if patience_with_snapshots_s(self.spec, found):
+        if snapshot_listing_timeout_s(self.spec, found):
             found = with_snapshots(found, self.repository)
-        way = BringUp(self.spec, self.logs, self.repository, self._open, ROCKS, RestoreListener())  # type: ignore[arg-type]
+        way = RecoveryExecutor(self.spec, self.logs, self.repository, self._open, ROCKS, RestoreListener())  # type: ignore[arg-type]
         way.pin_life_s = LIFE_S
         with ExitStack() as undo:
             undo.callback(way.close)
@@ -282,10 +282,10 @@ class SnapshotMachine(RuleBasedStateMachine):
                     assert isinstance(nearest, int)
                     assert self.models[nearest] == self._past(self._look_back(nearest))
 
-    def _look_back(self, batch: int) -> Cut:
-        return look_back([self.spec], self.logs, self.logs, self.snapshots, batch=batch)  # type: ignore[arg-type]
+    def _look_back(self, batch: int) -> QueryVersion:
+        return read_query_version([self.spec], self.logs, self.logs, self.snapshots, batch=batch)  # type: ignore[arg-type]
 
-    def _past(self, cut: Cut) -> Model:
+    def _past(self, cut: QueryVersion) -> Model:
         folder = self.folder / "past"
         _, database = cut.tasks[0].build(cut.batch, folder, ROCKS, pin_life_s=LIFE_S)
         try:

@@ -17,9 +17,9 @@ from structlog.testing import capture_logs
 from statestore.errors import Fenced
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
 from statestore.log.batch_log import BatchesLog
-from statestore.recovery.executor import BringUp
-from statestore.recovery.facts import SNAPSHOTS_MAX, Found, with_snapshots
-from statestore.recovery.planner import Way
+from statestore.recovery.executor import RecoveryExecutor
+from statestore.recovery.facts import SNAPSHOTS_MAX, RecoveryFacts, with_snapshots
+from statestore.recovery.planner import Strategy
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.task import Task
 from statestore.snapshots.manifest import Manifest
@@ -64,10 +64,10 @@ def before_listing(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object
     """It happens once, when the task that opens is the owner already and has not looked for snapshots yet."""
     still = [happens]
 
-    def listed(*about: Any, patience_s: float) -> Found:
+    def listed(*about: Any, timeout_s: float) -> RecoveryFacts:
         if still:
             still.pop()()
-        return with_snapshots(*about, patience_s=patience_s)
+        return with_snapshots(*about, timeout_s=timeout_s)
 
     monkeypatch.setattr("statestore.server.opening.with_snapshots", listed)
 
@@ -102,7 +102,7 @@ def test_an_owner_deletes_nothing_once_a_newer_driver_has_started(
     lose_disk(world)
     epoch = world.start_driver()
     before_listing(monkeypatch, world.start_driver)
-    monkeypatch.setattr("statestore.server.opening.BringUp", partial(BringUp, epoch=epoch))
+    monkeypatch.setattr("statestore.server.opening.RecoveryExecutor", partial(RecoveryExecutor, epoch=epoch))
     world.task = Task(world.spec, epoch, world.kafka, ROCKS, transactions=True, snapshots=world.snapshots)
     with pytest.raises(Fenced, match="a newer driver owns the task"):
         world.task.open()
@@ -117,16 +117,16 @@ def test_a_silent_storage_holds_up_nobody_who_only_asks_it_for_what_kafka_may_ha
     # A batch without a row for the task, as far as anybody can tell.
     world.finish(5)
     asked, silent = threading.Event(), threading.Event()
-    monkeypatch.setattr("statestore.recovery.planner._LOOK_S", 0.5)
+    monkeypatch.setattr("statestore.recovery.planner._EVIDENCE_TIMEOUT_S", 0.5)
     monkeypatch.setattr(Repository, "batches", lambda _: asked.set() or silent.wait(60))
     started = time.monotonic()
     opened = world.open()
     require_within(30, started)
     assert asked.is_set()
     silent.set()
-    refused = [option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT]
+    refused = [option.refused for option in opened.plan.ways if option.way is Strategy.SNAPSHOT]
     assert ["snapshots cannot be read: listing snapshots timed out after 0.5 s"] == refused
-    assert Way.NOTHING is opened.plan.way
+    assert Strategy.NOTHING is opened.plan.way
 
 
 def test_all_snapshots_ahead_of_kafka_are_removed_and_hide_none_that_is_not(world: TaskWorld) -> None:
@@ -179,7 +179,7 @@ def test_the_past_is_not_built_from_a_batch_that_kafka_has_lost(world: TaskWorld
     # Nor do its steps count.
     lost = world.repository.read(1)
     put(world, replace(lost, steps=(replace(lost.steps[-1], at_ms=0),)))
-    assert 0 < world.look_back(batch=1).tasks[0].known.steps[1].at_ms
+    assert 0 < world.look_back(batch=1).tasks[0].history.steps[1].at_ms
 
 
 def without_older_positions(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +206,7 @@ def test_a_snapshot_that_does_not_lead_to_the_committed_digest_is_refused(
     assert ["error"] == [line["log_level"] for line in logged if line["event"] == LOST]
     # From the snapshot before it.
     assert {b"a": b"1", b"b": b"2", b"c": b"3"} == world.entries()
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
 
 
 def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be_taken_for_right(
@@ -223,9 +223,9 @@ def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be
         world.open()
     assert world.spec.folder.exists()
     world.task = None
-    assert Way.NOTHING is not world.open().plan.way
+    assert Strategy.NOTHING is not world.open().plan.way
     assert {b"a": b"1", b"b": b"2", b"c": b"3"} == world.entries()
-    assert Way.NOTHING is world.open().plan.way
+    assert Strategy.NOTHING is world.open().plan.way
 
 
 @pytest.mark.parametrize("position", ["there", "compacted away, and the store is large"])
@@ -239,9 +239,9 @@ def test_a_store_is_not_read_for_its_digest_where(
     lose_disk(world)
     if position != "there":
         without_older_positions(monkeypatch)
-        monkeypatch.setattr("statestore.recovery.executor.READ_BYTES_MAX", 1)
+        monkeypatch.setattr("statestore.recovery.executor.VERIFY_BYTES_MAX", 1)
     monkeypatch.setattr("statestore.recovery.executor.digest_of", None)
-    assert Way.SNAPSHOT is world.open().plan.way
+    assert Strategy.SNAPSHOT is world.open().plan.way
     assert {b"a": b"1", b"b": b"2"} == world.entries()
 
 

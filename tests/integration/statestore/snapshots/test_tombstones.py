@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from tests.support.task import COMPACT, TaskWorld, config_of
 
 # Longer than an opening takes, which counts from before it asks who owns the task.
@@ -74,8 +74,8 @@ def test_a_deletion_that_was_compacted_away_does_not_bring_its_key_back(world: T
     # The disk is lost; what is left is the old snapshot, which has the key, and a changelog that forgot it.
     shutil.rmtree(world.spec.folder)
     opened = world.open()
-    assert Way.FULL_REPLAY is opened.plan.way
-    refused = next(option.refused for option in opened.plan.ways if option.way is Way.SNAPSHOT)
+    assert Strategy.FULL_REPLAY is opened.plan.way
+    refused = next(option.refused for option in opened.plan.ways if option.way is Strategy.SNAPSHOT)
     assert "snapshot is older than the changelog's tombstone retention" == refused
     assert {b"kept", b"other"} == set(world.entries())
     assert b"2" == world.entries()[b"kept"]

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from statestore.checksums.checksum import EMPTY, changed, digest_of, entry_hashes
-from statestore.integrity.verification import Verified, is_sampled, verify, verify_against, verify_digest
+from statestore.checksums.checksum import EMPTY, digest_of, entry_hashes, updated_checksum
+from statestore.integrity.verification import VerificationResult, is_sampled, verify, verify_against, verify_digest
 from statestore.local.checkpoint import TaskDatabase
 from tests.support.present import present
 from tests.support.task import ROCKS, TaskWorld
 
 
-def verified(world: TaskWorld, tmp_path: Path, percent: float = 100.0) -> Verified:
+def verified(world: TaskWorld, tmp_path: Path, percent: float = 100.0) -> VerificationResult:
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     try:
         return verify(world.spec, world.reader, database, tmp_path / "work", percent=percent)
@@ -26,7 +26,7 @@ def verified(world: TaskWorld, tmp_path: Path, percent: float = 100.0) -> Verifi
         database.close()
 
 
-def by_digest(world: TaskWorld) -> Verified | None:
+def by_digest(world: TaskWorld) -> VerificationResult | None:
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     try:
         return verify_digest(world.spec, world.log, database)
@@ -83,7 +83,7 @@ def test_a_sample_takes_about_so_many_keys_and_the_same_each_time(world: TaskWor
     found = verified(world, tmp_path, percent=10)
     assert found.keys == sum(is_sampled(key, 10) for key in some(1_000))
     assert 60 < found.keys < 140
-    assert found == Verified(**{**vars(verified(world, tmp_path, percent=10)), "seconds": found.seconds})
+    assert found == VerificationResult(**{**vars(verified(world, tmp_path, percent=10)), "seconds": found.seconds})
 
 
 def test_a_snapshot_that_would_give_another_store_is_told(world: TaskWorld, tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_a_snapshot_that_would_give_another_store_is_told(world: TaskWorld, tmp_
     world.commit({b"key-0001": b"again"})
     world.finish(1)
 
-    def against() -> Verified:
+    def against() -> VerificationResult:
         database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
         try:
             return verify_against(world.spec, database, world.look_back().tasks[0], tmp_path / "work", pin_life_s=600)
@@ -126,9 +126,9 @@ class Compared:
 
         monkeypatch.setattr(kind, "download", counted)
 
-    def __call__(self, *, full: bool = False, percent: float = 100.0) -> Verified:
+    def __call__(self, *, full: bool = False, percent: float = 100.0) -> VerificationResult:
         self.downloads = 0
-        world, past = self._world, self._world.look_back(any_timeline=True).tasks[0]
+        world, past = self._world, self._world.look_back(allow_diverged=True).tasks[0]
         database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
         try:
             return verify_against(world.spec, database, past, self._work, pin_life_s=600, percent=percent, full=full)
@@ -253,7 +253,7 @@ def test_a_digest_is_that_of_the_entries_however_they_came(changes: list[tuple[b
     digest = EMPTY
     for key, value in changes:
         taken, added = entry_hashes([key, key], [entries.get(key), value])
-        digest = changed(digest, added=[added], taken=[taken])
+        digest = updated_checksum(digest, added=[added], removed=[taken])
         if value is None:
             entries.pop(key, None)
         else:

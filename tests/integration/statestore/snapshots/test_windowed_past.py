@@ -16,9 +16,9 @@ from statestore.failpoints import PAST_POINTS, REWRITE_POINTS
 from statestore.integrity.verification import verify_digest
 from statestore.layouts.window import pack
 from statestore.local.checkpoint import TaskDatabase
-from statestore.log.batch_log import Order
-from statestore.snapshots.manifest import Step, parse
-from statestore.timetravel.commit_history import Known
+from statestore.log.batch_log import StreamProgress
+from statestore.snapshots.manifest import HistoryEntry, parse
+from statestore.timetravel.commit_history import CommitHistory
 from statestore.timetravel.task_version import OutOfReach
 from tests.integration.statestore.snapshots.test_windowed_task import MINUTE, RETENTION, Window, commit
 from tests.support.killed import run_child
@@ -43,16 +43,16 @@ class History:
     def __init__(self, world: TaskWorld) -> None:
         self.world = world
         self.models: list[Model] = []
-        self.orders: list[Order] = []
+        self.orders: list[StreamProgress] = []
         self._windows: dict[Window, bytes] = {}
 
     def commit(self, windows: dict[Window, bytes], stream_time_ms: int, dropped: int = 0) -> None:
         commit(self.world, windows, stream_time_ms, dropped)
         before = self.orders[-1].dropped if self.orders else 0
         self._windows |= windows
-        self._note(Order(stream_time_ms, before + dropped))
+        self._note(StreamProgress(stream_time_ms, before + dropped))
 
-    def _note(self, order: Order) -> None:
+    def _note(self, order: StreamProgress) -> None:
         oldest = order.stream_time_ms - RETENTION + 1
         self._windows = {at: value for at, value in self._windows.items() if at[1] >= oldest}
         self.models.append({pack(*at): value for at, value in self._windows.items()})
@@ -200,8 +200,8 @@ def test_a_manifest_keeps_orders_and_one_without_is_read(history: History) -> No
 
 @pytest.mark.parametrize("first", ["older build", "newer build"])
 def test_of_two_records_of_a_batch_the_order_that_was_recorded_counts(first: str) -> None:
-    unrecorded, recorded = Step(4, {"s": 9}, 50), Step(4, {"s": 9}, 60, order=Order(7, 1))
-    known = Known(4)
+    unrecorded, recorded = HistoryEntry(4, {"s": 9}, 50), HistoryEntry(4, {"s": 9}, 60, order=StreamProgress(7, 1))
+    known = CommitHistory(4)
     for step in (unrecorded, recorded) if first == "older build" else (recorded, unrecorded):
         known.add([step])
-    assert Step(4, {"s": 9}, 50, order=Order(7, 1)) == known.at(4)
+    assert HistoryEntry(4, {"s": 9}, 50, order=StreamProgress(7, 1)) == known.at(4)

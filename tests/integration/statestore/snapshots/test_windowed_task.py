@@ -13,7 +13,7 @@ import pytest
 from statestore.integrity.verification import verify, verify_digest
 from statestore.layouts.window import unpack
 from statestore.local.checkpoint import TaskDatabase
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from statestore.recovery.rates import Rates, save_rates
 from statestore.store import Isolation
 from tests.support.feed import read_topic
@@ -34,7 +34,7 @@ def windowed(world: TaskWorld) -> TaskWorld:
 
 def commit(world: TaskWorld, windows: dict[Window, bytes], stream_time_ms: int | None, dropped: int = 0) -> None:
     """Stage and commit the next batch: state and result of each window. Without a stream time none is recorded."""
-    order = None if stream_time_ms is None else Order(stream_time_ms, dropped)
+    order = None if stream_time_ms is None else StreamProgress(stream_time_ms, dropped)
     batch = stage_windows(world.running, windows, order)
     assert world.running.commit(batch=batch, attempt=1, plan=PLAN, ends={"0": batch + 1})
 
@@ -66,7 +66,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
     assert 3 == len(segments(world))
     # A window that is out of retention when its batch ends is a result and no state.
     commit(world, {(b"c", at[1] + 7): b"5", (b"a", at[5]): b"6"}, at[5], dropped=1)
-    expected, order = {(b"a", at[5]): b"6"}, Order(at[5], 3)
+    expected, order = {(b"a", at[5]): b"6"}, StreamProgress(at[5], 3)
     assert (expected, order) == (content(world), world.running.order)
     assert [f"s.{at[5]}"] == segments(world)
 
@@ -84,7 +84,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
     assert ["nothing", "snapshot", "full replay"] == ways
     # Late as before: a batch of nothing but late records moves the count alone.
     commit(world, {}, at[5], dropped=4)
-    assert (expected, Order(at[5], 7)) == (content(world), world.running.order)
+    assert (expected, StreamProgress(at[5], 7)) == (content(world), world.running.order)
 
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     found = verify(world.spec, world.reader, database, tmp_path / "work")
@@ -99,7 +99,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
 def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
     windowed: TaskWorld, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: str
 ) -> None:
-    monkeypatch.setattr("statestore.server.task_store.EXPIRED_AT_ONCE", 4)
+    monkeypatch.setattr("statestore.server.task_store.EXPIRED_PER_BATCH", 4)
     world, late = windowed, BEGIN + 9 * MINUTE
     world.open()
     # Six windows in each of two segments.
@@ -111,7 +111,7 @@ def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
         new = {(b"n%d-%d" % (batch, n), late): b"y" for n in range(written)}
         if lost == "attempt" and new:
             # What is staged and not committed has swept nothing.
-            stage_windows(world.running, new, Order(late, 0))
+            stage_windows(world.running, new, StreamProgress(late, 0))
         commit(world, new, late)
         if lost in {"memory", "folder"}:
             world.close()

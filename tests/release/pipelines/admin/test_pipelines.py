@@ -40,9 +40,9 @@ from statestore.log.batch_log import (
     PLANNED,
     BatchesLog,
     DriverLog,
-    Order,
     Planned,
     Range,
+    StreamProgress,
     encode,
     encode_fields,
 )
@@ -100,7 +100,7 @@ class Written:
         self.commit(by_task, {}, snapshot=snapshot)
         self.models.append({**(self.models[-1] if self.models else {}), **changes})
 
-    def commit(self, changes: Mapping[int, Model], orders: Mapping[int, Order], *, snapshot: bool) -> None:
+    def commit(self, changes: Mapping[int, Model], orders: Mapping[int, StreamProgress], *, snapshot: bool) -> None:
         """Commit the next batch, with each task's changes."""
         batch, specs = len(self.models), self.deployed.task_specs(self.settings.states)
         plan, config = plan_hash(self.deployed.query), self.settings.snapshot_config()
@@ -208,7 +208,7 @@ def test_a_table_aggregation_is_cloned_with_its_rows_contributions(kafka: str, u
     # As an earlier release deployed it, with one stage. Its clone has one too.
     with patch("pipelines.metastore.validate.in_stages", lambda plans, *_: list(plans)):
         written = Written(kafka, unique, tmp_path / "home", TABLE_SQL)
-    row_of, order = PREFIX + b"row", Order(7, 0)
+    row_of, order = PREFIX + b"row", StreamProgress(7, 0)
     group = next(key for key in (b"g%d" % n for n in range(9)) if task_of(key, 2) == 1)
     # Every task stores the row's contribution, and one of them stores the group.
     written.commit({0: {row_of: b"elsewhere"}, 1: {group: b"1", row_of: group}}, {0: order, 1: order}, snapshot=True)

@@ -20,7 +20,7 @@ from pipelines.reads.as_of import PastReader, past_version
 from statestore.columnar.murmur3 import task_of
 from statestore.kafka.reader import Reader
 from statestore.layouts.window import pack
-from statestore.log.batch_log import BatchesLog, Order
+from statestore.log.batch_log import BatchesLog, StreamProgress
 from statestore.store import Isolation
 from tests.integration.ops.test_cli_broker import Cli
 from tests.release.pipelines.admin.test_pipelines import Model, Written
@@ -47,7 +47,7 @@ class Windows(Written):
     def __init__(self, kafka: str, name: str, home: Path) -> None:
         super().__init__(kafka, name, home, SQL)
         self.cells: list[Cells] = []
-        self.orders: list[dict[int, Order]] = []
+        self.orders: list[dict[int, StreamProgress]] = []
         self.table = TableModel(self.deployed)
         self._codec = StateCodec([pa.int64(), pa.int64()])
 
@@ -67,13 +67,15 @@ class Windows(Written):
                 task = task_of(key.encode(), tasks)
                 changed[task][pack(key.encode(), start)] = self._state(values)
         self.commit(
-            changed, {task: Order(self.table.stream_times[task], late[task]) for task in changed}, snapshot=snapshot
+            changed,
+            {task: StreamProgress(self.table.stream_times[task], late[task]) for task in changed},
+            snapshot=snapshot,
         )
-        had = self.orders[-1] if self.orders else dict.fromkeys(range(tasks), Order())
-        now = {task: Order(self.table.stream_times[task], had[task].dropped + late[task]) for task in changed}
+        had = self.orders[-1] if self.orders else dict.fromkeys(range(tasks), StreamProgress())
+        now = {task: StreamProgress(self.table.stream_times[task], had[task].dropped + late[task]) for task in changed}
         self.note(self.table.stored(), {**had, **now})
 
-    def note(self, cells: Cells, orders: dict[int, Order]) -> None:
+    def note(self, cells: Cells, orders: dict[int, StreamProgress]) -> None:
         """Record the expected state of one more batch."""
         self.cells.append(deepcopy(cells))
         self.orders.append(orders)
@@ -92,7 +94,7 @@ class Windows(Written):
         assert len(found) == len(rows)
         return found
 
-    def standing(self, deployed: DeployedQuery) -> dict[int, Order | None]:
+    def standing(self, deployed: DeployedQuery) -> dict[int, StreamProgress | None]:
         """Each task's committed stream time and late count."""
         tasks = deployed.query.tasks
         log = BatchesLog(Reader(self.kafka), deployed.batches_topic, tasks=tasks)

@@ -32,7 +32,7 @@ def of_clone(feed: WindowFeed, pipeline: PipelineUnderTest) -> WindowFeed:
 def committed_at(deployed: DeployedQuery, settings: Settings, *, batch: int) -> int:
     """When all tasks had committed a batch, in ms."""
     with past_version(deployed, settings, batch=batch) as version:
-        steps = [task.known.at(batch) for task in version.cut.tasks]
+        steps = [task.history.at(batch) for task in version.cut.tasks]
         return max(step.at_ms for step in steps if step is not None)
 
 

@@ -202,7 +202,7 @@ def test_a_backfill_runs_between_live_batches(
     # A rewind to before the backfill is not allowed, since later records would not rewrite these results.
     (deployed,) = (d for d in deployed_queries(pipeline.registry.pipeline(pipeline.name)) if d.query.name == "hourly")
     log = BatchesLog(Reader(pipeline.settings.kafka_config()), deployed.batches_topic, tasks=deployed.query.tasks)
-    assert found.batch == present(log.driver_log().planned).floor_behind
+    assert found.batch == present(log.driver_log().planned).next_floor
     assert 0 == compute(pipeline, "hourly", second).corrected
 
     # Dagster's partitions: a range of hours in one run on the same driver, with a check that reports the findings.

@@ -22,7 +22,7 @@ from statestore.kafka.oauth import with_provider
 from statestore.kafka.producer import TransactionalProducer
 from statestore.layouts.named import store_prefix
 from statestore.layouts.window import pack
-from statestore.log.batch_log import Order
+from statestore.log.batch_log import StreamProgress
 from tests import ROOT
 from tests.support.brokers import tokens
 from tests.support.feed import SQL, Feed, differences
@@ -104,7 +104,7 @@ def test_state_of_2013_is_restored_after_the_retention_check(old, unique, tmp_pa
     state = {pack(prefix + b"k", IN_2013): b"v" for prefix in (b"", store_prefix("left"), store_prefix("right"))}
     with closing(world), closing(TransactionalProducer(world.kafka, unique, transactions=False)) as producer:
         world.open()
-        commit_rows(world.running, [state_rows(state, time_ms=IN_2013)], Order(IN_2013))
+        commit_rows(world.running, [state_rows(state, time_ms=IN_2013)], StreamProgress(IN_2013))
         world.close()
         # The second deletion shows that a whole check has run since the commit.
         for deleted in (1, 2):

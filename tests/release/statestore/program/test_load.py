@@ -19,7 +19,7 @@ from statestore.embedded import restore
 from statestore.errors import Unavailable
 from statestore.failpoints import DROP_POINTS, LOAD_COPY_POINTS, LOAD_EXPIRE_POINTS, LOAD_POINTS, arm
 from statestore.kafka import blocks
-from statestore.recovery.planner import Way
+from statestore.recovery.planner import Strategy
 from tests.release.statestore.test_state_machine import chosen_seed
 from tests.support.loading import BLOCK, LOADED, MANY, MECHANISMS, RECORDS, Loading, State, config_for, create_input
 from tests.support.waiting import await_
@@ -81,7 +81,7 @@ class Written:
         command = [sys.executable, "-m", "tests.support.loading", *about]
         return subprocess.Popen(command, env=environment)
 
-    def check(self, beginning: str) -> dict[str, Way]:
+    def check(self, beginning: str) -> dict[str, Strategy]:
         """Open, compare, close; gives the ways."""
         loading = self.loading()
         loading.task.open()
@@ -114,11 +114,11 @@ def _made(folder: Path) -> Path:
 @pytest.mark.parametrize("mechanism", ["", *(pytest.param(one, marks=pytest.mark.slow) for one in MECHANISMS)])
 def test_what_is_loaded_is_what_was_written_and_goes_on(written: Any, mechanism: str) -> None:
     task: Written = written(mechanism or random.Random(chosen_seed()).choice(MECHANISMS))
-    for beginning, way in (("early", Way.ROLL_FORWARD), ("lost", Way.FULL_REPLAY)):
+    for beginning, way in (("early", Strategy.ROLL_FORWARD), ("lost", Strategy.FULL_REPLAY)):
         task.begin(beginning)
         ways = task.check(beginning)
         assert dict.fromkeys(LOADED, way) == {name: ways[name] for name in LOADED}
-        assert set(task.check(beginning).values()) == {Way.NOTHING}
+        assert set(task.check(beginning).values()) == {Strategy.NOTHING}
     loading = task.loading()
     loading.task.open()
     windows: Any = loading.stores["duplicates"]

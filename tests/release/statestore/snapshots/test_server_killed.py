@@ -20,12 +20,12 @@ from statestore.config import ObjectsConfig, SnapshotConfig
 from statestore.errors import Unavailable
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.objects.s3 import S3Objects
-from statestore.snapshots.hashes import Hashes
+from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.layout import TaskLayout
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
-from statestore.snapshots.take import Taken, take_snapshot
+from statestore.snapshots.take import SnapshotResult, take_snapshot
 from tests.support.s3 import RunningServer
 
 pytestmark = pytest.mark.full
@@ -52,13 +52,13 @@ class World:
         self.objects = S3Objects(BUCKET, prefix, config)
         self.repository = Repository(self.objects, TaskLayout("p/q/id/0/", "id"))
 
-    def take(self, batch: int, files: Files) -> Taken:
+    def take(self, batch: int, files: Files) -> SnapshotResult:
         copy = self.folder / f"copy-{batch}"
         copy.mkdir(exist_ok=True)
         for name, body in files.items():
             (copy / name).write_bytes(body)
         about = Manifest("p", "q", 0, 1, "id", 1, "plan", 1, batch, 0, 0, {"s": ChangelogPosition("t", batch)}, (), "")
-        return take_snapshot(self.repository, about, copy, Hashes(), CONFIG)
+        return take_snapshot(self.repository, about, copy, FileHashes(), CONFIG)
 
     def restore(self, batch: int, folder: Path) -> None:
         restore_snapshot(self.repository, self.repository.read(batch), folder, pin_life_s=LIFE_S)

@@ -11,7 +11,7 @@ from pipelines.driver.poison_records import data_error, excluding
 from pipelines.engine.isolation import NotIsolated
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.failed_rows import bisect_rows, likely_rows, row_json
-from statestore.log.batch_log import Planned, Range, Refused
+from statestore.log.batch_log import Planned, PoisonRecord, Range
 
 
 def reason_of(error):
@@ -84,8 +84,8 @@ def test_any_row_has_a_json_form():
 
 def test_a_search_that_reaches_the_limit_ends_the_batch_at_its_last_record():
     ranges = tuple(Range("t", "", partition, 10, 20, number) for partition in range(3) for number in range(2))
-    planned = Planned(1, "p", ranges, refused=(Refused(0, 11, "kept"), Refused(0, 11, "not reached", 1)))
-    found = [Refused(0, 15, "first"), Refused(1, 12, "last")]
+    planned = Planned(1, "p", ranges, refused=(PoisonRecord(0, 11, "kept"), PoisonRecord(0, 11, "not reached", 1)))
+    found = [PoisonRecord(0, 15, "first"), PoisonRecord(1, 12, "last")]
     assert ranges == excluding(planned, found, is_cut=False).ranges
     left = excluding(planned, found, is_cut=True)
     assert {(0, 0): 20, (0, 1): 13} == {(r.input, r.partition): r.end for r in left.ranges if r.offsets}

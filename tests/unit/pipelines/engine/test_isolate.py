@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from pipelines.driver.poison_records import Trial, cause_of, find_poison_records, without_poison_records
 from statestore.errors import InvalidInput, Unavailable
-from statestore.log.batch_log import Planned, Range, Recompute, Refused
+from statestore.log.batch_log import Planned, PoisonRecord, Range, Recompute
 
 Place = tuple[int, int]
 
@@ -29,7 +29,7 @@ class Job:
     def __init__(self, poisoned: set[Place]) -> None:
         self.poisoned, self.runs = poisoned, 0
 
-    def __call__(self, part: tuple[Range, ...], without: tuple[Refused, ...] = ()) -> str | None:
+    def __call__(self, part: tuple[Range, ...], without: tuple[PoisonRecord, ...] = ()) -> str | None:
         self.runs += 1
         left = self.poisoned - {(r.partition, r.offset) for r in without}
         found = sorted((p, o) for p, o in left for r in part if r.partition == p and r.start <= o < r.end)
@@ -198,7 +198,7 @@ def test_a_failure_that_persists_after_exclusion_ends_the_search(max_records: in
 
 
 def test_another_error_ends_the_search() -> None:
-    def gone(_part: tuple[Range, ...], _without: tuple[Refused, ...]) -> str | None:
+    def gone(_part: tuple[Range, ...], _without: tuple[PoisonRecord, ...]) -> str | None:
         raise Unavailable("store server is not responding")
 
     with pytest.raises(Unavailable):

@@ -71,7 +71,7 @@ def test_the_session_uses_the_jvm_that_was_launched(machine: Settings, tmp_path:
 
 def test_a_driver_returns_freed_memory_to_the_os_as_store_servers_do(monkeypatch: pytest.MonkeyPatch) -> None:
     giving: list[None] = []
-    monkeypatch.setattr(allocator, "give_back_often", lambda: giving.append(None))
+    monkeypatch.setattr(allocator, "trim_periodically", lambda: giving.append(None))
     with pytest.raises(InvalidInput):
         driver.run("../p", until_end=True)
     assert [None] == giving

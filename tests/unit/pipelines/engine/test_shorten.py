@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pipelines.driver.shrink_batch import is_suspect, shortened
-from statestore.log.batch_log import Planned, Range, Refused, count_offsets
+from statestore.log.batch_log import Planned, PoisonRecord, Range, count_offsets
 
 
 def ranges(*ends: int) -> tuple[Range, ...]:
@@ -13,7 +13,7 @@ def ranges(*ends: int) -> tuple[Range, ...]:
 
 
 def test_shrinking_keeps_every_partition_and_drops_exclusions_past_the_new_end() -> None:
-    within, behind = Refused(0, 109, "poison"), Refused(0, 110, "poison")
+    within, behind = PoisonRecord(0, 109, "poison"), PoisonRecord(0, 110, "poison")
     planned = Planned(7, "plan", ranges(810, 10, 1_610), refused=(within, behind), restarts=1)
     assert replace(planned, ranges=ranges(110, 10, 210), refused=(within,)) == shortened(planned)
 

@@ -15,7 +15,7 @@ from statestore.kinds.key_value import KeyValue
 from statestore.kinds.timestamped import TimestampedKeyValue
 from statestore.layouts.timestamped import UNKNOWN, pack
 from statestore.store import Isolation
-from statestore.transactions.write_buffer import Overlay
+from statestore.transactions.write_buffer import WriteBuffer
 from statestore.typed.key_value import TypedTimestampedKeyValueStore
 from statestore.typed.serdes import STRING, ValueAndTimestamp
 from tests.support.present import present
@@ -150,9 +150,9 @@ class TestUpgrade:
         self, store: TimestampedKeyValue, task: TaskUnderTest, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         readers: list[threading.Thread] = []
-        in_order = Overlay.in_order
+        in_order = WriteBuffer.in_order
 
-        def copied(overlay: Overlay) -> Any:
+        def copied(overlay: WriteBuffer) -> Any:
             found = in_order(overlay)
             if not readers:
                 readers.append(threading.Thread(target=store.get, args=(b"ash",)))
@@ -161,7 +161,7 @@ class TestUpgrade:
                 readers[0].join(0.2)
             return found
 
-        monkeypatch.setattr(Overlay, "in_order", copied)
+        monkeypatch.setattr(WriteBuffer, "in_order", copied)
         store.put(b"elm", at(1, b"x"))
         store.commit(8)
         for reader in readers:

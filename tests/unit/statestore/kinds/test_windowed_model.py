@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from statestore.kinds.base import Kind
 from statestore.kinds.session import Session
 from statestore.kinds.window import Window
-from statestore.spaces.memory import MemoryBase
+from statestore.spaces.memory import MemoryBackend
 from statestore.store import Entry, Isolation, TransactionalMechanism
 from statestore.windows import MAX_TIME_MS, Windowed
 from tests.support.statestore.fixtures import SETUPS, TRANSACTIONAL, Setup, TaskUnderTest
@@ -292,7 +292,7 @@ def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
 ) -> None:
     put, _, store = window_of(task, 1000)
     assert isinstance(store, Window)
-    scan, versions = MemoryBase.scan, count(1)
+    scan, versions = MemoryBackend.scan, count(1)
 
     def write(version: int) -> None:
         for start in (0, 10, 20):
@@ -310,7 +310,7 @@ def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
                 writer.submit(write, version).result(0.1)
             return found
 
-        monkeypatch.setattr(MemoryBase, "scan", scan_and_commit)
+        monkeypatch.setattr(MemoryBackend, "scan", scan_and_commit)
         found = {at.start_ms: value for at, value in store.all(COMMITTED)}
         monkeypatch.undo()
     assert [0, 10, 20] == list(found)

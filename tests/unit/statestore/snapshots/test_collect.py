@@ -20,8 +20,8 @@ from statestore.local.checkpoint import ChangelogPosition
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.objects.local import LocalObjects
 from statestore.runtime.clock import Moment
-from statestore.snapshots.collect import collect
-from statestore.snapshots.hashes import Hashes
+from statestore.snapshots.collect import collect_garbage
+from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.layout import TaskLayout
 from statestore.snapshots.leases import put_lease
 from statestore.snapshots.manifest import Manifest
@@ -48,7 +48,7 @@ class World:
         for name, body in files.items():
             (copy / name).write_bytes(body)
         about = Manifest("p", "q", 0, 1, "id", 1, "plan", 1, batch, 0, 0, {"s": ChangelogPosition("t", batch)}, (), "")
-        assert take_snapshot(self.repository, about, copy, Hashes(), CONFIG).written
+        assert take_snapshot(self.repository, about, copy, FileHashes(), CONFIG).written
 
     def age(self, seconds: float) -> None:
         """Make everything older."""
@@ -63,7 +63,7 @@ class World:
         return {path.name: path.read_bytes() for path in folder.iterdir()}
 
     def collect(self, *, dry_run: bool = False, **changed: object) -> tuple[tuple[int, ...], int, int]:
-        collected = collect(self.repository, replace(CONFIG, **changed), dry_run=dry_run)  # type: ignore[arg-type]
+        collected = collect_garbage(self.repository, replace(CONFIG, **changed), dry_run=dry_run)  # type: ignore[arg-type]
         return collected.snapshots_deleted, collected.files_deleted, collected.bytes_freed
 
 
@@ -195,7 +195,7 @@ def _collect_with(case: World, step: int, work: object) -> None:
             pending.remove(name)
             work()  # type: ignore[operator]
 
-    with patch.dict(collect.__globals__, {"reach": reached}):
+    with patch.dict(collect_garbage.__globals__, {"reach": reached}):
         case.collect()
 
 
@@ -271,7 +271,7 @@ def test_nothing_is_deleted_at_the_end_of_a_marks_life(tmp_path: Path) -> None:
     assert {sha256(b"old").hexdigest(), sha256(b"newer").hexdigest()} == set(world.repository.files())
 
 
-@pytest.mark.parametrize("clock", ["now_ms", "up_ms"])
+@pytest.mark.parametrize("clock", ["now_ms", "uptime_ms"])
 def test_a_collection_that_wakes_up_behind_its_marks_life_deletes_no_file(
     world: World, clock: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

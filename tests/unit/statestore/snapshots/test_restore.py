@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from statestore.local.directories import take_place
+from statestore.local.directories import swap_in
 from tests.unit.statestore.snapshots.test_collect import World
 
 
@@ -28,8 +28,8 @@ def test_every_file_and_the_folder_are_synced_before_they_take_their_place(
     def placed(folder: Path, **about: Any) -> None:
         new = folder.with_name(f"{folder.name}.recovering")
         assert {str(new), *(str(new / name) for name in files)} <= synced
-        take_place(folder, **about)
+        swap_in(folder, **about)
 
     monkeypatch.setattr(os, "fsync", noted)
-    monkeypatch.setattr("statestore.snapshots.restore.take_place", placed)
+    monkeypatch.setattr("statestore.snapshots.restore.swap_in", placed)
     assert files == world.restored(1)

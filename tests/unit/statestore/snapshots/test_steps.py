@@ -8,36 +8,39 @@ import tracemalloc
 import pytest
 
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
-from statestore.log.batch_log import Order, Position
+from statestore.log.batch_log import CommitRecord, StreamProgress
 from statestore.snapshots import copy
-from statestore.snapshots.copy import Steps
-from statestore.snapshots.manifest import Step
+from statestore.snapshots.copy import BatchHistory
+from statestore.snapshots.manifest import HistoryEntry
 
 
-def position(batch: int, *, order: Order | None = None) -> Position:
+def position(batch: int, *, order: StreamProgress | None = None) -> CommitRecord:
     # Its texts are its own: those of a record of the batches topic are read anew each time.
     ends = json.loads(json.dumps({str(partition): batch * 1000 for partition in range(4)}))
-    return Position(batch, 1, "plan", {f"s{batch}"[:1]: ChangelogPosition("topic", batch * 10)}, ends, order)
+    return CommitRecord(batch, 1, "plan", {f"s{batch}"[:1]: ChangelogPosition("topic", batch * 10)}, ends, order)
 
 
-def added(*batches: int) -> Steps:
-    steps = Steps()
+def added(*batches: int) -> BatchHistory:
+    steps = BatchHistory()
     for batch in batches:
         steps.add(position(batch))
     return steps
 
 
-def batches(steps: Steps) -> list[int]:
+def batches(steps: BatchHistory) -> list[int]:
     return [step.batch for step in steps.since_last()]
 
 
 def test_a_step_is_found_as_it_was_added() -> None:
-    steps = Steps()
+    steps = BatchHistory()
     steps.begin(position(3), Checkpoint(3, {}, plan="plan", tasks=4, written_at_ms=77))
-    steps.add(position(4, order=Order(5, 1)))
+    steps.add(position(4, order=StreamProgress(5, 1)))
     first, second = steps.since_last()
-    assert Step(3, {"s": 30}, 77, {str(partition): 3000 for partition in range(4)}) == first
-    assert Step(4, {"s": 40}, second.at_ms, {str(partition): 4000 for partition in range(4)}, Order(5, 1)) == second
+    assert HistoryEntry(3, {"s": 30}, 77, {str(partition): 3000 for partition in range(4)}) == first
+    assert (
+        HistoryEntry(4, {"s": 40}, second.at_ms, {str(partition): 4000 for partition in range(4)}, StreamProgress(5, 1))
+        == second
+    )
 
 
 def test_what_a_snapshot_has_is_forgotten_but_for_the_step_that_the_next_ones_begin_with() -> None:
@@ -70,7 +73,7 @@ def test_the_oldest_are_dropped_where_no_snapshot_takes_them(monkeypatch: pytest
 
 def test_a_step_takes_little_memory() -> None:
     """At a batch a second thousands of them wait for the next snapshot. As objects each took 1.2 KB."""
-    steps, many = Steps(), 1000
+    steps, many = BatchHistory(), 1000
     tracemalloc.start()
     try:
         for batch in range(many):
