@@ -25,10 +25,10 @@ class PipelineStopped(Unavailable):
 
 
 @dataclass(frozen=True)
-class Backfilled:
+class BackfillResult:
     """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
 
-    `figures` are the counts of `ComparisonCounts`.
+    `counts` has the fields of `ComparisonCounts`: how many keys were equal, changed, added or removed.
     """
 
     query: str
@@ -36,21 +36,21 @@ class Backfilled:
     period_to: str
     dry_run: bool
     batch: int | None
-    figures: dict[str, int]
+    counts: dict[str, int]
 
     @classmethod
-    def of(cls, row: RecomputeRow) -> Backfilled:
+    def of(cls, row: RecomputeRow) -> BackfillResult:
         """The result of the slices of a request that have finished so far."""
-        return cls(row.query, moment(row.from_ms), moment(row.next_ms), row.dry_run, row.batch, row.counts)
+        return cls(row.query, utc_text(row.from_ms), utc_text(row.next_ms), row.dry_run, row.batch, row.counts)
 
     @property
     def corrected(self) -> int:
         """Keys that differed from the stream's own result."""
-        return sum(self.figures.get(name, 0) for name in ("changed", "added", "removed"))
+        return sum(self.counts.get(name, 0) for name in ("changed", "added", "removed"))
 
     def to_json(self) -> dict[str, Any]:
         plain = asdict(self)
-        return {**plain, **plain.pop("figures"), "corrected": self.corrected}
+        return {**plain, **plain.pop("counts"), "corrected": self.corrected}
 
 
 def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
@@ -67,16 +67,16 @@ def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Que
     return backfill_queries(queries, () if query is None else (query.lower(),))
 
 
-def require_whole(query: Query, from_ms: int, to_ms: int) -> None:
+def require_aligned(query: Query, from_ms: int, to_ms: int) -> None:
     """Raises `InvalidInput` unless the period has whole hours, or whole days where the result has no hours."""
     step_ms = require_time_group(query).unit_ms
     if from_ms >= to_ms:
         hint = "--to is exclusive and must be later than --from"
-        raise InvalidInput("time range is empty", start=moment(from_ms), end=moment(to_ms), hint=hint)
+        raise InvalidInput("time range is empty", start=utc_text(from_ms), end=utc_text(to_ms), hint=hint)
     if from_ms % step_ms or to_ms % step_ms:
         unit = "days" if step_ms == DAY_MS else "hours"
         message = f"time range must consist of whole {unit} in UTC"
-        raise InvalidInput(message, query=query.name, start=moment(from_ms), end=moment(to_ms))
+        raise InvalidInput(message, query=query.name, start=utc_text(from_ms), end=utc_text(to_ms))
 
 
 def backfill(
@@ -92,14 +92,14 @@ def backfill(
     on_asked: Callable[[str], None] = lambda _id: None,
     published: bool = False,
     await_driver: bool = False,
-) -> Backfilled:
+) -> BackfillResult:
     """Have the driver recompute `from_ms` (inclusive) to `to_ms` (exclusive); returns what differed.
 
     `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
     driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
-    require_whole(query, from_ms, to_ms)
+    require_aligned(query, from_ms, to_ms)
     deployed_at = registry.pipeline(pipeline).deployed_at
     if not await_driver:
         _require_running(registry, pipeline)
@@ -118,14 +118,14 @@ def backfill(
     if row.state == FAILED:
         changed = row.next_ms > from_ms and not dry_run
         raise InvalidInput(
-            f"backfill failed; it is complete up to {moment(row.next_ms)}" if changed else "backfill failed",
+            f"backfill failed; it is complete up to {utc_text(row.next_ms)}" if changed else "backfill failed",
             pipeline=pipeline,
             query=query.name,
-            start=moment(from_ms),
-            end=moment(to_ms),
+            start=utc_text(from_ms),
+            end=utc_text(to_ms),
             reason=row.error,
         )
-    return Backfilled.of(row)
+    return BackfillResult.of(row)
 
 
 def _require_running(registry: Registry, pipeline: str) -> None:
@@ -162,7 +162,7 @@ def _wait(
             fate = "is cancelled" if rows.withdraw(request) else "continues at the next start"
             raise PipelineStopped(f"pipeline was stopped; the backfill {fate}", pipeline=pipeline, query=row.query)
         state = status.state
-        progress = f", done up to {moment(row.next_ms)}" if row.next_ms > row.from_ms else ""
+        progress = f", done up to {utc_text(row.next_ms)}" if row.next_ms > row.from_ms else ""
         tell(row.query, f"{row.state}{progress}; pipeline {state}")
         if time.monotonic() > deadline:
             withdrawn = rows.withdraw(request)
@@ -176,6 +176,6 @@ def _wait(
         time.sleep(_POLL_S)
 
 
-def moment(time_ms: int) -> str:
+def utc_text(time_ms: int) -> str:
     """Format epoch milliseconds as a UTC time such as `2026-03-01T12:00`."""
     return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M")

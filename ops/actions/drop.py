@@ -46,6 +46,6 @@ def delete_folders(settings: Settings, pipeline: str) -> None:
         shutil.rmtree(folder / pipeline, ignore_errors=True)
 
 
-def left_texts(pipeline: str, left: dict[str, str]) -> list[str]:
+def leftover_hints(pipeline: str, left: dict[str, str]) -> list[str]:
     """What the user has to do about each entry of `delete_files`."""
     return [f"Delete the folder {pipeline} in the state directory of {at} yourself: {why}" for at, why in left.items()]

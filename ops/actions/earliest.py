@@ -16,7 +16,7 @@ import structlog
 from pipelines.config.settings import Settings
 from pipelines.metastore.data_starts import record_start
 from pipelines.metastore.deploy import DeployedQuery, sql_queries
-from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.periods import DAY_MS, require_time_group, time_group
 from statestore.errors import RollforwardError
@@ -31,7 +31,7 @@ KEYS_SAMPLED = 20_000
 
 def check_start(row: PipelineDefinition, settings: Settings, registry: Registry) -> None:
     """Sample the pipeline's data and store where it begins. A sample that cannot be read is logged and left out."""
-    now, settings = time.time(), for_a_look(settings)
+    now, settings = time.time(), with_short_timeout(settings)
     queries = [deployed for deployed in sql_queries(row) if time_group(deployed.query) is not None]
     if not queries:
         return

@@ -54,7 +54,7 @@ def switch_driver(
     `before` is the definition before step 1. Returns the driver's pid, if one now runs here or under the agent.
     """
     name, driver = before.name, registry.driver(before.name)
-    if driver is not None and control.is_out_of_reach(settings, driver):
+    if driver is not None and control.is_on_other_machine(settings, driver):
         # It stops by itself, and is restarted on its own machine.
         return None
     revision = registry.pipeline(name).revision

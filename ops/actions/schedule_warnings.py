@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.plan import Query
 from pipelines.plan.periods import DAY_MS, HOUR_MS, require_time_group
@@ -21,7 +21,7 @@ def schedule_warnings(schedule: BackfillSchedule, queries: Sequence[Query], sett
     warnings = schedule.warnings(queries)
     if not settings.bootstrap_servers:
         return warnings
-    admin, archived = Admin(for_a_look(settings).kafka_config()), settings.archive_config() is not None
+    admin, archived = Admin(with_short_timeout(settings).kafka_config()), settings.archive_config() is not None
     for query in schedule.select(queries):
         try:
             configs = admin.configs(query.source.topic)

@@ -162,7 +162,7 @@ class Incidents:
         """Record the outcome of the incident's run, or the reason why it has none."""
         self._set(incident, outcome=outcome)
 
-    def pass_over(self, incident: int) -> None:
+    def mark_skipped(self, incident: int) -> None:
         """Record that the incident closed before a run could start. Does nothing if it has been reopened since."""
         closed = update(_TABLE).where(_TABLE.c.id == incident, _TABLE.c.closed_at.is_not(None))
         with self._writing() as connection:

@@ -67,6 +67,6 @@ def backfill(
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})
         return
     names = ("keys", "equal", "changed", "added", "removed", "expired", "records", "slices")
-    table(("query", "batch", *names), [(o.query, o.batch, *(o.figures.get(n, 0) for n in names)) for o in done])
+    table(("query", "batch", *names), [(o.query, o.batch, *(o.counts.get(n, 0) for n in names)) for o in done])
     if dry_run:
         say("Nothing was changed. Run without --dry-run to apply the corrections.")

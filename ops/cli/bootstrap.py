@@ -37,7 +37,7 @@ def bootstrap(
     """
     from ops.actions.reset import bootstrap_all
     from ops.drivers import control
-    from pipelines.metastore.embedded import want
+    from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import RUNNING
 
     settings = settings_of_here()
@@ -52,7 +52,7 @@ def bootstrap(
                 confirm(f"Start {pipeline} at these offsets?")
             with progress(f"Bootstrapping {pipeline}") as tell:
                 looked = bootstrap_all(registry, settings, pipeline, dry_run=False, tell=tell)
-                want(pipeline, RUNNING, settings, registry)
+                set_desired_state(pipeline, RUNNING, settings, registry)
                 pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=tell)
     if json:
         queries = [one.to_json() for one in looked]

@@ -20,7 +20,7 @@ def register(app: typer.Typer) -> None:
 
 def drop(pipeline: PipelineName, json: Json = False) -> None:
     """Delete a stopped pipeline and its state: changelogs, batch logs, consumer groups and stores."""
-    from ops.actions.drop import delete_files, left_texts, remote_tasks
+    from ops.actions.drop import delete_files, leftover_hints, remote_tasks
     from ops.drivers import control
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import drop_pipeline
@@ -43,5 +43,5 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
     else:
         say(f"Dropped pipeline {pipeline}. Its result topics are kept.")
         say(f"Any snapshots are kept too. Delete them with: rollforward snapshots gc {pipeline} --dropped")
-        for text in left_texts(pipeline, left):
+        for text in leftover_hints(pipeline, left):
             say(text)

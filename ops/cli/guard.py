@@ -26,7 +26,7 @@ from statestore.errors import InvalidInput, RollforwardError
 _WRONG_USAGE = 2
 
 
-class Guarded(TyperGroup):
+class ErrorHandlingGroup(TyperGroup):
     """The root command group. It turns the expected errors of all subcommands into messages."""
 
     def __init__(self, **options: Any) -> None:

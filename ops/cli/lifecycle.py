@@ -132,14 +132,14 @@ def _marked_running(pipeline: str, settings: Settings) -> Iterator[None]:
     someone starts it in the meantime. It also does if this process is killed, and Dagster then recovers it as after any
     driver crash.
     """
-    from pipelines.metastore.embedded import want
-    from pipelines.metastore.lent import lent
+    from pipelines.metastore.embedded import set_desired_state
+    from pipelines.metastore.foreground_marker import foreground_marker
     from pipelines.metastore.registry import RUNNING
     from statestore.errors import Fenced
 
-    with lent(settings.home, pipeline) as is_lent:
+    with foreground_marker(settings.home, pipeline) as has_marker:
         with registry_of(settings) as registry:
-            was_stopped = want(pipeline, RUNNING, settings, registry, for_now=True)
+            was_stopped = set_desired_state(pipeline, RUNNING, settings, registry, for_now=True)
         try:
             yield
         except Fenced:
@@ -147,7 +147,7 @@ def _marked_running(pipeline: str, settings: Settings) -> Iterator[None]:
             was_stopped = False
             raise
         finally:
-            if was_stopped and is_lent():
+            if was_stopped and has_marker():
                 _stop_again(pipeline, settings)
 
 
@@ -158,13 +158,13 @@ def _stop_again(pipeline: str, settings: Settings) -> None:
     """
     from sqlalchemy.exc import SQLAlchemyError
 
-    from pipelines.metastore.embedded import want
+    from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import STOPPED
     from statestore.errors import RollforwardError
 
     try:
         with registry_of(settings) as registry:
-            want(pipeline, STOPPED, settings, registry)
+            set_desired_state(pipeline, STOPPED, settings, registry)
     except (RollforwardError, SQLAlchemyError, OSError) as error:
         note(f"could not mark pipeline {pipeline} as stopped: {error}; run `rollforward stop {pipeline}`")
 

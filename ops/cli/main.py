@@ -37,12 +37,12 @@ from ops.cli import (
     top,
     verify,
 )
-from ops.cli.guard import Guarded
+from ops.cli.guard import ErrorHandlingGroup
 from ops.terminal.output import log_to_stderr, say
 
 app = typer.Typer(
     name="rollforward",
-    cls=Guarded,
+    cls=ErrorHandlingGroup,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",

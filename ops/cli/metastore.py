@@ -13,8 +13,8 @@ from ops.terminal.output import answer, confirm, counted, note, say, table, time
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
-    from pipelines.metastore.backup import Turned
-    from pipelines.metastore.rows import Applied, Aside
+    from pipelines.metastore.backup import RestoreEffect
+    from pipelines.metastore.rows import Applied, SkippedRecord
 
 _STATEMENT_SHOWN = 80
 
@@ -55,10 +55,10 @@ def log(
 
     If Kafka is unreachable, shows the commands that this machine saw last.
     """
-    from pipelines.metastore.embedded import for_a_look, metastore
+    from pipelines.metastore.embedded import metastore, with_short_timeout
 
     fault, away = None, None
-    with metastore(for_a_look(settings_of_here())) as opened:
+    with metastore(with_short_timeout(settings_of_here())) as opened:
         try:
             fault = opened.refresh()
         except Unavailable as error:
@@ -97,7 +97,7 @@ def _show_commands(commands: list[Applied]) -> None:
     )
 
 
-def _show_aside(rows: list[Aside]) -> None:
+def _show_aside(rows: list[SkippedRecord]) -> None:
     table(
         ("command", "offset", "error", "content"),
         [(str(row.sequence), str(row.offset), row.error, _short(row.value)) for row in rows],
@@ -189,9 +189,9 @@ def restore(
     if (file is None) == (not from_here):
         raise typer.BadParameter("specify either FILE or --from-here")
     with metastore(settings_of_here()) as opened:
-        turned = None if file is None else opened.turned_by(file)
-        if turned is not None:
-            _warn(turned)
+        effect = None if file is None else opened.preview_restore(file)
+        if effect is not None:
+            _warn(effect)
         if not yes:
             confirm("The command topic will be deleted and recreated. Continue?")
         if file is None:
@@ -200,17 +200,17 @@ def restore(
             opened.restore_backup(file)
         position = opened.projection.position()
     if json:
-        turns = {} if turned is None else {"ended": turned.ends, "to_run_again": list(turned.begins)}
+        turns = {} if effect is None else {"ended": effect.ends, "to_run_again": list(effect.begins)}
         answer({"sequence": position.head.sequence, **turns})
     else:
         say(f"Restored the log up to command {position.head.sequence - 1}. Running servers reload it automatically.")
 
 
-def _warn(turned: Turned) -> None:
+def _warn(effect: RestoreEffect) -> None:
     """List the pipelines that the restore would stop or start, on stderr like the confirmation prompt."""
-    for name, why in turned.ends.items():
+    for name, why in effect.ends.items():
         note(f"Pipeline {name} will stop: {why}.")
-    for name in turned.begins:
+    for name in effect.begins:
         note(f"Pipeline {name} is marked as running in the backup, so Dagster will start it.")
 
 

@@ -138,12 +138,12 @@ def _target(read: DataFile, topic: str, readers: list[Relation], key: str | None
 
 def _readers(topic: str, settings: Settings) -> list[Relation]:
     """The streams and tables declared over the topic. Rejects an internal topic, and a table that a query maintains."""
-    from pipelines.metastore.file_relations import WholeCatalogue
+    from pipelines.metastore.file_relations import FullCatalogue
     from pipelines.metastore.projection import Snapshot
     from pipelines.metastore.validate import require_writable
 
     with registry_of(settings) as registry, registry.engine.connect() as connection:
-        catalogue = WholeCatalogue(Snapshot(connection))
+        catalogue = FullCatalogue(Snapshot(connection))
         require_writable(topic, catalogue.snapshot)
         readers = [each for each in catalogue.all() if each.source.topic == topic]
     for each in readers:

@@ -60,7 +60,7 @@ def apply(
     with registry_of(settings) as registry:
         for name, entry in entries.items():
             try:
-                result = apply_entry(folder, name, entry, settings, registry, replace=replace, tell=_tell)
+                result = apply_entry(folder, name, entry, settings, registry, replace=replace, tell=_print_progress)
                 results.append({"pipeline": name, "result": result})
             except Exception as error:
                 if (described := describe(error)) is None:
@@ -79,5 +79,5 @@ def apply(
         raise typer.Exit(1)
 
 
-def _tell(step: str, detail: str) -> None:
+def _print_progress(step: str, detail: str) -> None:
     note(f"{step}: {detail}")

@@ -132,7 +132,7 @@ def estimate(seconds: float | None) -> str | None:
 def _recover(pipeline: str, *, json: bool) -> None:
     from ops.actions.recovery_plans import UNRECOVERABLE, plans_of
     from ops.drivers import control
-    from pipelines.metastore.embedded import want
+    from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import RUNNING
 
     settings = settings_of_here()
@@ -150,7 +150,7 @@ def _recover(pipeline: str, *, json: bool) -> None:
         pid = None
         if not lost:
             # Only after the tasks are known to be recoverable, because Dagster may then start the driver.
-            want(pipeline, RUNNING, settings, registry)
+            set_desired_state(pipeline, RUNNING, settings, registry)
             before = control.status(registry, pipeline)
             with progress(f"Recovering {pipeline}") as tell:
                 if before.needs_recovery:

@@ -81,7 +81,7 @@ def _read_stdin() -> str:
 
 @contextmanager
 def _session(settings: Settings) -> Iterator[Session]:
-    from ops.actions.drop import delete_files, left_texts, remote_tasks
+    from ops.actions.drop import delete_files, leftover_hints, remote_tasks
     from ops.drivers import control
     from pipelines.console.executor import MetastoreExecutor
     from pipelines.console.session import Session
@@ -99,7 +99,7 @@ def _session(settings: Settings) -> Iterator[Session]:
             if (row := registry.find(pipeline)) is not None:
                 remote[pipeline] = remote_tasks(settings, registry, row)
                 return
-            for text in left_texts(pipeline, delete_files(settings, pipeline, remote.pop(pipeline, []))):
+            for text in leftover_hints(pipeline, delete_files(settings, pipeline, remote.pop(pipeline, []))):
                 note(text)
 
         try:

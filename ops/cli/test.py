@@ -64,7 +64,7 @@ def test(
     started = time.monotonic()
     for outcome in _outcomes(folder, statements, inputs, outputs, strict=strict, batch_records=batch_records):
         passed, failed = passed + outcome.passed, failed + (not outcome.passed)
-        _tell(outcome, as_json=json)
+        _print_outcome(outcome, as_json=json)
     if not json and folder is not None:
         say(f"{passed} passed, {failed} failed in {time.monotonic() - started:.1f} s")
     raise typer.Exit(1 if failed else 0)
@@ -101,7 +101,7 @@ def _outcomes(
     yield run(lambda: read_files(statements, inputs, outputs), statements.stem)
 
 
-def _tell(outcome: Outcome, *, as_json: bool) -> None:
+def _print_outcome(outcome: Outcome, *, as_json: bool) -> None:
     if as_json:
         fields = {"case": outcome.case, "passed": outcome.passed, "error": outcome.error}
         answer(fields)

@@ -17,7 +17,7 @@ from ops.terminal.output import answer, counted, duration, grid, out, say, style
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from ops.observability.top import PipelineLine, QueryLine, TaskLine
+    from ops.observability.top import PipelineView, QueryView, TaskView
 
 _HEADERS = ("query", "batch", "records/s", "batch s", "lag", "finished", "≈ keys", "size", "state", "snapshot")
 _STARTING = ("starting", "recovering")
@@ -44,11 +44,11 @@ def top(
     """
     from rich.live import Live
 
-    from ops.observability.top import look, to_json
+    from ops.observability.top import collect, to_json
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
-        lines = look(registry, pipelines or ())
+        lines = collect(registry, pipelines or ())
         if json:
             answer({"pipelines": to_json(lines)})
             return
@@ -56,15 +56,15 @@ def top(
             say("No pipelines are deployed. Deploy one with: rollforward deploy FILE --pipeline NAME")
             return
         if once or not out().is_terminal:
-            out().print(picture(lines))
+            out().print(render(lines))
             return
-        with Live(picture(lines), console=out(), screen=True, auto_refresh=False) as live:
+        with Live(render(lines), console=out(), screen=True, auto_refresh=False) as live:
             while True:
                 time.sleep(interval)
-                live.update(picture(look(registry, pipelines or ())), refresh=True)
+                live.update(render(collect(registry, pipelines or ())), refresh=True)
 
 
-def picture(lines: Sequence[PipelineLine]) -> Group:
+def render(lines: Sequence[PipelineView]) -> Group:
     """A heading for each pipeline, with a table of its queries and their tasks."""
     parts: list[RenderableType] = []
     for line in lines:
@@ -73,7 +73,7 @@ def picture(lines: Sequence[PipelineLine]) -> Group:
     return Group(*parts)
 
 
-def _heading(line: PipelineLine) -> Text:
+def _heading(line: PipelineView) -> Text:
     colour = "green" if line.state in (line.desired, "finished") else "yellow" if line.state in _STARTING else "red"
     parts = [styled(line.pipeline, "bold"), styled(line.state, colour)]
     if line.pid is not None:
@@ -84,7 +84,7 @@ def _heading(line: PipelineLine) -> Text:
     return styled("  ").join(parts)
 
 
-def _rows(query: QueryLine, *, is_running: bool) -> Iterator[tuple[object, ...]]:
+def _rows(query: QueryView, *, is_running: bool) -> Iterator[tuple[object, ...]]:
     # Only a running driver measures the lag.
     lag = query.lag if is_running else None
     speed = (round(query.records_per_s), round(query.batch_seconds, 2), lag, f"{duration(query.age_s)} ago")
@@ -95,7 +95,7 @@ def _rows(query: QueryLine, *, is_running: bool) -> Iterator[tuple[object, ...]]
         yield (f"  {task.task}", task.batch if task.batch >= 0 else None, *[_BLANK] * 4, *store, state, _snapshot(task))
 
 
-def _snapshot(task: TaskLine) -> str:
+def _snapshot(task: TaskView) -> str:
     if task.snapshot_age_s is None:
         return "none"
     return "current" if task.snapshot_age_s == 0 else f"{duration(task.snapshot_age_s)} old"

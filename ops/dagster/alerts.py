@@ -59,7 +59,7 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
                 requests[incident["pipeline"]] = request
         for incident in incidents.over():
             if not _linked(context.instance, settings, incidents, incident):
-                incidents.pass_over(incident["id"])
+                incidents.mark_skipped(incident["id"])
         for incident in incidents.unfinished():
             _ended(context.instance, incidents, incident)
     return dg.SensorResult(run_requests=[*requests.values()], skip_reason=None if requests else dg.SkipReason(said))

@@ -8,7 +8,7 @@ import dagster as dg
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.keys import source_keys
 from ops.dagster.maintenance import scheduled
 from ops.machine.environment import settings_now
@@ -60,7 +60,7 @@ def _asset(topic: str, key: dg.AssetKey, source: dg.AssetKey, settings: Settings
         # Loading the definitions must not import the Kafka library.
         from ops.actions.archive import archive_all
 
-        with told_to_dagster():
+        with as_dagster_failure():
             done = archive_all([topic], settings_now())
         context.log.info("\n".join(f"Partition {one.partition}: archived {one.records} records" for one in done))
         counts = {"records": sum(one.records for one in done), "files": sum(one.files for one in done)}

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed, current
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.partitions import BY_DAY, BY_HOUR, Result, results_of
 from ops.machine.environment import settings_now
 from pipelines.metastore.data_starts import DataStarts
@@ -21,7 +21,7 @@ from pipelines.metastore.registry import Registry
 from pipelines.plan import Query
 
 if TYPE_CHECKING:
-    from ops.actions.backfill import Backfilled
+    from ops.actions.backfill import BackfillResult
 
 CHECK = "equals_stream"
 
@@ -58,7 +58,7 @@ def _assets(size: str, results: Mapping[dg.AssetKey, Result]) -> dg.AssetsDefini
         window = context.partition_time_window
         period = int(window.start.timestamp() * 1000), int(window.end.timestamp() * 1000)
         for key in sorted(context.selected_asset_keys):
-            with told_to_dagster(), current(settings_now()) as registry:
+            with as_dagster_failure(), current(settings_now()) as registry:
                 done = run_backfill(context.log, registry, results[key].pipeline, results[key].query, period, config)
             check = dg.AssetCheckResult(asset_key=key, check_name=CHECK, **check_fields(done))
             yield dg.MaterializeResult(asset_key=key, metadata=metadata_of(done), check_results=[check])
@@ -102,7 +102,7 @@ def run_backfill(
     config: BackfillConfig,
     *,
     await_driver: bool = False,
-) -> "Backfilled":
+) -> "BackfillResult":
     """Backfill one table from within a run, logging its progress. Raises as `ops.actions.backfill.backfill` does."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.backfill import backfill
@@ -128,18 +128,18 @@ def run_backfill(
         published=True,
         await_driver=await_driver,
     )
-    keys = done.figures.get("keys", 0)
+    keys = done.counts.get("keys", 0)
     log.info(f"{query.name}, {done.period_from} to {done.period_to}: {done.corrected} of {keys} keys differed.")
     return done
 
 
-def metadata_of(done: "Backfilled") -> dict[str, Any]:
+def metadata_of(done: "BackfillResult") -> dict[str, Any]:
     """The materialization's metadata. The counts are those of the whole backfill, not of one partition."""
     period = {"from": done.period_from, "to (not included)": done.period_to, "dry run": done.dry_run}
-    return {**period, "batch": done.batch, **done.figures, "corrected": done.corrected}
+    return {**period, "batch": done.batch, **done.counts, "corrected": done.corrected}
 
 
-def check_fields(done: "Backfilled") -> dict[str, Any]:
+def check_fields(done: "BackfillResult") -> dict[str, Any]:
     """The outcome of `equals_stream`. A correction is the purpose of a backfill, so it is only a warning."""
-    counts = {**done.figures, "corrected": done.corrected}
+    counts = {**done.counts, "corrected": done.corrected}
     return {"passed": done.corrected == 0, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts}

@@ -118,10 +118,10 @@ def _publish(
             rows.published(request.id, request.to_ms)
             continue
         # Loading the definitions must not import the Kafka and RocksDB libraries.
-        from ops.actions.backfill import Backfilled
+        from ops.actions.backfill import BackfillResult
 
         results = [result for result in results_of(pipeline, starts) if result.query.name == request.query]
-        metadata = {**metadata_of(Backfilled.of(request)), "request": request.id}
+        metadata = {**metadata_of(BackfillResult.of(request)), "request": request.id}
         from_ms = max(request.from_ms, request.published_until_ms or 0, first_day_ms(pipeline, starts))
         # A day whose hours are in two slices is published once it is complete.
         until_ms = request.next_ms if request.finished_at else request.next_ms // DAY_MS * DAY_MS

@@ -15,7 +15,7 @@ from pydantic import Field
 from ops.dagster import markdown
 from ops.dagster.backfill import CHECK, BackfillConfig, check_fields, metadata_of, run_backfill
 from ops.dagster.deployed import Deployed, current, deployed
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.maintenance import SCHEDULED_TAG
 from ops.dagster.partitions import results_of
 from ops.dagster.runs import UNFINISHED
@@ -52,7 +52,7 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.backfill import PipelineStopped
 
-    with told_to_dagster(), current(settings_now()) as registry:
+    with as_dagster_failure(), current(settings_now()) as registry:
         pipeline = deployed(registry.pipeline(config.pipeline))
         schedule = stored_schedule(registry, pipeline.name)
         if schedule is None:

@@ -21,7 +21,7 @@ from typing import Any
 
 import dagster as dg
 
-from ops.dagster.deployed import newest_batch_id, opened, showable
+from ops.dagster.deployed import displayable_pipelines, newest_batch_id, opened
 from ops.dagster.keys import PipelineKeys, pipeline_keys
 from ops.dagster.reported import version_tags
 from ops.machine.environment import settings_now
@@ -51,7 +51,7 @@ def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         rows = registry.batches(after=after, limit=ROWS_PER_TICK_MAX)
         settled = takewhile(lambda row: row.finished_at <= time.time() - SETTLE_S, rows)
         kept, last = _sampled(settled, registry, settings.observe_every_s)
-        keys = {pipeline.name: pipeline.outline.keys for pipeline in showable(registry)} if kept else {}
+        keys = {pipeline.name: pipeline.outline.keys for pipeline in displayable_pipelines(registry)} if kept else {}
     if last is None:
         return dg.SensorResult(cursor=str(after), skip_reason=dg.SkipReason("No new batch"))
     return dg.SensorResult(asset_events=observations(kept, keys, context.instance), cursor=str(last))

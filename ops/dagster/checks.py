@@ -10,7 +10,7 @@ from __future__ import annotations
 import dagster as dg
 
 
-def kept_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> dg.AssetCheckResult:
+def keep_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> dg.AssetCheckResult:
     """Store a copy of the result without a run, and return the result. It must name its asset and check."""
     assert result.asset_key is not None and result.check_name is not None
     instance.report_runless_asset_event(

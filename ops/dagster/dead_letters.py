@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from ops.dagster.deployed import Deployed, opened, showable
+from ops.dagster.deployed import Deployed, displayable_pipelines, opened
 from ops.dagster.lag import newest_batches
 from ops.dagster.reported import AssetEvent, Reported, latest, materialization, sweep, table, version_tags
 from ops.machine.environment import settings_now
 from pipelines.config import names
-from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.embedded import with_short_timeout
 
 if TYPE_CHECKING:
     from statestore.kafka.reader import Reader, Record
@@ -41,7 +41,7 @@ def observe_dead_letters(context: dg.SensorEvaluationContext) -> dg.SensorResult
     """One tick over the pipelines that have finished a batch."""
     settings = settings_now()
     with opened(settings) as registry:
-        pipelines = showable(registry)
+        pipelines = displayable_pipelines(registry)
         started = {name for name, _ in newest_batches(registry, pipelines)}
     pipelines = [pipeline for pipeline in pipelines if pipeline.name in started and pipeline.outline.has_stages]
     reported = latest(context.instance, [pipeline.outline.keys.dead_letters for pipeline in pipelines])
@@ -51,7 +51,7 @@ def observe_dead_letters(context: dg.SensorEvaluationContext) -> dg.SensorResult
         # Loading the definitions must not load Kafka's library.
         from statestore.kafka.reader import Reader
 
-        return Reader(for_a_look(settings).kafka_config())
+        return Reader(with_short_timeout(settings).kafka_config())
 
     def events_of(pipeline: Deployed) -> list[AssetEvent]:
         return _events(reader(), pipeline, reported[pipeline.outline.keys.dead_letters].of(pipeline))

@@ -85,7 +85,7 @@ def read_deployed(settings: Settings) -> tuple[list[Deployed], list[Broken]]:
         return _read(registry)
 
 
-def showable(registry: Registry) -> list[Deployed]:
+def displayable_pipelines(registry: Registry) -> list[Deployed]:
     """The pipelines in the database for which assets can be built."""
     return with_outlines(_read(registry)[0])[0]
 

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 import dagster as dg
 
 from ops.dagster import markdown
-from ops.dagster.checks import kept_visible
+from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.maintenance import scheduled
 from ops.machine.environment import settings_now
 
@@ -32,7 +32,7 @@ def drift_checks(
 
     @dg.multi_asset_check(name="compare_metastore_with_the_world", specs=specs, can_subset=True)
     def compare(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
-        with told_to_dagster():
+        with as_dagster_failure():
             # Loading the definitions must not import the Kafka library.
             from ops.actions.drift import find
 
@@ -51,7 +51,7 @@ def drift_checks(
                 severity=dg.AssetCheckSeverity.WARN,
                 metadata={"differences": dg.MetadataValue.md(markdown.bullets(lines) or "none")},
             )
-            yield kept_visible(context.instance, result)
+            yield keep_visible(context.instance, result)
 
     about = "Checks topics, consumer groups, drivers and stores against the metastore."
     selection = dg.AssetSelection.checks(compare)

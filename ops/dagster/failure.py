@@ -14,7 +14,7 @@ from statestore.errors import RollforwardError
 
 
 @contextmanager
-def told_to_dagster() -> Iterator[None]:
+def as_dagster_failure() -> Iterator[None]:
     """Re-raise expected errors as a `Failure` that Dagster does not retry. Other exceptions propagate unchanged."""
     try:
         yield

@@ -33,7 +33,7 @@ _COLUMNS = {
 
 
 @dataclass(frozen=True)
-class Findings:
+class Diagnosis:
     """The latest driver, its leftover store servers, each query's newest batch, and the end of the driver's log.
 
     `driver` is also None if the latest one is dead and belonged to an earlier pipeline of the same name. Its leftover
@@ -73,21 +73,21 @@ class Findings:
         return lines + leftovers
 
 
-def look(settings: Settings, registry: Registry, name: str) -> Findings:
+def diagnose(settings: Settings, registry: Registry, name: str) -> Diagnosis:
     """Diagnose the pipeline without changing anything. Raises `InvalidInput` for an unknown pipeline."""
     row, status, driver = registry.pipeline(name), control.status(registry, name), registry.driver(name)
     # An agent kills leftover servers itself, before it starts the next driver.
     has_remains = driver is not None and not status.alive and not settings.agent
-    return Findings(
+    return Diagnosis(
         status=status,
-        driver=control.counting(driver, row.deployed_at),
+        driver=control.relevant_driver(driver, row.deployed_at),
         remains=tuple(leftover_servers(driver)) if driver is not None and has_remains else (),
         batches=tuple(registry.newest_batches(name)),
         log=_tail(settings, name),
     )
 
 
-def end_remains(findings: Findings) -> list[int]:
+def kill_leftover_servers(findings: Diagnosis) -> list[int]:
     """Kill a dead driver's leftover store servers, and return their pids.
 
     Their committed work is safe in Kafka and the stores.
@@ -108,7 +108,7 @@ def plan_text(plan: Mapping[str, Any]) -> str:
 
 
 def summary(
-    findings: Findings, reason: str, plans: Sequence[Mapping[str, Any]], *, seconds: float, output: float | None
+    findings: Diagnosis, reason: str, plans: Sequence[Mapping[str, Any]], *, seconds: float, output: float | None
 ) -> str:
     """A short Markdown report of the incident: its cause, the action taken, and how long the recovery took."""
     ways = Counter(str(plan.get("way", "")) for plan in plans)

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import dagster as dg
 
 from ops.dagster import markdown
-from ops.dagster.checks import kept_visible
+from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, opened
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import scheduled
 from ops.dagster.verification import VERIFICATION as VERIFICATION
 from ops.dagster.verification import sample_check
@@ -57,7 +57,7 @@ def health_checks(
     }
     if not tables:
         return [], []
-    looks, verifies = _look(tables), sample_check(pipelines)
+    looks, verifies = _health_checks_of(tables), sample_check(pipelines)
     looking = dg.define_asset_job(
         LOOK_JOB,
         selection=dg.AssetSelection.checks(looks),
@@ -77,7 +77,7 @@ def health_checks(
     return [looks, verifies], schedules
 
 
-def _look(tables: _Tables) -> dg.AssetChecksDefinition:
+def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
     specs = [
         dg.AssetCheckSpec(name, asset=key, description=text) for key in tables for name, (text, _) in CHECKS.items()
     ]
@@ -85,7 +85,7 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
     @dg.multi_asset_check(name="look_after_tables", specs=specs, can_subset=True)
     def look(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
         wanted = {(key.asset_key, key.name) for key in context.selected_asset_check_keys}
-        with told_to_dagster():
+        with as_dagster_failure():
             # Loading the definitions must not import the Kafka library.
             from ops.observability.health import table_findings
             from statestore.kafka.admin import Admin
@@ -100,7 +100,7 @@ def _look(tables: _Tables) -> dg.AssetChecksDefinition:
                     with failures.of(pipeline):
                         for finding in table_findings(settings, registry, admin, pipeline, query):
                             if (asset, finding.check) in wanted:
-                                yield kept_visible(context.instance, _check_result(asset, finding))
+                                yield keep_visible(context.instance, _check_result(asset, finding))
                                 if finding.error:
                                     failures.add(pipeline, finding.error)
             failures.raise_first()

@@ -56,7 +56,7 @@ class Incident:
 
 
 @dataclass(frozen=True)
-class Memory:
+class SensorState:
     """The sensor's state for one pipeline, kept in its cursor between ticks.
 
     `runs` counts the runs since a driver was last steady, and `tries` those for `incident`. `run_seen_at` is when the
@@ -85,7 +85,7 @@ class Decision:
     incident: Incident | None
     run_key: str
     text: str
-    memory: Memory
+    memory: SensorState
 
 
 def find_incident(
@@ -114,7 +114,7 @@ def decide(
     status: PipelineStatus,
     driver: DriverRow | None,
     deployed_at: float,
-    memory: Memory,
+    memory: SensorState,
     *,
     now: float,
     busy: str = "",
@@ -131,7 +131,7 @@ def decide(
     if incident is None:
         return Decision(None, "", _nothing_due(status, stopping_s), memory)
     if memory.runs >= RUNS_MAX and incident.action is Action.RECOVER and not _EXTERNAL_OUTAGE.search(incident.reason):
-        return Decision(None, "", _gave_up(incident, memory), memory)
+        return Decision(None, "", _exhausted_text(incident, memory), memory)
     wait_s = memory.run_seen_at + backoff_s(memory.runs) - now
     if memory.runs and wait_s > 0:
         text = f"{incident.reason}; runs so far: {memory.runs}, the next in {wait_s:.0f} s"
@@ -145,10 +145,10 @@ def decide(
     return Decision(incident, run_key, incident.reason, requested)
 
 
-def _of_deployment(memory: Memory, deployed_at: float) -> Memory:
+def _of_deployment(memory: SensorState, deployed_at: float) -> SensorState:
     """The memory, or an empty one if it belongs to an earlier pipeline of the same name."""
     known = memory.deployed_at in (0.0, deployed_at)
-    return replace(memory if known else Memory(), deployed_at=deployed_at)
+    return replace(memory if known else SensorState(), deployed_at=deployed_at)
 
 
 def backoff_s(runs: int) -> float:
@@ -156,7 +156,7 @@ def backoff_s(runs: int) -> float:
     return 0.0 if runs == 0 else min(BACKOFF_FIRST_S * 2.0 ** min(runs - 1, 30), BACKOFF_MAX_S)
 
 
-def _failed(memory: Memory, driver: DriverRow | None, *, again: bool) -> Memory:
+def _failed(memory: SensorState, driver: DriverRow | None, *, again: bool) -> SensorState:
     """Record the batch on which this driver failed. Each driver counts once, however often its recovery is retried."""
     found = None if driver is None else _FAILED_BATCH.search(driver.error)
     if again:
@@ -169,12 +169,12 @@ def _failed(memory: Memory, driver: DriverRow | None, *, again: bool) -> Memory:
     )
 
 
-def _poisoned(memory: Memory) -> str:
+def _poisoned(memory: SensorState) -> str:
     query, _, batch = memory.failed_batch.partition("/")
     return f"batch {batch} of query {query} is poisoned: {memory.batch_failures} drivers in a row failed on it"
 
 
-def _gave_up(incident: Incident, memory: Memory) -> str:
+def _exhausted_text(incident: Incident, memory: SensorState) -> str:
     poison = f"; {_poisoned(memory)}" if memory.batch_failures >= POISONED else ""
     return (
         f"is given up after {memory.runs} recoveries that did not last a minute: {incident.reason}{poison}. "
@@ -182,7 +182,7 @@ def _gave_up(incident: Incident, memory: Memory) -> str:
     )
 
 
-def _observed(status: PipelineStatus, driver: DriverRow | None, memory: Memory, now: float) -> Memory:
+def _observed(status: PipelineStatus, driver: DriverRow | None, memory: SensorState, now: float) -> SensorState:
     """Update the memory with this tick's status. A steady driver or a stopped pipeline resets the failure counts."""
     undesired = status.alive and status.desired != RUNNING
     since = (now if memory.stopping_since is None else memory.stopping_since) if undesired else None

@@ -15,7 +15,7 @@ from pydantic import Field
 from ops.dagster import status
 from ops.dagster.catalogue import program_metadata
 from ops.dagster.deployed import Deployed, current
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
 from ops.dagster.lag import newest_batches
 from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
@@ -24,7 +24,7 @@ from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import RECOVER_JOB, STOP_JOB
 from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
 from ops.machine.environment import settings_now
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING
 
 
@@ -55,7 +55,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
     ) -> Iterator[dg.MaterializeResult[None] | dg.AssetCheckResult]:
         settings, failures = settings_now(), Failures(context.log)
         checked = {check.asset_key for check in context.selected_asset_check_keys}
-        with told_to_dagster(), current(settings) as registry:
+        with as_dagster_failure(), current(settings) as registry:
             for key in sorted(context.selected_asset_keys | checked):
                 pipeline, starts = by_key[key], key in context.selected_asset_keys
                 with failures.of(pipeline.name):
@@ -64,7 +64,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
                     if starts:
                         context.log.info(f"Starting {pipeline.name}")
                         require_lasting_machine(context.instance)
-                        want(pipeline.name, RUNNING, settings, registry)
+                        set_desired_state(pipeline.name, RUNNING, settings, registry)
                         start_driver(context.log, registry, pipeline.name, timeout_s=config.timeout_s)
                     batches = newest_batches(registry, [pipeline])
                     now = status.statuses(settings, registry, context.instance, [pipeline], batches)[pipeline.name]

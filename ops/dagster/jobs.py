@@ -12,13 +12,13 @@ import dagster as dg
 from pydantic import Field
 
 from ops.dagster.deployed import current
-from ops.dagster.failure import told_to_dagster
-from ops.dagster.recovery import Watcher, recover, spark_page
+from ops.dagster.failure import as_dagster_failure
+from ops.dagster.recovery import StartupLogger, recover, spark_page
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, take_run
+from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
 from ops.drivers import control
 from ops.machine.environment import settings_now
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
@@ -66,8 +66,8 @@ class RecoverConfig(PipelineConfig):
 @dg.op(name=LAUNCH_OP, description="Starts the pipeline's driver as a separate process and waits until it is running.")
 def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, Any]:
     """A driver that runs already is left alone. Makes `running` the desired state."""
-    take_run(context, config.pipeline)
-    with told_to_dagster(), current(settings_now()) as registry:
+    tag_run(context, config.pipeline)
+    with as_dagster_failure(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
         if config.only_if_desired and desired != RUNNING:
             context.log.info(f"Skipped: {config.pipeline} was stopped after this run was requested")
@@ -75,7 +75,7 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
         require_lasting_machine(context.instance)
         context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
-            want(config.pipeline, RUNNING, settings_now(), registry)
+            set_desired_state(config.pipeline, RUNNING, settings_now(), registry)
         pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
         context.add_output_metadata({"driver pid": pid, **spark_page(registry, config.pipeline)})
         return {"pipeline": config.pipeline, "pid": pid}
@@ -83,7 +83,7 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
 
 def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, timeout_s: float) -> int:
     """Start the driver unless it is running, and log its progress. Returns its pid."""
-    watcher = Watcher(log.info, registry, pipeline)
+    watcher = StartupLogger(log.info, registry, pipeline)
     pid = control.launch(settings_now(), registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
     watcher.poll()
     log.info(f"{pipeline} is running; its driver has pid {pid}")
@@ -93,15 +93,15 @@ def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, time
 @dg.op(name=STOP_OP, description="Stops the pipeline's driver after its current batch.")
 def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
     """Makes `stopped` the desired state. A driver that does not end in time is killed, which loses nothing."""
-    take_run(context, config.pipeline)
-    with told_to_dagster(), current(settings_now()) as registry:
+    tag_run(context, config.pipeline)
+    with as_dagster_failure(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
         if config.only_if_desired and desired != STOPPED:
             context.log.info(f"Skipped: {config.pipeline} was started again after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
         context.log.info(f"Stopping {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
-            want(config.pipeline, STOPPED, settings_now(), registry)
+            set_desired_state(config.pipeline, STOPPED, settings_now(), registry)
         was_running = control.end_running(settings_now(), registry, config.pipeline, timeout_s=config.timeout_s)
         context.log.info("The driver has stopped" if was_running else "No driver was running")
         return {"pipeline": config.pipeline, "was_running": was_running}
@@ -110,8 +110,8 @@ def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
 @dg.op(name=RECOVER_OP, description="Replaces a failed driver and reports how each task restored its store.")
 def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[str, Any]:
     """See `ops.dagster.recovery`."""
-    take_run(context, config.pipeline)
-    with told_to_dagster():
+    tag_run(context, config.pipeline)
+    with as_dagster_failure():
         return recover(
             context,
             config.pipeline,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ops.dagster.deployed import Deployed
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import BatchRow, Registry
 from statestore.errors import Unavailable
 
@@ -38,7 +38,7 @@ def measure_lags(settings: Settings, pipelines: Sequence[Deployed], batches: Bat
     # Loading the definitions must not load Kafka's library.
     from statestore.kafka.admin import Admin
 
-    admin = Admin(for_a_look(settings).kafka_config())
+    admin = Admin(with_short_timeout(settings).kafka_config())
     topics = {s.topic for pipeline in pipelines for result in pipeline.outline.results for s in result.sources}
     workers = ThreadPoolExecutor(_TOPICS_AT_ONCE, thread_name_prefix="lag")
     bounds = {topic: workers.submit(_bounds, admin, topic) for topic in topics}

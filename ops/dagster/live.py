@@ -13,7 +13,7 @@ import dagster as dg
 from dagster._core.storage.asset_check_execution_record import AssetCheckExecutionRecord
 
 from ops.dagster import status
-from ops.dagster.deployed import Deployed, opened, showable
+from ops.dagster.deployed import Deployed, displayable_pipelines, opened
 from ops.dagster.lag import newest_batches
 from ops.dagster.reported import EVERY_TICK_S, AssetEvent, Reported, latest, materialization, sweep
 from ops.dagster.status import Status
@@ -34,7 +34,7 @@ def observe_pipelines(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One tick."""
     settings, instance, now = settings_now(), context.instance, time.time()
     with opened(settings) as registry:
-        pipelines = showable(registry)
+        pipelines = displayable_pipelines(registry)
         batches = newest_batches(registry, pipelines)
         found = status.statuses(settings, registry, instance, pipelines, batches)
         keys = [pipeline.outline.keys for pipeline in pipelines]

@@ -17,7 +17,7 @@ import dagster as dg
 from pydantic import Field
 
 from ops.dagster.deployed import current
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.runs import UNFINISHED
 from ops.dagster.snapshots import newest_snapshots, take
 from ops.machine.environment import settings_now
@@ -64,7 +64,7 @@ def _each(context: dg.OpExecutionContext, config: WorkConfig, work: Work) -> dic
         context.log.info(config.reason)
     done: dict[str, Any] = {}
     failures = Failures(context.log)
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         for name in config.pipelines or registry.pipeline_names():
             with failures.of(name):
                 done[name] = work(context, settings, registry, registry.pipeline(name))
@@ -119,7 +119,7 @@ def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
 
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))
-    with told_to_dagster(), metastore(settings) as opened:
+    with as_dagster_failure(), metastore(settings) as opened:
         context.log.info(f"Wrote a checkpoint: {opened.checkpoint()}")
 
 
@@ -133,7 +133,7 @@ def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
 
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))
-    with told_to_dagster():
+    with as_dagster_failure():
         path: Path = back_up(settings, keep=BACKUPS_KEPT)
     context.add_output_metadata({"file": dg.MetadataValue.path(path)})
     return str(path)
@@ -206,14 +206,14 @@ def _later_run(context: dg.ScheduleEvaluationContext, job: str) -> str | None:
     return None
 
 
-def clocked(job: dg.JobDefinition, cron: str, op: str) -> dg.ScheduleDefinition:
+def scheduled_with_jitter(job: dg.JobDefinition, cron: str, op: str) -> dg.ScheduleDefinition:
     """Like `scheduled`, for a job with a single op, which is configured to start with a jitter."""
     return scheduled(job, cron, job.description or "", {"ops": {op: {"config": {"jitter_s": JITTER_S}}}})
 
 
 SCHEDULES = [
-    clocked(snapshot_pipelines, "0 * * * *", SNAPSHOT_OP),
-    clocked(collect_snapshots, "20 3 * * *", COLLECT_OP),
-    clocked(checkpoint_metastore, "10 2 * * *", CHECKPOINT_OP),
-    clocked(backup_metastore, "50 1 * * *", BACKUP_OP),
+    scheduled_with_jitter(snapshot_pipelines, "0 * * * *", SNAPSHOT_OP),
+    scheduled_with_jitter(collect_snapshots, "20 3 * * *", COLLECT_OP),
+    scheduled_with_jitter(checkpoint_metastore, "10 2 * * *", CHECKPOINT_OP),
+    scheduled_with_jitter(backup_metastore, "50 1 * * *", BACKUP_OP),
 ]

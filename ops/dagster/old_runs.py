@@ -16,8 +16,8 @@ from dagster._core.storage.event_log import SqlEventLogStorage, SqliteEventLogSt
 from dagster._core.storage.event_log.schema import AssetCheckExecutionsTable
 
 from ops.dagster import backfill_schedules, drift, health
-from ops.dagster.deployed import opened, showable
-from ops.dagster.maintenance import SCHEDULED_TAG, TAGS, WORK_JOBS, ClockConfig, clocked, wait_s
+from ops.dagster.deployed import displayable_pipelines, opened
+from ops.dagster.maintenance import SCHEDULED_TAG, TAGS, WORK_JOBS, ClockConfig, scheduled_with_jitter, wait_s
 from ops.dagster.old_events import thin_events
 from ops.dagster.partitions import results_of
 from ops.machine.environment import settings_now
@@ -70,7 +70,7 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     time.sleep(wait_s(config.jitter_s, settings_now().service + context.op.name))
     count = delete_runs(context.instance, before=datetime.now(UTC) - timedelta(days=KEPT_DAYS))
     with opened(settings_now()) as registry:
-        pipelines = showable(registry)
+        pipelines = displayable_pipelines(registry)
     keys = [key for pipeline in pipelines for key in pipeline.outline.keys.all()]
     keys += [result.key for pipeline in pipelines for result in results_of(pipeline, None)]
     events = thin_events(context.instance, keys, now=datetime.now(UTC))
@@ -89,4 +89,4 @@ def delete_old_runs() -> None:
     delete_op()
 
 
-SCHEDULE = clocked(delete_old_runs, "30 2 * * *", DELETE_OP)
+SCHEDULE = scheduled_with_jitter(delete_old_runs, "30 2 * * *", DELETE_OP)

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from infra.stack import Stack
 from ops.dagster.deployed import Deployed, current
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import LAUNCH_OP, launch_pipeline
 from ops.dagster.maintenance import TAGS
 from ops.dagster.reload import reload_definitions
@@ -54,7 +54,7 @@ def apply_op(context: dg.OpExecutionContext, config: ApplyConfig) -> dict[str, s
         context.log.info(f"{step}: {detail}")
 
     settings, failures, results = settings_now(), Failures(context.log), {}
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         folder = project_folder(settings)
         if config.replace:
             require_lasting_machine(context.instance)

@@ -1,7 +1,7 @@
 """The sensor that brings pipelines to their desired states. It requests at most one run at a time per incident.
 
-The cursor holds a `Memory` per pipeline. Dagster stores it before it launches the tick's runs, and deduplicates run
-keys. So a daemon crash at any point neither loses nor repeats a request.
+The cursor holds a `SensorState` per pipeline. Dagster stores it before it launches the tick's runs, and deduplicates
+run keys. So a daemon crash at any point neither loses nor repeats a request.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import asdict
 import dagster as dg
 
 from ops.dagster.deployed import Broken, opened, read_deployed
-from ops.dagster.incidents import Action, Decision, Incident, Memory, decide
+from ops.dagster.incidents import Action, Decision, Incident, SensorState, decide
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
 from ops.dagster.reported import EVERY_TICK_S
 from ops.dagster.run_launcher import require_lasting_machine
@@ -48,7 +48,7 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     for pipeline in pipelines:
         # Skip a pipeline that was dropped in the meantime.
         if pipeline.name in found:
-            memory, (status, driver) = memories.get(pipeline.name, Memory()), found[pipeline.name]
+            memory, (status, driver) = memories.get(pipeline.name, SensorState()), found[pipeline.name]
             decision = decide(status, driver, pipeline.deployed_at, memory, now=now, busy=busy[pipeline.name])
             if decision.incident and agent_down:
                 # The run would fail, and count towards the limit on recoveries.
@@ -101,9 +101,9 @@ def _summary(decisions: dict[str, Decision], broken: list[Broken]) -> str:
     return "; ".join(lines) or "no pipeline is deployed"
 
 
-def _load(cursor: str | None) -> dict[str, Memory]:
+def _load(cursor: str | None) -> dict[str, SensorState]:
     """Parse the cursor. An unreadable one, as from another release, is discarded; run keys still prevent duplicates."""
     try:
-        return {name: Memory(**fields) for name, fields in json.loads(cursor or "{}").items()}
+        return {name: SensorState(**fields) for name, fields in json.loads(cursor or "{}").items()}
     except (ValueError, TypeError, AttributeError):
         return {}

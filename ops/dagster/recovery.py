@@ -20,9 +20,9 @@ import dagster as dg
 
 from ops.dagster.deployed import current, deployed
 from ops.dagster.findings import (
-    Findings,
-    end_remains,
-    look,
+    Diagnosis,
+    diagnose,
+    kill_leftover_servers,
     plan_text,
     plans_markdown,
     query_of,
@@ -33,7 +33,7 @@ from ops.dagster.run_launcher import require_lasting_machine
 from ops.drivers import control
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import refresh, want
+from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError, Unrecoverable
 
@@ -47,7 +47,7 @@ _END_S = 10.0
 _FIRST_BATCH_S = 5.0
 
 
-class Watcher:
+class StartupLogger:
     """Logs a driver's startup: each state once, and each task's recovery when it is reported."""
 
     def __init__(self, log: Callable[[str], None], registry: Registry, pipeline: str) -> None:
@@ -96,7 +96,7 @@ def recover(
     settings = settings_now()
     detected = detected_at or time.time()
     with current(settings) as registry:
-        findings = look(settings, registry, pipeline)
+        findings = diagnose(settings, registry, pipeline)
         context.log.info(f"Recovering {pipeline}: {reason or findings.status.needs_recovery or 'requested manually'}")
         context.log.info(findings.text())
         estimated = _estimate(context, settings, registry, pipeline)
@@ -110,15 +110,15 @@ def recover(
         _require_recoverable(estimated, pipeline)
         require_lasting_machine(context.instance)
         # Diagnose again: the estimate takes seconds, in which another driver may have started.
-        fresh = look(settings, registry, pipeline)
-        if outlived(fresh, restart_if_older_than):
+        fresh = diagnose(settings, registry, pipeline)
+        if started_before(fresh, restart_if_older_than):
             context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
             control.end_driver(registry, pipeline, timeout_s=_END_S)
-        for pid in end_remains(findings):
+        for pid in kill_leftover_servers(findings):
             context.log.info(f"Killed store server {pid}, which the dead driver left behind")
-        watcher = Watcher(context.log.info, registry, pipeline)
+        watcher = StartupLogger(context.log.info, registry, pipeline)
         if not only_if_desired:
-            want(pipeline, RUNNING, settings, registry)
+            set_desired_state(pipeline, RUNNING, settings, registry)
         pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
         watcher.poll()
         seconds = seconds_since(detected)
@@ -129,7 +129,11 @@ def recover(
         context.log.info(f"Driver {pid} is running, {seconds} s after the failure was detected")
         told["summary"] = dg.MetadataValue.md(
             summary(
-                findings, reason, watcher.plans, seconds=seconds, output=_first_output(registry, pipeline, detected)
+                findings,
+                reason,
+                watcher.plans,
+                seconds=seconds,
+                output=_seconds_to_first_batch(registry, pipeline, detected),
             )
         )
         _report(context, registry, pipeline, watcher.plans, reason=reason, seconds=seconds, told=told)
@@ -158,13 +162,13 @@ def _require_recoverable(plans: list[dict[str, Any]], pipeline: str) -> None:
         )
 
 
-def outlived(findings: Findings, since: float) -> bool:
+def started_before(findings: Diagnosis, since: float) -> bool:
     """Whether the driver is alive and started before `since`, so that an alert from that time is about it."""
     driver = findings.driver
     return findings.status.alive and driver is not None and driver.started_at < since
 
 
-def _first_output(registry: Registry, pipeline: str, detected: float) -> float | None:
+def _seconds_to_first_batch(registry: Registry, pipeline: str, detected: float) -> float | None:
     """Seconds from detection to the new driver's first finished batch, or None if none finishes within
     `_FIRST_BATCH_S`.
     """

@@ -11,11 +11,11 @@ import dagster as dg
 from pydantic import Field
 
 from ops.dagster.deployed import current
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.project import project_folder, reload_location
 from ops.dagster.reported import table
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import take_run
+from ops.dagster.runs import tag_run
 from ops.machine.environment import settings_now
 from pipelines.metastore.registry import RUNNING
 from pipelines.plan.replacement import QueryChange
@@ -49,7 +49,7 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
             context.log.info(text)
 
     name, settings = config.pipeline, settings_now()
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         before, folder = registry.pipeline(name), project_folder(settings)
         if (entry := read_manifest(folder).get(name)) is None:
             hint = f"add a table [{name}] with its `file` to {folder / MANIFEST}"
@@ -63,7 +63,7 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
             if before.desired == RUNNING:
                 require_lasting_machine(context.instance)
             # Tag the run, so that the reconcile sensor does not act on the pipeline meanwhile.
-            take_run(context, name)
+            tag_run(context, name)
             try:
                 changes = replace_entry(folder, name, entry, settings, registry, tell)
             finally:

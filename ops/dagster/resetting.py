@@ -11,12 +11,12 @@ import dagster as dg
 from pydantic import Field
 
 from ops.dagster.deployed import current
-from ops.dagster.failure import told_to_dagster
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import take_run
+from ops.dagster.runs import tag_run
 from ops.drivers import control
 from ops.machine.environment import settings_now
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING
 from statestore.errors import InvalidInput
 
@@ -57,10 +57,10 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.reset import reset_all
 
-    take_run(context, config.pipeline)
+    tag_run(context, config.pipeline)
     dry_run = config.confirm != config.pipeline
     settings = settings_now()
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         target = _target(config)
         done = reset_all(registry, settings, config.pipeline, config.query or None, target, dry_run=dry_run)
     return _report(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
@@ -90,15 +90,15 @@ def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> lis
     """See `ops.actions.reset.bootstrap_all`."""
     from ops.actions.reset import bootstrap_all
 
-    take_run(context, config.pipeline)
+    tag_run(context, config.pipeline)
     dry_run = config.confirm != config.pipeline
     settings = settings_now()
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         if not dry_run:
             require_lasting_machine(context.instance)
         done = bootstrap_all(registry, settings, config.pipeline, dry_run=dry_run)
         if not dry_run:
-            want(config.pipeline, RUNNING, settings, registry)
+            set_desired_state(config.pipeline, RUNNING, settings, registry)
             pid = control.launch(settings, registry, config.pipeline, timeout_s=900.0)
             context.log.info(f"The pipeline is running; its driver has pid {pid}")
     return _report(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)

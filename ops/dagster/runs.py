@@ -26,7 +26,7 @@ UNSTARTED_MAX_S = 300.0
 UNFINISHED = [Status.NOT_STARTED, Status.QUEUED, Status.STARTING, Status.STARTED, Status.CANCELING]
 
 
-def take_run(context: dg.OpExecutionContext, pipeline: str) -> None:
+def tag_run(context: dg.OpExecutionContext, pipeline: str) -> None:
     """Tag the run with the pipeline and with this process as its worker."""
     context.instance.add_run_tags(context.run_id, {PIPELINE_TAG: pipeline, WORKER_TAG: _this_process()})
 
@@ -37,7 +37,7 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
     wanted = dg.RunsFilter(tags={PIPELINE_TAG: pipeline}, statuses=UNFINISHED)
     for record in instance.get_run_records(wanted, limit=20):
         run, worker = record.dagster_run, record.dagster_run.tags.get(WORKER_TAG)
-        if worker is not None and not _may_live(worker):
+        if worker is not None and not _may_be_alive(worker):
             instance.report_run_failed(
                 run, message=f"The run's process ({worker}) died. A driver that it started keeps running."
             )
@@ -72,7 +72,7 @@ def _this_process() -> str:
     return f"{socket.gethostname()}/{os.getpid()}/{started_of(os.getpid()):.2f}"
 
 
-def _may_live(worker: str) -> bool:
+def _may_be_alive(worker: str) -> bool:
     """Whether the worker may be alive. False only if it ran on this host and its process is gone."""
     try:
         host, pid, created = worker.rsplit("/", 2)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from ops.dagster.deployed import Deployed, current, deployed, opened, showable
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.deployed import Deployed, current, deployed, displayable_pipelines, opened
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.findings import query_of
 from ops.dagster.lag import newest_batches
 from ops.dagster.reported import Reported, latest, materialization, sweep, table
@@ -43,7 +43,7 @@ def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[d
     @dg.multi_asset(name="take_snapshots", specs=[_spec(pipeline) for pipeline in pipelines], can_subset=True)
     def take_snapshots(context: dg.AssetExecutionContext) -> Iterator[dg.MaterializeResult[None]]:
         settings, failures = settings_now(), Failures(context.log)
-        with told_to_dagster(), current(settings) as registry:
+        with as_dagster_failure(), current(settings) as registry:
             for key in sorted(context.selected_asset_keys):
                 with failures.of(by_key[key]):
                     row = registry.pipeline(by_key[key])
@@ -159,7 +159,7 @@ def observe_snapshots(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     if settings.snapshot_config() is None:
         return dg.SensorResult(skip_reason=dg.SkipReason("Snapshots are turned off"))
     with opened(settings) as registry:
-        pipelines = showable(registry)
+        pipelines = displayable_pipelines(registry)
         batches = newest_batches(registry, pipelines)
         reported = latest(context.instance, [pipeline.outline.keys.snapshots for pipeline in pipelines])
 

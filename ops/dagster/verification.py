@@ -8,9 +8,9 @@ import dagster as dg
 from pydantic import Field
 
 from ops.dagster import markdown
-from ops.dagster.checks import kept_visible
+from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, current, deployed, opened
-from ops.dagster.failure import Failures, told_to_dagster
+from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import TAGS, VERIFY_PERCENT
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import pointer
@@ -48,14 +48,14 @@ def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
 
         selected = {key.asset_key for key in context.selected_asset_check_keys}
         settings, failures = settings_now(), Failures(context.log)
-        with told_to_dagster(), opened(settings) as registry:
+        with as_dagster_failure(), opened(settings) as registry:
             for name in sorted({tables[key] for key in selected}):
                 with failures.of(name):
                     row = registry.pipeline(name)
                     found = verification.verify_pipeline(row, settings, lambda *_: None, percent=VERIFY_PERCENT)
                     for result in _results(deployed(row), found):
                         if result.asset_key in selected:
-                            yield kept_visible(context.instance, result)
+                            yield keep_visible(context.instance, result)
             failures.raise_first()
 
     return verify
@@ -67,11 +67,11 @@ def verify_op(context: dg.OpExecutionContext, config: VerifyConfig) -> str:
     from ops.actions import verification
 
     settings = settings_now()
-    with told_to_dagster(), current(settings) as registry:
+    with as_dagster_failure(), current(settings) as registry:
         row = registry.pipeline(config.pipeline)
         found = verification.verify_pipeline(row, settings, lambda *_: None, percent=config.percent)
     for result in _results(deployed(row), found):
-        kept_visible(context.instance, result)
+        keep_visible(context.instance, result)
     if not found.passed:
         metadata = {"runbook": pointer(_RUNBOOK)} if found.differing else {}
         raise dg.Failure(found.summary, metadata=metadata, allow_retries=False)

@@ -35,7 +35,7 @@ from ops.machine.registry import registry_of
 from ops.terminal.output import table
 from pipelines.config.settings import OFF, Settings, load_settings
 from pipelines.metastore.deploy import deployed_chains, deployed_queries
-from pipelines.metastore.embedded import deploy, want
+from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, RecoveryRow, Registry
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
@@ -128,7 +128,7 @@ def _run(show: Show, settings: Settings, registry: Registry, dagster_url: str, r
         airlines, weather = flights.load_tables()
         flights.produce_tables(settings.kafka_config(), flights.table_records(airlines, weather))
         for each in watches:
-            want(each.pipeline, RUNNING, settings, registry)
+            set_desired_state(each.pipeline, RUNNING, settings, registry)
         data = flights.load_flights()
         replay = flights.Replay(settings.kafka_config(), flights.records(data), seconds=replay_s)
         step.result = f"{len(data):,} flights that left New York City in 2013, {len(airlines)} airlines and "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
-from ops.doctor.finding import Finding, error, ok, told
+from ops.doctor.finding import Finding, error, from_error, ok
 from ops.doctor.kafka import cluster, pipelines
 from ops.doctor.machine import clock, machine
 from ops.doctor.storage import storage
@@ -37,7 +37,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
         if fault is not None:
             yield error("metastore", fault.text, fault.hint)
     except RollforwardError as raised:
-        yield told("kafka", raised)
+        yield from_error("kafka", raised)
         admin = None
     with closing(Registry(settings.metastore)) as registry:
         deployed = registry.pipeline_names()

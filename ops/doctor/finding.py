@@ -47,7 +47,7 @@ def error(what: str, text: str, fix: str) -> Finding:
     return Finding(what, Level.ERROR, text, fix)
 
 
-def told(what: str, raised: RollforwardError | InfraError | OSError) -> Finding:
+def from_error(what: str, raised: RollforwardError | InfraError | OSError) -> Finding:
     """Convert an exception raised by a check into an error finding."""
     fix = "" if isinstance(raised, OSError) else raised.hint
     return error(

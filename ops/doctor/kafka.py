@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ops.doctor.finding import Finding, error, ok, told, warning
+from ops.doctor.finding import Finding, error, from_error, ok, warning
 from ops.observability.runbooks import pointer
 from pipelines.config import names
 from pipelines.config.settings import Settings
@@ -52,7 +52,7 @@ def pipelines(settings: Settings, registry: Registry, admin: Admin, deployed: li
             for query in deployed_queries(registry.pipeline(name)):
                 yield from _query(settings, registry, admin, query)
         except RollforwardError as raised:
-            yield told(f"pipeline {name}", raised)
+            yield from_error(f"pipeline {name}", raised)
 
 
 def _query(settings: Settings, registry: Registry, admin: Admin, deployed: DeployedQuery) -> Iterator[Finding]:
@@ -69,7 +69,7 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
     if missing:
         fix = f"restore them or grant Describe; a recreated topic does not count as the same one ({pointer('Unrecoverable')})"
         yield error(f"topics of {what}", f"missing, or hidden from this user: {', '.join(missing)}", fix)
-    yield _rights(what, needs, found)
+    yield _permissions(what, needs, found)
     newest = next((b for b in registry.newest_batches(deployed.pipeline) if b.query == stage.query), None)
     if not stage.upstream:
         for topic, positions in source_positions(stage, {} if newest is None else newest.offsets):
@@ -79,7 +79,7 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
         yield _changelog(settings, admin.configs(changelog), changelog)
 
 
-def _rights(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping[str, set[str]]) -> Finding:
+def _permissions(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping[str, set[str]]) -> Finding:
     lacking = [
         f"{right} on {topic}"
         for topic, rights in needs.items()

@@ -15,7 +15,7 @@ import psutil
 from infra.errors import InfraError
 from infra.java import find_java
 from infra.stack import Stack
-from ops.doctor.finding import Finding, error, ok, told, warning
+from ops.doctor.finding import Finding, error, from_error, ok, warning
 from ops.machine.environment import cache_folder
 from ops.observability.runbooks import pointer
 from pipelines.config.settings import Settings
@@ -43,7 +43,7 @@ def _java(settings: Settings) -> Iterator[Finding]:
     try:
         java = find_java(cache_folder(), environ=None if configured is None else {"JAVA_HOME": str(configured)})
     except InfraError as raised:
-        yield told("java", raised)
+        yield from_error("java", raised)
         return
     if configured is not None and java.rejected:
         reason = java.rejected[0].removeprefix("JAVA_HOME: ")

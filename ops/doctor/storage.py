@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 
-from ops.doctor.finding import Finding, error, ok, told, warning
+from ops.doctor.finding import Finding, error, from_error, ok, warning
 from pipelines.config.settings import Settings
 from statestore.errors import RollforwardError
 from statestore.objects.open import open_objects
@@ -16,7 +16,7 @@ def storage(settings: Settings) -> Iterator[Finding]:
     try:
         config = settings.snapshot_config()
     except RollforwardError as raised:
-        yield told("snapshots", raised)
+        yield from_error("snapshots", raised)
         return
     if config is None:
         yield warning(
@@ -36,7 +36,7 @@ def storage(settings: Settings) -> Iterator[Finding]:
         finally:
             objects.close()
     except (RollforwardError, OSError) as raised:
-        yield told(f"snapshots at {url}", raised)
+        yield from_error(f"snapshots at {url}", raised)
         return
     if not (first and same) or second:
         fix = "use storage with conditional writes (If-None-Match), or two writers can overwrite each other"

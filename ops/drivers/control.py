@@ -18,18 +18,25 @@ from pathlib import Path
 from infra.process import MARK
 from ops.drivers import driver_logs
 from ops.drivers.driver_logs import driver_log
-from ops.drivers.driver_processes import DRIVER_MODULE, Adopted, await_gone, detached_drivers, end_process, exit_text
+from ops.drivers.driver_processes import (
+    DRIVER_MODULE,
+    AdoptedProcess,
+    await_gone,
+    detached_drivers,
+    end_process,
+    exit_text,
+)
 from ops.drivers.driver_status import (
     HEARTBEAT_STALE_S,
     LIVING,
     STOPPING,
     PipelineStatus,
-    counting,
     driver_text,
     is_alive,
     is_elsewhere,
     is_of,
     is_up,
+    relevant_driver,
     status,
     statuses,
 )
@@ -39,7 +46,7 @@ from ops.mailbox.tables import END, LAUNCH
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.host.processes import runs
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
@@ -49,7 +56,6 @@ __all__ = [
     "LIVING",
     "STOPPING",
     "PipelineStatus",
-    "counting",
     "driver_log",
     "driver_text",
     "end_driver",
@@ -59,10 +65,11 @@ __all__ = [
     "is_elsewhere",
     "is_launching",
     "is_of",
-    "is_out_of_reach",
+    "is_on_other_machine",
     "is_running",
     "is_up",
     "launch",
+    "relevant_driver",
     "start",
     "status",
     "statuses",
@@ -85,7 +92,7 @@ def is_running(settings: Settings, registry: Registry, name: str) -> bool:
     return driver is not None and is_alive(driver)
 
 
-def is_out_of_reach(settings: Settings, driver: DriverRow) -> bool:
+def is_on_other_machine(settings: Settings, driver: DriverRow) -> bool:
     """Whether the driver is alive on another machine, where this process can neither stop nor replace it."""
     return is_alive(driver) and is_elsewhere(driver) and not (settings.agent and driver.agent)
 
@@ -144,7 +151,7 @@ def launch(
         orphan = _orphan(settings, registry, name)
         running = _running(registry, name, on_progress)
         earlier = registry.driver(name)
-        process: subprocess.Popen[bytes] | Adopted
+        process: subprocess.Popen[bytes] | AdoptedProcess
         if running is not None:
             process, earlier = running, None
         elif orphan is not None and orphan.poll() is None:
@@ -173,7 +180,7 @@ def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progr
         )
 
 
-def _orphan(settings: Settings, registry: Registry, name: str) -> Adopted | None:
+def _orphan(settings: Settings, registry: Registry, name: str) -> AdoptedProcess | None:
     """A driver whose launcher was killed and that has not written its row yet.
 
     One older than `_LAUNCH_S` is ignored.
@@ -190,11 +197,11 @@ def _orphan(settings: Settings, registry: Registry, name: str) -> Adopted | None
     return None
 
 
-def _is_row_of(driver: DriverRow, process: Adopted) -> bool:
+def _is_row_of(driver: DriverRow, process: AdoptedProcess) -> bool:
     return driver.pid == process.pid and runs(driver.pid, driver.process_started)
 
 
-def _running(registry: Registry, name: str, on_progress: Progress) -> Adopted | None:
+def _running(registry: Registry, name: str, on_progress: Progress) -> AdoptedProcess | None:
     """The healthy driver of the current deployment, or None.
 
     Any other live driver is killed, after a wait if it is stopping.
@@ -213,7 +220,7 @@ def _running(registry: Registry, name: str, on_progress: Progress) -> Adopted | 
     seen = status(registry, name)
     # The pipeline may have been dropped and redeployed without the old driver noticing.
     if is_up(seen) and is_of(driver, row.deployed_at):
-        return Adopted(driver.pid, driver.process_started)
+        return AdoptedProcess(driver.pid, driver.process_started)
     if driver.state == STOPPING and not seen.needs_recovery:
         on_progress("driver", f"waiting for driver {driver.pid} to stop")
         await_gone(driver.pid, _STOPPING_S)
@@ -225,7 +232,7 @@ def _await_running(
     settings: Settings,
     registry: Registry,
     name: str,
-    process: subprocess.Popen[bytes] | Adopted,
+    process: subprocess.Popen[bytes] | AdoptedProcess,
     earlier: DriverRow | None,
     timeout_s: float,
     on_progress: Progress,
@@ -272,7 +279,7 @@ def start(
 
     Returns the pid once it runs. Raises the errors of `launch`.
     """
-    want(name, RUNNING, settings, registry)
+    set_desired_state(name, RUNNING, settings, registry)
     return launch(settings, registry, name, accept_loss=accept_loss, on_progress=on_progress)
 
 
@@ -283,7 +290,7 @@ def stop(settings: Settings, registry: Registry, name: str, *, timeout_s: float 
     data: the batch rolls back and runs again at the next start. A driver on another machine exits by itself. Raises the
     errors of `end_driver`.
     """
-    want(name, STOPPED, settings, registry)
+    set_desired_state(name, STOPPED, settings, registry)
     return end_running(settings, registry, name, timeout_s=timeout_s)
 
 
@@ -293,15 +300,15 @@ def end_running(
     name: str,
     *,
     timeout_s: float = 60.0,
-    whatever_desired: bool = False,
+    ignore_desired_state: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> bool:
     """Like `end_driver`, but also waits for a driver that is still starting, which cannot be stopped until it has a
     row.
 
     Another process may be starting one, such as Dagster during a crash loop. The launch is not waited for if the
-    pipeline is marked as running, since someone may have restarted it, unless `whatever_desired` is set. Also raises
-    `Unavailable` if the launch has neither finished nor failed after a minute.
+    pipeline is marked as running, since someone may have restarted it, unless `ignore_desired_state` is set. Also
+    raises `Unavailable` if the launch has neither finished nor failed after a minute.
     """
     ended, deadline = False, time.monotonic() + _LAUNCH_S
     while True:
@@ -310,7 +317,7 @@ def end_running(
         if end_driver(registry, name, timeout_s=timeout_s):
             # Restart the timeout, because stopping the driver may have used it up.
             ended, deadline = True, time.monotonic() + _LAUNCH_S
-        if not launching or (not whatever_desired and _is_desired(registry, name)):
+        if not launching or (not ignore_desired_state and _is_desired(registry, name)):
             return ended
         on_progress(name, "its driver is being started, waiting for it")
         if time.monotonic() >= deadline:

@@ -21,7 +21,7 @@ _ABORT_S = 10.0
 _LOOK_S = 0.1
 
 
-class Adopted:
+class AdoptedProcess:
     """A driver that another process started, with the part of `Popen` that waiting for it needs."""
 
     def __init__(self, pid: int, started: float) -> None:
@@ -40,7 +40,7 @@ class Adopted:
         return None if runs(self.pid, self.started) else "unknown"
 
 
-def detached_drivers(home: Path) -> Iterator[tuple[str, Adopted]]:
+def detached_drivers(home: Path) -> Iterator[tuple[str, AdoptedProcess]]:
     """The detached drivers of this data directory with their pipelines' names, found by command and environment.
 
     `rollforward run` is not among them, nor is a process that a script has forked.
@@ -53,7 +53,7 @@ def detached_drivers(home: Path) -> Iterator[tuple[str, Adopted]]:
             parent = process.parent()
             is_fork = os.getsid(process.pid) != process.pid and parent is not None and parent.cmdline() == words
             if not is_fork and process.environ().get("ROLLFORWARD_HOME") == str(home):
-                yield words[3], Adopted(process.pid, started_of(process.pid))
+                yield words[3], AdoptedProcess(process.pid, started_of(process.pid))
 
 
 def _exit_within(processes: Sequence[psutil.Process], timeout_s: float) -> bool:

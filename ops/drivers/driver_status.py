@@ -76,7 +76,7 @@ def is_of(driver: DriverRow, deployed_at: float) -> bool:
 def status(registry: Registry, name: str) -> PipelineStatus:
     """Desired and observed state of one pipeline."""
     row = registry.pipeline(name)
-    driver = counting(registry.driver(name), row.deployed_at)
+    driver = relevant_driver(registry.driver(name), row.deployed_at)
     found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
     return replace(found, queries=() if row.script is None else tuple(map(_query_status, row.script["queries"])))
 
@@ -101,12 +101,12 @@ def statuses(
     found: dict[str, tuple[PipelineStatus, DriverRow | None]] = {}
     for name, desired in registry.desires().items():
         if name in deployed_at:
-            driver = counting(drivers.get(name), deployed_at[name])
+            driver = relevant_driver(drivers.get(name), deployed_at[name])
             found[name] = _status(name, desired, driver, newest[name], records.get(name, 0)), driver
     return found
 
 
-def counting(driver: DriverRow | None, deployed_at: float) -> DriverRow | None:
+def relevant_driver(driver: DriverRow | None, deployed_at: float) -> DriverRow | None:
     """The driver, or None if it is dead and belonged to an earlier pipeline of the same name, whose failure is
     irrelevant.
     """

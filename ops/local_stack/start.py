@@ -36,7 +36,7 @@ def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = F
         components.append(MONITORING)
     if schema_registry or (stack.schema_registry.url and not settings.schema_registry_url):
         components.append(SCHEMA_REGISTRY)
-    with warm_up.meanwhile(settings) as warming:
+    with warm_up.concurrently(settings) as warming:
         started = stack.up(
             components=components,
             monitored=monitored(settings),

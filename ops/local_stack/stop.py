@@ -82,7 +82,7 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
                 tell(name, f"runs on {driver.host} and is left alone")
                 continue
             if name in deployed:
-                _want_stopped(settings, registry, name, tell)
+                _mark_stopped(settings, registry, name, tell)
             driver = registry.driver(name)
             if driver is not None and control.is_alive(driver):
                 tell(name, f"driver {driver.pid} is finishing its batch")
@@ -91,15 +91,15 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
     return stopped
 
 
-def _want_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
+def _mark_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
     """Mark the pipeline as stopped. If that fails, only warn, and only if it is running or marked as running."""
     from ops.drivers import control
-    from pipelines.metastore.embedded import want
+    from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import STOPPED
     from statestore.errors import InvalidConfig, Unavailable, Unrecoverable
 
     try:
-        want(name, STOPPED, settings, registry, quickly=True)
+        set_desired_state(name, STOPPED, settings, registry, quickly=True)
     except (InvalidConfig, Unavailable, Unrecoverable) as error:
         if control.is_running(settings, registry, name):
             tell(name, f"is stopped, but the metastore may still mark it as running: {error.message}")
@@ -113,7 +113,7 @@ def _end(settings: Settings, registry: Registry, name: str, tell: Progress) -> b
     from statestore.errors import Unavailable
 
     try:
-        return control.end_running(settings, registry, name, whatever_desired=True, on_progress=tell)
+        return control.end_running(settings, registry, name, ignore_desired_state=True, on_progress=tell)
     except Unavailable as error:
         # Continue with the other pipelines.
         tell(name, str(error))

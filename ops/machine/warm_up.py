@@ -56,7 +56,7 @@ def in_background(settings: Settings) -> None:
 
 
 @contextmanager
-def meanwhile(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
+def concurrently(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
     """Warm up in another process while the block runs, and wait for it at the end. An exception cancels it."""
     with _spawn(settings, detached=False) as process:
         try:

@@ -27,7 +27,7 @@ Samples = Mapping[str, Mapping[tuple[tuple[str, str], ...], float]]
 
 
 @dataclass(frozen=True)
-class TaskLine:
+class TaskView:
     """One task. `batch` is -1 before its first commit, and `recovery` is the completed share of a running restore.
 
     `snapshot_age_s` is None without a snapshot, and 0 while the newest one holds everything that is committed.
@@ -43,7 +43,7 @@ class TaskLine:
 
 
 @dataclass(frozen=True)
-class QueryLine:
+class QueryView:
     """One query. The rate is over the last 30 s, or since the driver started.
 
     Without a driver's metrics, `lag`, `keys` and `bytes` are as of the newest batch.
@@ -55,13 +55,13 @@ class QueryLine:
     batch_seconds: float
     lag: int
     age_s: float
-    tasks: list[TaskLine] = field(default_factory=list)
+    tasks: list[TaskView] = field(default_factory=list)
     keys: int = 0
     bytes: int = 0
 
 
 @dataclass(frozen=True)
-class PipelineLine:
+class PipelineView:
     """One pipeline. `trouble` says why it needs a recovery, or why its metrics are missing."""
 
     pipeline: str
@@ -71,19 +71,19 @@ class PipelineLine:
     memory_bytes: int
     servers: int
     trouble: str
-    queries: list[QueryLine]
+    queries: list[QueryView]
 
 
-def look(registry: Registry, only: Sequence[str] = ()) -> list[PipelineLine]:
+def collect(registry: Registry, only: Sequence[str] = ()) -> list[PipelineView]:
     """The view of the named pipelines, or of all. Raises `InvalidInput` for a name that is not deployed."""
     return [_pipeline(registry, name) for name in only or registry.pipeline_names()]
 
 
-def _pipeline(registry: Registry, name: str) -> PipelineLine:
+def _pipeline(registry: Registry, name: str) -> PipelineView:
     status = control.status(registry, name)
     driver = registry.driver(name) if status.alive else None
     samples, trouble = _scraped(registry, driver, status.metrics_url)
-    return PipelineLine(
+    return PipelineView(
         pipeline=name,
         desired=status.desired,
         state=status.state,
@@ -95,13 +95,13 @@ def _pipeline(registry: Registry, name: str) -> PipelineLine:
     )
 
 
-def _query(registry: Registry, driver: DriverRow | None, newest: BatchRow, samples: Samples) -> QueryLine:
+def _query(registry: Registry, driver: DriverRow | None, newest: BatchRow, samples: Samples) -> QueryView:
     stages = deployed_chains(registry.pipeline(newest.pipeline)).get(newest.query, [])
     names = [each.stage.name for each in stages] or [newest.query]
     now, tasks = time.time(), [task for name in names for task in _tasks(samples, name)]
     is_live = bool(tasks) and all(task.open for task in tasks)
     lags = _of(samples, "rollforward_source_lag_records", query=newest.query)
-    return QueryLine(
+    return QueryView(
         query=newest.query,
         batch=newest.batch,
         records_per_s=0.0 if driver is None else _rate(registry, driver, newest.query, now),
@@ -119,7 +119,7 @@ def _rate(registry: Registry, driver: DriverRow, query: str, now: float) -> floa
     return round(registry.records_since(driver.pipeline, query, since=now - seconds) / seconds, 1)
 
 
-def _tasks(samples: Samples, query: str) -> list[TaskLine]:
+def _tasks(samples: Samples, query: str) -> list[TaskView]:
     found = _of(samples, "rollforward_task_running", query=query)
     done = _of(samples, "rollforward_recovery_done_ratio", query=query)
     names = sorted({dict(labels)["task"] for labels in (*found, *done)}, key=lambda name: (len(name), name))
@@ -135,7 +135,7 @@ def _tasks(samples: Samples, query: str) -> list[TaskLine]:
         # The age metric also runs for a task that has no snapshot yet, so that the alert fires for it.
         has_snapshot = figure("snapshot_bytes", name) is not None
         lines.append(
-            TaskLine(
+            TaskView(
                 task=name,
                 open=is_open,
                 batch=-1 if batch is None else int(batch),
@@ -184,5 +184,5 @@ def _one(samples: Samples, name: str) -> float:
     return next(iter(samples.get(name, {}).values()), 0.0)
 
 
-def to_json(lines: Sequence[PipelineLine]) -> list[dict[str, Any]]:
+def to_json(lines: Sequence[PipelineView]) -> list[dict[str, Any]]:
     return [asdict(line) for line in lines]

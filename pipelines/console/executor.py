@@ -20,8 +20,8 @@ from pipelines.loading.insert_values import insertable, record_of
 from pipelines.loading.target import declared_conventions, partitions_for
 from pipelines.metastore.decide import droppable, query_pipeline
 from pipelines.metastore.deploy import DeployedQuery, deployed_queries
-from pipelines.metastore.embedded import execute, refresh, want
-from pipelines.metastore.file_relations import WholeCatalogue
+from pipelines.metastore.embedded import execute, refresh, set_desired_state
+from pipelines.metastore.file_relations import FullCatalogue
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.metastore.relations import SnapshotCatalogue
@@ -85,7 +85,7 @@ class MetastoreExecutor:
 
     def names(self) -> tuple[str, ...]:
         """Streams, tables and query ids."""
-        with self._catalogue(WholeCatalogue) as catalogue:
+        with self._catalogue(FullCatalogue) as catalogue:
             return (*catalogue.names(), *(query_id for query_id, _, _ in catalogue.queries()))
 
     def execute(self, parsed: Parsed, properties: dict[str, str]) -> Result:
@@ -121,7 +121,7 @@ class MetastoreExecutor:
             case t.Control():
                 return self._control(statement)
         refresh(self._settings)
-        with self._catalogue(WholeCatalogue) as catalogue:
+        with self._catalogue(FullCatalogue) as catalogue:
             return self.look(statement, properties, catalogue)
 
     def look(self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
@@ -197,7 +197,7 @@ class MetastoreExecutor:
         for pipeline in wanted:
             if statement.action != "TERMINATE":
                 desired = RUNNING if statement.action == "RESUME" else STOPPED
-                want(pipeline, desired, self._settings, self._registry)
+                set_desired_state(pipeline, desired, self._settings, self._registry)
                 continue
             self._stop(pipeline)
             execute(sql_statement(f"TERMINATE `{pipeline.upper()}`", pipeline), self._settings)
@@ -223,7 +223,7 @@ class MetastoreExecutor:
 
     def _stop(self, pipeline: str) -> None:
         """Mark the pipeline as stopped, and wait for its driver to exit."""
-        want(pipeline, STOPPED, self._settings, self._registry)
+        set_desired_state(pipeline, STOPPED, self._settings, self._registry)
         self._end(pipeline)
 
     def _query_ids(self) -> list[str]:
@@ -232,7 +232,7 @@ class MetastoreExecutor:
 
     def _insert_values(self, statement: t.InsertValues) -> Result:
         refresh(self._settings)
-        with self._catalogue(WholeCatalogue) as catalogue:
+        with self._catalogue(FullCatalogue) as catalogue:
             relation = insertable(statement, catalogue)
             require_writable(relation.source.topic, catalogue.snapshot)
         kafka, topic, conventions = self._settings.kafka_config(), relation.source.topic, self._conventions(relation)
@@ -295,11 +295,11 @@ class MetastoreExecutor:
         statement = with_types(statement, catalogue.types())
         match statement:
             case t.CreateAs():
-                statement = WholeCatalogue(catalogue.snapshot).qualified(statement)
+                statement = FullCatalogue(catalogue.snapshot).qualified(statement)
                 planned = plan_create(statement, catalogue, topic=statement.name.text, tasks=tasks)
                 return planned.flow or planned.query, query_pipeline(statement)
             case t.InsertSelect():
-                statement = WholeCatalogue(catalogue.snapshot).qualified(statement)
+                statement = FullCatalogue(catalogue.snapshot).qualified(statement)
                 planned = plan_insert(statement, catalogue, name="insertquery", tasks=tasks)
                 return planned.flow or planned.query, "insertquery"
             case t.Query(select=select) if select.emit is not None:
@@ -327,7 +327,7 @@ def read_only(
         for name, value in given.items():
             apply_setting(t.SetProperty(name, value, at=statement.at), properties)
         executor = MetastoreExecutor(settings, registry, end=lambda _: None, spark=spark)
-        return executor.look(statement, properties, WholeCatalogue(Snapshot(connection)))
+        return executor.look(statement, properties, FullCatalogue(Snapshot(connection)))
 
 
 @contextmanager

@@ -39,7 +39,7 @@ from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_queries, require_unchanged
-from pipelines.metastore.embedded import for_a_look
+from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import STOPPED, BatchRow, PipelineDefinition, Registry
 from pipelines.metastore.service import Metastore
@@ -137,7 +137,7 @@ class PipelineDriver:
         self._servers.on_opened = self._opened
         self._traces = traces_of(settings, self.name)
         self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._reported_state)
-        self._metastore = Metastore(for_a_look(settings), registry.engine)
+        self._metastore = Metastore(with_short_timeout(settings), registry.engine)
         self._log_from = 0.0
 
     def request_stop(self) -> None:

@@ -135,10 +135,10 @@ class Service:
 
     def _follow(self) -> None:
         while not self._ended.is_set():
-            self.look()
+            self.poll()
             self._ended.wait(FOLLOW_S)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll the log once. An error is recorded for `readiness`, and cleared by the next successful poll."""
         try:
             if self._prepare:

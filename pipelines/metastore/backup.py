@@ -62,7 +62,7 @@ class Backup:
 
 
 @dataclass(frozen=True)
-class Turned:
+class RestoreEffect:
     """The effect of a restore on pipelines: `ends` maps each that would stop to the reason, `begins` lists those that
     would start.
     """
@@ -71,7 +71,7 @@ class Turned:
     begins: tuple[str, ...]
 
 
-def turned(backup: Backup, now: Definitions) -> Turned:
+def restore_effect(backup: Backup, now: Definitions) -> RestoreEffect:
     """Which pipelines a restore of the backup would stop and start, given the current definitions `now`."""
     rows = [row for row in backup.replayed().definitions.values() if row is not None]
     then = {(row.kind, row.name): orjson.loads(row.body) for row in rows if row.kind in (PIPELINE, DESIRED)}
@@ -79,7 +79,7 @@ def turned(backup: Backup, now: Definitions) -> Turned:
     wanted_then, wanted_now = _desired_running(then), _desired_running(before)
     found = {name: _stop_reason((PIPELINE, name), before, then, wanted=name in wanted_then) for name in wanted_now}
     ends = {name: why for name, why in found.items() if why}
-    return Turned(ends, tuple(sorted(name for name in wanted_then if name not in wanted_now or name in ends)))
+    return RestoreEffect(ends, tuple(sorted(name for name in wanted_then if name not in wanted_now or name in ends)))
 
 
 def _desired_running(bodies: dict[tuple[str, str], Any]) -> list[str]:

@@ -33,7 +33,7 @@ class Unreadable(Exception):
     """The record is not a valid command. The message says why."""
 
 
-class Newer(Unreadable):
+class NewerFormat(Unreadable):
     """The command needs a newer format version than this release reads."""
 
 
@@ -117,7 +117,7 @@ def hash_of(value: bytes | None) -> str:
 
 
 def decode(value: bytes | None) -> Command:
-    """Parse a record value. Raises `Unreadable`, or its subclass `Newer` if the format version is too new."""
+    """Parse a record value. Raises `Unreadable`, or its subclass `NewerFormat` if the format version is too new."""
     try:
         fields = orjson.loads(value or b"")
     except orjson.JSONDecodeError as error:
@@ -138,7 +138,7 @@ def _require_readable(fields: dict[str, Any]) -> None:
     if not isinstance(reads, int):
         raise Unreadable("field 'reads' is missing")
     if reads > VERSION:
-        raise Newer(f"command needs format version {reads}, but this Rollforward version reads {VERSION}")
+        raise NewerFormat(f"command needs format version {reads}, but this Rollforward version reads {VERSION}")
 
 
 def _command(fields: dict[str, Any]) -> Command:

@@ -13,7 +13,7 @@ from typing import Any
 
 from pipelines.metastore import script
 from pipelines.metastore.command import Change, drop, put
-from pipelines.metastore.file_relations import WholeCatalogue
+from pipelines.metastore.file_relations import FullCatalogue
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
@@ -26,7 +26,7 @@ from pipelines.metastore.validate import (
     RUNNING,
     Accepted,
     Definitions,
-    World,
+    ExternalResources,
     deleted_topic,
     drop_changes,
     kept_topics,
@@ -54,19 +54,19 @@ from pipelines.sql.planner.query import plan_create, plan_insert
 from pipelines.sql.types import named_type
 
 
-def decide(statement: Statement, snapshot: Definitions, world: World) -> Accepted:
+def decide(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Validate a statement of any kind and return its changes. Raises `SqlError`, `InvalidInput` or `InvalidConfig`."""
     if statement.job is not None:
-        return decide_job(statement, statement.job, snapshot, world)
+        return decide_job(statement, statement.job, snapshot, resources)
     if statement.attributes is not None:
         return _described(statement.pipeline, statement.attributes, snapshot)
     if statement.kind != SQL:
-        accepted = validate(statement, snapshot, world)
+        accepted = validate(statement, snapshot, resources)
         left = _detach_relations(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()
         return replace(accepted, changes=(*accepted.changes, *left))
     parsed = parse_statement(statement.text)
     try:
-        return _Decision(snapshot, world).of(parsed.statement)
+        return _Decision(snapshot, resources).of(parsed.statement)
     except Refusal as refusal:
         error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
     raise error
@@ -87,11 +87,11 @@ def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions)
 class _Decision:
     """Validates one SQL statement against one snapshot of the definitions."""
 
-    def __init__(self, snapshot: Definitions, world: World) -> None:
+    def __init__(self, snapshot: Definitions, resources: ExternalResources) -> None:
         self.snapshot = snapshot
-        self.world = world
+        self.resources = resources
         self.catalogue = SnapshotCatalogue(snapshot)
-        self.whole = WholeCatalogue(snapshot)
+        self.whole = FullCatalogue(snapshot)
 
     def of(self, statement: t.Statement) -> Accepted:
         statement = with_types(statement, self.catalogue.types())
@@ -184,7 +184,7 @@ class _Decision:
         if replaced is not None and self.catalogue.users(replaced):
             _require_upgrade(replaced, relation, statement)
         given = check_properties(statement.properties, SOURCE_PROPERTIES)
-        self.world.require_topic(
+        self.resources.require_topic(
             relation.source.topic,
             read_partitions(given),
             replicas=read_replicas(given),
@@ -230,11 +230,11 @@ class _Decision:
     def _create_as(self, statement: t.CreateAs) -> Accepted:
         if self._skips_existing(statement):
             return Accepted((), (statement.name.text,))
-        topic, tasks = statement.name.text, self.world.default_tasks
+        topic, tasks = statement.name.text, self.resources.default_tasks
         replaced = self.catalogue.find(statement.name.text)
         statement = self.whole.qualified(statement)
         pipeline = query_pipeline(statement)
-        editions = stored_editions(None if self.world.replaces_queries else self.snapshot.get(PIPELINE, pipeline))
+        editions = stored_editions(None if self.resources.replaces_queries else self.snapshot.get(PIPELINE, pipeline))
         planned = plan_create(statement, self.whole, topic=topic, tasks=tasks, editions=editions)
         if replaced is not None:
             _require_upgrade(replaced, planned.relation, statement)
@@ -278,11 +278,13 @@ class _Decision:
     ) -> tuple[Change, ...]:
         """The changes that deploy and start the query. A query that is replaced in place keeps its desired state."""
         text = script.script_of(statement, relations)
-        keeps_state = replaced and not self.world.replaces_queries
-        known: Definitions = _Without(self.snapshot, pipeline) if replaced and not keeps_state else self.snapshot
+        keeps_state = replaced and not self.resources.replaces_queries
+        known: Definitions = (
+            _WithoutPipeline(self.snapshot, pipeline) if replaced and not keeps_state else self.snapshot
+        )
         shares = replaced or isinstance(statement, t.InsertSelect)
         changes = validate(
-            deploy_script(text, pipeline, replaces=keeps_state), known, self.world, shares_results=shares
+            deploy_script(text, pipeline, replaces=keeps_state), known, self.resources, shares_results=shares
         ).changes
         wanted = put(DESIRED, pipeline, {"state": RUNNING})
         return tuple(wanted if change.kind == DESIRED else change for change in changes)
@@ -295,7 +297,7 @@ class _Decision:
         if relation.query:
             changes = drop_changes(relation.query.lower(), self.snapshot).changes
         topic = relation.source.topic
-        if statement.delete_topic and (topic_id := self.world.topic_id(topic)):
+        if statement.delete_topic and (topic_id := self.resources.topic_id(topic)):
             # Record the pending deletion, so that it can be finished after a crash.
             changes += (put(DROPPED, deleted_topic(topic), {"topics": {topic: topic_id}, "groups": []}),)
         return Accepted((*changes, drop(RELATION, relation.name)), (relation.name,))
@@ -308,7 +310,7 @@ class _Decision:
         return Accepted((*changes, *_detach_relations(pipeline, self.catalogue)), (query,))
 
 
-class _Without:
+class _WithoutPipeline:
     """A view of the definitions in which `get` does not find the pipeline that is being replaced."""
 
     def __init__(self, snapshot: Definitions, pipeline: str) -> None:

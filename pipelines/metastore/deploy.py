@@ -145,8 +145,9 @@ def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedQuery]]:
     return chains
 
 
-class KafkaWorld:
-    """The metastore's `World` for a real cluster: looks up, creates and deletes the Kafka resources of definitions.
+class KafkaResources:
+    """The metastore's `ExternalResources` for a real cluster: looks up, creates and deletes the Kafka resources of
+    definitions.
 
     A query may already have run, so a replacement must continue from its offsets and state instead of discarding them.
     """
@@ -266,7 +267,7 @@ class KafkaWorld:
             return {output.topic: (output.partitions, {**result_settings(stage.definition, self._admin), **size})}
         if output.internal:
             if self._holds_records(output.topic):
-                raise _left_behind(output.topic, pipeline)
+                raise _leftover_state_error(output.topic, pipeline)
             max_bytes = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
             return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(max_bytes)})}
         if not output.topic or self._admin.describe([output.topic]):
@@ -297,7 +298,7 @@ class KafkaWorld:
         for topic in self._admin.describe(topics).values():
             _require_compacted(self._admin, topic.name)
             if self._holds_records(topic.name):
-                raise _left_behind(topic.name, pipeline)
+                raise _leftover_state_error(topic.name, pipeline)
 
 
 def output_settings(output: StageOutput) -> dict[str, str]:
@@ -305,7 +306,7 @@ def output_settings(output: StageOutput) -> dict[str, str]:
     return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
 
 
-def _left_behind(topic: str, pipeline: str) -> InvalidInput:
+def _leftover_state_error(topic: str, pipeline: str) -> InvalidInput:
     return InvalidInput(
         "topic holds the state of an earlier pipeline of this name",
         topic=topic,

@@ -10,7 +10,7 @@ import structlog
 
 from pipelines.config.settings import Settings
 from pipelines.metastore.degraded import Fault
-from pipelines.metastore.lent import keep
+from pipelines.metastore.foreground_marker import remove_markers
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 # Read-only commands wait this long for an unreachable broker, and then show the definitions already applied.
-LOOK_TIMEOUT_S = 3.0
+SHORT_TIMEOUT_S = 3.0
 
 
 @contextmanager
@@ -73,7 +73,7 @@ def stored_schedule(registry: Registry, pipeline: str) -> BackfillSchedule | Non
         return schedule_of(Snapshot(connection).get(DESIRED, pipeline))
 
 
-def want(
+def set_desired_state(
     pipeline: str,
     desired: str,
     settings: Settings,
@@ -86,7 +86,7 @@ def want(
 
     If the log is degraded or unreachable, a start succeeds only for a pipeline last known to be running. A stop, or the
     start of a stopped pipeline, raises `MetastoreDegraded` or `Unavailable`. With `quickly`, stopping a pipeline last
-    known to be stopped fails after the short `LOOK_TIMEOUT_S`.
+    known to be stopped fails after the short `SHORT_TIMEOUT_S`.
 
     A start also keeps the pipeline running after any `rollforward run` with this home directory exits. That command
     itself passes `for_now` to avoid this.
@@ -96,7 +96,7 @@ def want(
     else:
         refresh(settings)
         if not for_now:
-            keep(settings.home, pipeline)
+            remove_markers(settings.home, pipeline)
     if registry.pipeline(pipeline).desired == desired:
         return False
     statement = start_pipeline(pipeline) if desired == RUNNING else stop_pipeline(pipeline)
@@ -106,7 +106,7 @@ def want(
 def _catch_up_before_stop(pipeline: str, settings: Settings, registry: Registry, *, quickly: bool) -> None:
     """Catch up with the log before a stop, because a pipeline last known to be stopped may have been started since."""
     try:
-        require_current(for_a_look(settings) if quickly else settings)
+        require_current(with_short_timeout(settings) if quickly else settings)
     except Unavailable:
         # A running pipeline's stop statement is still tried, because it has a longer timeout than this read.
         if not quickly or registry.pipeline(pipeline).desired == STOPPED:
@@ -126,9 +126,9 @@ def require_current(settings: Settings) -> None:
             raise fault.error(opened.log.topic_name)
 
 
-def for_a_look(settings: Settings) -> Settings:
-    """A copy of the settings for read-only use, with the request timeout capped at `LOOK_TIMEOUT_S`."""
-    return settings.model_copy(update={"request_timeout_s": min(LOOK_TIMEOUT_S, settings.request_timeout_s)})
+def with_short_timeout(settings: Settings) -> Settings:
+    """A copy of the settings for read-only use, with the request timeout capped at `SHORT_TIMEOUT_S`."""
+    return settings.model_copy(update={"request_timeout_s": min(SHORT_TIMEOUT_S, settings.request_timeout_s)})
 
 
 def refresh(settings: Settings) -> Fault | None:
@@ -139,7 +139,7 @@ def refresh(settings: Settings) -> Fault | None:
     if not settings.bootstrap_servers:
         return None
     try:
-        with metastore(for_a_look(settings)) as opened:
+        with metastore(with_short_timeout(settings)) as opened:
             return opened.refresh()
     except Unavailable as error:
         log.warning("command log is unreachable; using the definitions in the local database", error=str(error))

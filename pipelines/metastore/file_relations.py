@@ -26,7 +26,7 @@ log = structlog.get_logger()
 _Filling = TypeVar("_Filling", t.CreateAs, t.InsertSelect)
 
 
-class WholeCatalogue(SnapshotCatalogue):
+class FullCatalogue(SnapshotCatalogue):
     """A catalog that includes the relations of deployed files.
 
     Only a deployment changes those, never ALTER, DROP or CREATE OR REPLACE.

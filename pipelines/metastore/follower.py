@@ -28,12 +28,12 @@ class Follower:
         self._log = log
         self._projection = projection
         self._seen = Position()
-        self._met = False
+        self._has_seen_topic = False
 
     @property
     def knows(self) -> bool:
         """Whether this follower or its database has ever seen the command topic."""
-        return self._met or bool(self._projection.position().topic_id)
+        return self._has_seen_topic or bool(self._projection.position().topic_id)
 
     def catch_up(self, *, writer: bool = False) -> Fault | None:
         """Apply all commands committed so far. Returns the log's fault, if any. Raises `Unavailable` if Kafka is
@@ -55,9 +55,9 @@ class Follower:
         position = self._projection.position()
         self._seen = position if position.topic_id else self._seen
         topic = self._log.topic()
-        self._met = self._met or topic is not None or bool(position.topic_id)
+        self._has_seen_topic = self._has_seen_topic or topic is not None or bool(position.topic_id)
         if topic is None:
-            return Fault(Reason.MISSING) if self._met else None
+            return Fault(Reason.MISSING) if self._has_seen_topic else None
         start, end = self._log.bounds()
         if position.topic_id == topic.topic_id and end < position.next_offset:
             return Fault(Reason.SHORTER, f"it ends at offset {end}, but was applied up to {position.next_offset}")
@@ -80,7 +80,7 @@ class Follower:
             fault = self._head_fault(start, end)
             if fault is not None:
                 return fault
-            self._projection.found_whole(start)
+            self._projection.mark_verified(start)
         records = self._read(position, start, end, again=writer)
         fault = _newest_fault(position, start, records) if writer else None
         if fault is not None or end <= position.next_offset:

@@ -24,7 +24,7 @@ from pipelines.metastore.validate import (
     STOPPED,
     Accepted,
     Definitions,
-    World,
+    ExternalResources,
     kept_topics,
     require_writable,
     unknown_pipeline,
@@ -33,13 +33,13 @@ from pipelines.plan.replacement import REMOVED
 from statestore.errors import InvalidInput
 
 
-def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: World) -> Accepted:
+def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Accept a statement about a script, or raise `InvalidInput` or `InvalidConfig`."""
     pipeline = statement.pipeline
     body = snapshot.get(PIPELINE, pipeline)
     changes: list[Change] = []
     if body is not None and "script" in body and statement.replaces:
-        return _replaced(pipeline, body, job, snapshot, world)
+        return _replaced(pipeline, body, job, snapshot, resources)
     if body is not None:
         require_same_code(pipeline, body.get("script"), job.script)
     elif statement.kind != DEPLOY_JOB:
@@ -50,7 +50,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
         changes += [put(CODE, pipeline, {"archive": job.archive}), put(DESIRED, pipeline, {"state": STOPPED})]
         if (left := snapshot.get(DROPPED, pipeline)) is not None:
             # The drop was killed after its commit. The new pipeline must not start with that state.
-            world.remove(left["topics"], left["groups"])
+            resources.remove(left["topics"], left["groups"])
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
@@ -72,14 +72,16 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, world: Wor
     found = stage_changes(body, [stage for stage in job.stages if stage.query in names])
     started = [change for change in found if change.change != REMOVED]
     body = {
-        **with_changes(pipeline, body, started, partial(world.create_topics, pipeline)),
+        **with_changes(pipeline, body, started, partial(resources.create_topics, pipeline)),
         "sources": [{"name": topic, "topic": topic} for topic in read],
         "script": {**body["script"], "queries": [*kept, *added]},
     }
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
 
 
-def _replaced(pipeline: str, old: dict[str, Any], job: Job, snapshot: Definitions, world: World) -> Accepted:
+def _replaced(
+    pipeline: str, old: dict[str, Any], job: Job, snapshot: Definitions, resources: ExternalResources
+) -> Accepted:
     """Queries that the new code has not started by its first wait are retired, unless they run on Spark."""
     records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
     names = tuple(query["name"] for query in records)
@@ -94,7 +96,7 @@ def _replaced(pipeline: str, old: dict[str, Any], job: Job, snapshot: Definition
     written = [query["topic"] for query in records if query["topic"]]
     for topic in written:
         require_writable(topic, snapshot)
-    body = with_changes(pipeline, old, stage_changes(old, job.stages), partial(world.create_topics, pipeline))
+    body = with_changes(pipeline, old, stage_changes(old, job.stages), partial(resources.create_topics, pipeline))
     if body == old and all(old["script"][field] == value for field, value in job.script.items() if field != "queries"):
         return Accepted(())
     records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]

@@ -19,7 +19,7 @@ from pipelines.metastore.command import VERSION, Head
 from pipelines.metastore.database import writing
 from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.replay import Replay
-from pipelines.metastore.rows import Applied, Aside, Definition, Rows
+from pipelines.metastore.rows import Applied, Definition, Rows, SkippedRecord
 from pipelines.metastore.tables import CommandRow, DefinitionRow, PositionRow, SetAsideRow
 from statestore.errors import InvalidConfig
 from statestore.failpoints import reach
@@ -115,11 +115,11 @@ class Projection:
         with self._engine.connect() as connection:
             return [Applied(*row) for row in reversed(connection.execute(wanted).all())]
 
-    def set_aside(self) -> list[Aside]:
+    def set_aside(self) -> list[SkippedRecord]:
         """The records that were skipped because they could not be applied, oldest first."""
         with self._engine.connect() as connection:
             rows = connection.execute(select(SetAsideRow.__table__).order_by(SetAsideRow.sequence))
-            return [Aside(*row) for row in rows]
+            return [SkippedRecord(*row) for row in rows]
 
     def has_newer(self) -> bool:
         """Whether a record was skipped because it needs a newer release."""
@@ -136,7 +136,7 @@ class Projection:
         return Rows(
             sorted(Definition(*row) for row in definitions),
             [Applied(*row) for row in commands],
-            [Aside(*row) for row in aside],
+            [SkippedRecord(*row) for row in aside],
         )
 
     def apply(self, records: Sequence[Record], *, topic_id: str, start: int, end: int) -> Fault | None:
@@ -226,7 +226,7 @@ class Projection:
         if moved.rowcount == 0:
             connection.execute(insert(PositionRow).values(service=self._service, **fields))
 
-    def found_whole(self, start: int) -> None:
+    def mark_verified(self, start: int) -> None:
         """Record that the log was verified to be complete from its new start offset."""
         with writing(self._engine) as connection:
             self._move(connection, replace(self._position(connection, lock=True), start=start))

@@ -39,7 +39,7 @@ FINISHED, DEAD = "finished", "dead"
 # The number of batch rows, and of recovery rows, to keep. The oldest are deleted a thousand at a time.
 ROWS_KEPT = 20_000
 _ROWS_GO = 1_000
-# The factor by which `_begun` compresses a start time that appears to precede the deployment.
+# The factor by which `_start_time` compresses a start time that appears to precede the deployment.
 _AHEAD = 10_000
 
 
@@ -231,7 +231,7 @@ class Registry:
                     host=host,
                     state="starting",
                     error="",
-                    started_at=_begun(now, deployed_at),
+                    started_at=_start_time(now, deployed_at),
                     heartbeat_at=now,
                     servers=[],
                     metrics_port=metrics_port,
@@ -403,7 +403,7 @@ def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -
         )
 
 
-def _begun(now: float, deployed_at: float) -> float:
+def _start_time(now: float, deployed_at: float) -> float:
     """The start time to record for a driver: `now`, or just before `deployed_at` if that is in the future.
 
     A clock skew of up to a week shrinks to at most a minute, and the order of start times is preserved.

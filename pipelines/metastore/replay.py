@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from pipelines.metastore.command import CHECKPOINT, Change, Command, Head, Newer, Unreadable, decode, hash_of
+from pipelines.metastore.command import CHECKPOINT, Change, Command, Head, NewerFormat, Unreadable, decode, hash_of
 from pipelines.metastore.degraded import Fault, Reason
-from pipelines.metastore.rows import Applied, Aside, Definition, Rows, untagged
+from pipelines.metastore.rows import Applied, Definition, Rows, SkippedRecord, untagged
 from statestore.errors import DataCorrupted
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Replay:
         self.wiped = head is None
         self.definitions: dict[tuple[str, str], Definition | None] = {}
         self.commands: dict[int, Applied] = {}
-        self.set_aside: dict[int, Aside] = {}
+        self.set_aside: dict[int, SkippedRecord] = {}
         self.fault: Fault | None = None
         self.next_offset = -1
         self.hashes: dict[int, str] = {}
@@ -69,7 +69,7 @@ class Replay:
         except Unreadable as error:
             problem = self._misplaced(None)
             if problem is None:
-                self._aside(record, str(error), newer=isinstance(error, Newer))
+                self._aside(record, str(error), newer=isinstance(error, NewerFormat))
         else:
             problem = self._misplaced(command)
             if problem is None:
@@ -128,7 +128,7 @@ class Replay:
         return not self.wiped and self._has_definition(*where)
 
     def _aside(self, record: Record, error: str, *, newer: bool = False) -> None:
-        self.set_aside[self.head.sequence] = Aside(
+        self.set_aside[self.head.sequence] = SkippedRecord(
             self.head.sequence, record.offset, error, newer, _text(record.value or b"")
         )
 

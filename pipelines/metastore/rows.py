@@ -30,7 +30,7 @@ class Applied(NamedTuple):
     at_ms: int
 
 
-class Aside(NamedTuple):
+class SkippedRecord(NamedTuple):
     """A record that was skipped because it could not be applied."""
 
     sequence: int
@@ -40,7 +40,7 @@ class Aside(NamedTuple):
     value: str
 
 
-_KINDS: dict[str, Any] = {"definition": Definition, "command": Applied, "set_aside": Aside}
+_KINDS: dict[str, Any] = {"definition": Definition, "command": Applied, "set_aside": SkippedRecord}
 
 
 @dataclass
@@ -49,7 +49,7 @@ class Rows:
 
     definitions: list[Definition] = field(default_factory=list)
     commands: list[Applied] = field(default_factory=list)
-    set_aside: list[Aside] = field(default_factory=list)
+    set_aside: list[SkippedRecord] = field(default_factory=list)
 
     def tagged(self) -> Iterator[list[Any]]:
         """Each row as `[tag, values…]`."""

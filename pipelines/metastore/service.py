@@ -39,13 +39,13 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 
 from pipelines.config.settings import Settings
 from pipelines.metastore import backup
-from pipelines.metastore.backup import Backup, Turned
+from pipelines.metastore.backup import Backup, RestoreEffect
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.command import CHECKPOINT, Command, Head, Unreadable, decode, encode
 from pipelines.metastore.database import open_database, prepare, unavailable
 from pipelines.metastore.decide import decide
 from pipelines.metastore.degraded import Fault, Reason
-from pipelines.metastore.deploy import KafkaWorld
+from pipelines.metastore.deploy import KafkaResources
 from pipelines.metastore.follower import Follower
 from pipelines.metastore.log import VALUE_BYTES_MAX, CommandLog
 from pipelines.metastore.projection import Position, Projection, Snapshot
@@ -53,7 +53,7 @@ from pipelines.metastore.replay import Replay
 from pipelines.metastore.rows import Applied
 from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.statement import DEPLOY, DROP, SQL, Statement, require_key
-from pipelines.metastore.validate import DROPPED, PIPELINE, Accepted, World, check
+from pipelines.metastore.validate import DROPPED, PIPELINE, Accepted, ExternalResources, check
 from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
 from statestore.failpoints import reach
@@ -111,7 +111,9 @@ class _OutcomeUnknown(Exception):
 class Metastore:
     """Reads and writes one service's definitions. Call `close` when done. Thread-safe: writes are serialized."""
 
-    def __init__(self, settings: Settings, engine: Engine | None = None, *, world: World | None = None) -> None:
+    def __init__(
+        self, settings: Settings, engine: Engine | None = None, *, resources: ExternalResources | None = None
+    ) -> None:
         config = settings.kafka_config()
         self._settings = settings
         self.service = settings.service
@@ -120,7 +122,7 @@ class Metastore:
         self.log = CommandLog(config, settings.service, replication=settings.replication_factor)
         self.projection = Projection(self._engine, settings.service)
         self._follower = Follower(self.log, self.projection)
-        self._world = world or KafkaWorld(settings)
+        self._resources = resources or KafkaResources(settings)
         self._writing = threading.Lock()
         self._timeout_s = settings.request_timeout_s
 
@@ -160,9 +162,9 @@ class Metastore:
 
         Fences any current writer, so that no request is in flight. Raises `MetastoreDegraded` or `Unavailable`.
         """
-        return self._retried(lambda: self._look(require_key(key)))
+        return self._retried(lambda: self._lookup_outcome(require_key(key)))
 
-    def _look(self, key: str) -> Applied | None:
+    def _lookup_outcome(self, key: str) -> Applied | None:
         with self._write_lock():
             producer = self.log.producer()
             try:
@@ -192,7 +194,7 @@ class Metastore:
         if statement.kind in (DEPLOY, SQL):
             text = completed(statement.text, self._settings, self._earlier(statement), replaces=statement.replaces)
             statement = replace(statement, text=text)
-        check(statement, self._world.default_tasks)
+        check(statement, self._resources.default_tasks)
         done, written = self._retried(lambda: self._attempt(statement, key), key)
         outcome = self._apply_written(done, written)
         if outcome.applied:
@@ -237,7 +239,7 @@ class Metastore:
         try:
             with self.projection.snapshot() as snapshot:
                 left = snapshot.get(DROPPED, dropped)
-            return [] if left is None else self._world.remove(left["topics"], left["groups"])
+            return [] if left is None else self._resources.remove(left["topics"], left["groups"])
         except (Unavailable, SQLAlchemyError) as error:
             log.warning(
                 "could not delete the resources of the dropped pipeline",
@@ -332,7 +334,7 @@ class Metastore:
                 producer.abort()
                 return _repeated(known, statement), None
             with self.projection.snapshot() as snapshot:
-                accepted = decide(statement, snapshot, self._world)  # 6
+                accepted = decide(statement, snapshot, self._resources)  # 6
                 value = _encoded(statement, accepted, position.head, key)
                 _require_applicable(value, position.head, snapshot)
             reach("statement.validated")
@@ -381,7 +383,7 @@ class Metastore:
         """Save the log to a file, even if it is damaged. Raises `MetastoreDegraded` if the topic is missing."""
         return backup.save(self.log, self.service, path)
 
-    def turned_by(self, path: Path) -> Turned:
+    def preview_restore(self, path: Path) -> RestoreEffect:
         """A dry run of `restore_backup`: which locally known pipelines it would stop and start.
 
         Raises the same errors.
@@ -390,7 +392,7 @@ class Metastore:
         backup.require_restorable(self.log, found, self.service)
         self.refresh()
         with self.projection.snapshot() as snapshot:
-            return backup.turned(found, snapshot)
+            return backup.restore_effect(found, snapshot)
 
     def restore_backup(self, path: Path) -> None:
         """Replace the log with the backup in the file, and rebuild the projection."""

@@ -66,7 +66,7 @@ class Definitions(Protocol):
         """The names of all definitions of a kind."""
 
 
-class World(ResultTopics, Protocol):
+class ExternalResources(ResultTopics, Protocol):
     """The external resources that definitions need, such as Kafka topics. Every method is idempotent.
 
     `replaces_queries` is True if CREATE OR REPLACE … AS may discard a query's state, because no query has run.
@@ -124,18 +124,20 @@ def check(statement: Statement, default_tasks: int) -> None:
             statement.backfill.select(parsed.queries)
 
 
-def validate(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool = False) -> Accepted:
+def validate(
+    statement: Statement, snapshot: Definitions, resources: ExternalResources, *, shares_results: bool = False
+) -> Accepted:
     """Return the statement's changes, or raise `SqlError`, `InvalidInput` or `InvalidConfig`.
 
     A deployment with `shares_results` may write topics that other pipelines write, as INSERT INTO does.
     """
-    check(statement, world.default_tasks)
+    check(statement, resources.default_tasks)
     if statement.kind == DEPLOY:
-        return _deploy(statement, snapshot, world, shares_results=shares_results)
+        return _deploy(statement, snapshot, resources, shares_results=shares_results)
     if snapshot.get(PIPELINE, statement.pipeline) is None:
         raise unknown_pipeline(statement.pipeline, snapshot.names(PIPELINE))
     if statement.kind in (START, STOP):
-        return _desire(statement.pipeline, RUNNING if statement.kind == START else STOPPED, snapshot)
+        return _set_desired_state(statement.pipeline, RUNNING if statement.kind == START else STOPPED, snapshot)
     if statement.kind == SCHEDULE:
         return _schedule(statement, snapshot)
     return drop_changes(statement.pipeline, snapshot)
@@ -147,15 +149,17 @@ def unknown_pipeline(name: str, known: list[str]) -> InvalidInput:
     return InvalidInput("pipeline is not deployed", pipeline=name, deployed=deployed, hint="run `rollforward deploy`")
 
 
-def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares_results: bool) -> Accepted:
+def _deploy(
+    statement: Statement, snapshot: Definitions, resources: ExternalResources, *, shares_results: bool
+) -> Accepted:
     pipeline = statement.pipeline
     existing = snapshot.get(PIPELINE, pipeline)
     editions = stored_editions(existing or (snapshot.get(PIPELINE, statement.origin) if statement.origin else None))
-    parsed = parse_pipeline(statement.text, pipeline=pipeline, default_tasks=world.default_tasks, editions=editions)
+    parsed = parse_pipeline(statement.text, pipeline=pipeline, default_tasks=resources.default_tasks, editions=editions)
     for plan in parsed.plans:
         names.require_name(plan.name, "query")
     if existing is not None and existing["sql"] and statement.replaces:
-        return _replaced(statement, existing, snapshot, world)
+        return _replaced(statement, existing, snapshot, resources)
     if existing is not None:
         deployed = planned_stages(existing)
         if _same(plans_to_deploy(parsed, deployed), deployed):
@@ -170,27 +174,27 @@ def _deploy(statement: Statement, snapshot: Definitions, world: World, *, shares
         require_writable(topic, snapshot)
     if not shares_results:
         _require_free_topics(pipeline, parsed.results.values(), snapshot)
-    world.require_sources([source.topic for source in parsed.sources])
+    resources.require_sources([source.topic for source in parsed.sources])
     if parsed.sinks:
         _require_free_sinks(parsed, snapshot)
-        parsed = replace(parsed, sinks=tuple(world.prepare_sinks(parsed.sinks)))
-    return _deployed(statement, parsed, snapshot, world)
+        parsed = replace(parsed, sinks=tuple(resources.prepare_sinks(parsed.sinks)))
+    return _deployed(statement, parsed, snapshot, resources)
 
 
-def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, world: World) -> Accepted:
+def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     left = snapshot.get(DROPPED, parsed.name)
     if left is not None:
         # An earlier drop may have crashed after its commit. The new pipeline must not start with that state.
-        world.remove(left["topics"], left["groups"])
+        resources.remove(left["topics"], left["groups"])
     origin = snapshot.get(PIPELINE, statement.origin) if statement.origin else None
     originals = [] if origin is None else planned_stages(origin)
-    plans = plans_to_deploy(parsed, originals, world)
+    plans = plans_to_deploy(parsed, originals, resources)
     if originals:
         plans = _as_copies(plans, originals)
     body = {
         "sql": statement.text,
         "sources": [{"name": source.name, "topic": source.topic} for source in parsed.sources],
-        "queries": [world.create_topics(parsed.name, query) for query in plans],
+        "queries": [resources.create_topics(parsed.name, query) for query in plans],
         "deployed_at": time.time(),
     }
     if statement.origin:
@@ -212,16 +216,18 @@ def _as_copies(plans: Sequence[Query | Stage], originals: Sequence[Stage]) -> li
     return [stage.definition if isinstance(stage.definition, Query) else stage for stage in stages]
 
 
-def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, world: World) -> Accepted:
+def _replaced(
+    statement: Statement, old: dict[str, Any], snapshot: Definitions, resources: ExternalResources
+) -> Accepted:
     pipeline = statement.pipeline
-    parsed, changes = sql_changes(pipeline, old, statement.text, world.default_tasks, world)
+    parsed, changes = sql_changes(pipeline, old, statement.text, resources.default_tasks, resources)
     added = [stage.output for change in changes if change.change == ADDED for stage in change.stages]
     results = [output.topic for output in added if output.topic and not output.internal]
     for topic in results:
         require_writable(topic, snapshot)
     _require_free_topics(pipeline, results, snapshot)
     read = [source.topic for source in parsed.sources]
-    world.require_sources(read)
+    resources.require_sources(read)
     desired = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
     schedule = statement.backfill or schedule_of(desired)
     if schedule is not None:
@@ -229,10 +235,10 @@ def _replaced(statement: Statement, old: dict[str, Any], snapshot: Definitions, 
     require_compatible(pipeline, changes)
     if parsed.sinks:
         _require_free_sinks(parsed, snapshot)
-        world.prepare_sinks(parsed.sinks)
+        resources.prepare_sinks(parsed.sinks)
     for query in filter(None, (result_query(change.stages[-1]) for change in changes if change.change == CHANGED)):
-        world.register_schemas(query)
-    body = with_changes(pipeline, old, changes, partial(world.create_topics, pipeline))
+        resources.register_schemas(query)
+    body = with_changes(pipeline, old, changes, partial(resources.create_topics, pipeline))
     found = (
         []
         if statement.backfill in (None, schedule_of(desired))
@@ -345,7 +351,7 @@ def kept_topics(topics: Iterable[str], snapshot: Definitions) -> list[Change]:
     return [drop(DROPPED, name) for name in noted if snapshot.get(DROPPED, name) is not None]
 
 
-def _desire(pipeline: str, state: str, snapshot: Definitions) -> Accepted:
+def _set_desired_state(pipeline: str, state: str, snapshot: Definitions) -> Accepted:
     now = snapshot.get(DESIRED, pipeline) or {}
     return Accepted(() if now.get("state") == state else (put(DESIRED, pipeline, {**now, "state": state}),))
 

@@ -25,7 +25,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.services import Services
 from pipelines.host.child_environment import keep_environment
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
@@ -226,7 +226,7 @@ class ScriptDriver(PipelineDriver):
         if not self._queries.all():
             raise ScriptFailed("the script ended without starting a query", hint="see its output in the driver's log")
         reach("script.ended")
-        want(self.name, STOPPED, self._settings, self._registry)
+        set_desired_state(self.name, STOPPED, self._settings, self._registry)
         self._has_finished = True
         log.info("the script has finished", pipeline=self.name)
 

@@ -118,7 +118,7 @@ class Definitions:
 
     def __init__(self) -> None:
         self._memory = Memory()
-        self._world = EveryTopic()
+        self._resources = EveryTopic()
         self._properties: dict[str, str] = {}
         self.inserted: list[tuple[str, Stored]] = []
         self.catalogue = SnapshotCatalogue(self._memory)
@@ -162,7 +162,7 @@ class Definitions:
         self._memory.apply(self._accepted(text))
 
     def _accepted(self, text: str) -> tuple[Change, ...]:
-        return decide(sql_statement(text), self._memory, self._world).changes
+        return decide(sql_statement(text), self._memory, self._resources).changes
 
     def _insert(self, parsed: Parsed, statement: t.InsertValues) -> None:
         """Remember the record of INSERT INTO ... VALUES. The test run sends it before the case's input."""

@@ -12,7 +12,7 @@ from pipelines.driver.services import Services
 from pipelines.engine.batch_input import internal_branch
 from pipelines.engine.program import Branch, Program, Routing
 from pipelines.engine.runners import ProgramRunner
-from pipelines.metastore.deploy import DeployedQuery, KafkaWorld
+from pipelines.metastore.deploy import DeployedQuery, KafkaResources
 from pipelines.plan.stage import Stage, StageInput, StageOutput, stage_from_json
 from pipelines.spark.session import SparkStart
 from pipelines.sql.planner.pipeline import parse_pipeline
@@ -71,7 +71,7 @@ class ChainWorld:
     def deploy(self, stages):
         """`stages` are pairs of a stage and its program or runner."""
         for stage, code in stages:
-            made = KafkaWorld(self.settings).create_topics(self.name, stage)
+            made = KafkaResources(self.settings).create_topics(self.name, stage)
             deployed = DeployedQuery(self.name, stage_from_json(made.pop("plan")), **made)
             self.stages.append((deployed, ProgramRunner(stage, code) if isinstance(code, Program) else code))
 

@@ -15,7 +15,7 @@ import psutil
 
 from ops.machine.environment import driver_environment, with_jars
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import deploy, want
+from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from tests.support.waiting import TooLate, await_
 
@@ -34,7 +34,7 @@ class PipelineUnderTest:
             self.settings = with_jars(settings, self.registry.pipeline(name))
         else:
             deploy(sql, name, settings, self.registry)
-        want(name, RUNNING, settings, self.registry)
+        set_desired_state(name, RUNNING, settings, self.registry)
         self.environment = environment or {}
         self.log = settings.home / "driver.log"
         self.process: subprocess.Popen[bytes] | None = None

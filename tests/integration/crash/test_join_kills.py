@@ -11,7 +11,7 @@ import pytest
 from ops.actions.reset import reset_all
 from pipelines.admin.clone import clone
 from pipelines.admin.reset import EARLIEST, Target
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from statestore.failpoints import arm, is_armed
 from tests.release.matrix import check, joins, script
@@ -83,13 +83,13 @@ def test_kills_a_lost_disk_a_clone_and_a_reset(settings, unique, points, load):
         for query in joins.QUERIES:
             assert Counter(copied[query]) == Counter(original[query]) - Counter(before[query]) != Counter(), query
 
-        want(unique, STOPPED, settings, registry)
+        set_desired_state(unique, STOPPED, settings, registry)
         reset_all(registry, settings, unique, None, Target(EARLIEST), dry_run=False)
         tables = joins.tables(load) | {"closed": dict(joins.appended(load)["closed"])}
         assert [query for query, records in joins.results(load, unique).items() if joins.table_of(records)] == [
             query for query in joins.QUERIES if query not in tables
         ]
-        want(unique, RUNNING, settings, registry)
+        set_desired_state(unique, RUNNING, settings, registry)
         assert pipeline.run_until_end() == 0, pipeline.tail()
         again = joins.results(load, unique)
         assert {query: joins.table_of(again[query]) for query in tables} == tables

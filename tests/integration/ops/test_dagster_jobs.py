@@ -14,15 +14,15 @@ from dagster._core.remote_origin import RegisteredCodeLocationOrigin, RemoteJobO
 from dagster._core.test_utils import create_run_for_test
 
 from ops.dagster import jobs, recovery
-from ops.dagster.findings import look, summary
+from ops.dagster.findings import diagnose, summary
 from ops.dagster.jobs import JOBS, launch_pipeline, recover_pipeline, stop_pipeline
-from ops.dagster.recovery import outlived
+from ops.dagster.recovery import started_before
 from ops.dagster.resetting import reset_pipeline
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG, _this_process, run_in_progress
 from ops.drivers import control
 from ops.machine.environment import Progress, settings_now
 from pipelines.config import names
-from pipelines.metastore.embedded import deploy, want
+from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from statestore.kafka.admin import Admin
 from tests.support.ops.dagster_world import SQL, World, instance, living_driver, world
@@ -146,7 +146,7 @@ def test_a_stop_during_a_sensor_recoverys_estimate_is_respected(
     monkeypatch.setattr(control, "launch", lambda *_, **__: started.append("sales"))
 
     def estimate(*_: object) -> list[dict[str, Any]]:
-        assert want("sales", STOPPED, settings_now(), world.registry)
+        assert set_desired_state("sales", STOPPED, settings_now(), world.registry)
         return []
 
     monkeypatch.setattr(recovery, "_estimate", estimate)
@@ -172,11 +172,11 @@ def test_a_sensor_run_never_changes_the_desired_state(
     world.deploy("sales", desired=desired)
     done: list[str] = []
     for module in (recovery, jobs, control):
-        monkeypatch.setattr(module, "want", lambda *_: done.append("want"))
+        monkeypatch.setattr(module, "set_desired_state", lambda *_: done.append("set_desired_state"))
     monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: done.append("stop") or True)
     monkeypatch.setattr(recovery, "_estimate", lambda *_: [])
-    monkeypatch.setattr(recovery, "_first_output", lambda *_: None)
+    monkeypatch.setattr(recovery, "_seconds_to_first_batch", lambda *_: None)
     assert run(job, op, instance, pipeline="sales", only_if_desired=True).success
     assert ["stop" if desired == STOPPED else "launch"] == done
 
@@ -294,8 +294,8 @@ def test_a_living_driver_is_ended_only_if_the_alert_was_about_it(
 ) -> None:
     world.deploy("sales")
     world.driver_row("sales", living_driver)
-    assert ended is outlived(look(settings_now(), world.registry, "sales"), older_than)
-    assert not outlived(replace(look(settings_now(), world.registry, "sales"), driver=None), older_than)
+    assert ended is started_before(diagnose(settings_now(), world.registry, "sales"), older_than)
+    assert not started_before(replace(diagnose(settings_now(), world.registry, "sales"), driver=None), older_than)
 
 
 def test_a_driver_that_came_up_during_the_estimate_is_not_ended(
@@ -311,7 +311,7 @@ def test_a_driver_that_came_up_during_the_estimate_is_not_ended(
         return []
 
     monkeypatch.setattr(recovery, "_estimate", estimate)
-    monkeypatch.setattr(recovery, "_first_output", lambda *_: None)
+    monkeypatch.setattr(recovery, "_seconds_to_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: done.append("end") or True)
     monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
     older_than = {"only_if_desired": True, "restart_if_older_than": alert}
@@ -326,7 +326,7 @@ def test_the_summary_says_what_was_found_done_and_how_long_it_took(world: World)
         {"task": "cities-0", "way": "full replay", "records": 70, "seconds": 2.5},
         {"task": "cities-1", "way": "nothing", "records": 0, "seconds": 0.1},
     ]
-    text = summary(look(settings_now(), world.registry, "sales"), "", plans, seconds=9.5, output=12.25)
+    text = summary(diagnose(settings_now(), world.registry, "sales"), "", plans, seconds=9.5, output=12.25)
     for expected in (
         f"Cause: driver {pid} died",
         "Driver state before: dead",
@@ -336,7 +336,7 @@ def test_the_summary_says_what_was_found_done_and_how_long_it_took(world: World)
     ):
         assert expected in text
     assert "No new batch had finished yet" in summary(
-        look(settings_now(), world.registry, "sales"), "x", [], seconds=1, output=None
+        diagnose(settings_now(), world.registry, "sales"), "x", [], seconds=1, output=None
     )
 
 

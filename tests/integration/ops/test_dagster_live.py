@@ -202,7 +202,7 @@ def test_materialize_all_starts_what_is_stopped_and_leaves_running_drivers_alone
         return launch(settings, registry, name, **options)
 
     monkeypatch.setattr(control, "launch", launched)
-    monkeypatch.setattr(job_assets, "want", lambda name, desired, *_: world.log.desire(name, desired))
+    monkeypatch.setattr(job_assets, "set_desired_state", lambda name, desired, *_: world.log.desire(name, desired))
     monkeypatch.setattr("ops.actions.snapshots.take_all", lambda *_: [])
     everything = build_definitions(settings_now()).resolve_asset_graph().materializable_asset_keys
     assert materialize(instance, list(everything)).success

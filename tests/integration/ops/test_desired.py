@@ -18,8 +18,8 @@ from ops.drivers import control
 from ops.machine import environment
 from pipelines.config.settings import Settings
 from pipelines.driver.pipeline import PipelineDriver
-from pipelines.metastore.embedded import want
-from pipelines.metastore.lent import lent
+from pipelines.metastore.embedded import set_desired_state
+from pipelines.metastore.foreground_marker import foreground_marker
 from pipelines.metastore.registry import RUNNING, STOPPED, PipelineDefinition, Registry
 from pipelines.spark import jvm
 from statestore.errors import Fenced, Unavailable
@@ -100,11 +100,14 @@ def test_an_explicit_start_makes_a_temporary_running_state_permanent(world: Worl
     world.deploy("sales", desired=RUNNING)
     world.deploy("sales2", desired=RUNNING, table="towns")
     settings = environment.settings_now()
-    with lent(world.home, "sales") as is_lent, lent(world.home, "sales2") as is_other_lent:
-        want("sales", RUNNING, settings, world.registry, for_now=True)
-        assert is_lent()
-        want("sales", RUNNING, settings, world.registry)
-        assert (False, True) == (is_lent(), is_other_lent())
+    with (
+        foreground_marker(world.home, "sales") as has_marker,
+        foreground_marker(world.home, "sales2") as other_has_marker,
+    ):
+        set_desired_state("sales", RUNNING, settings, world.registry, for_now=True)
+        assert has_marker()
+        set_desired_state("sales", RUNNING, settings, world.registry)
+        assert (False, True) == (has_marker(), other_has_marker())
 
 
 def test_a_database_that_is_broken_at_the_end_does_not_replace_the_runs_own_error(

@@ -25,7 +25,7 @@ from ops.dagster.incidents import STEADY_S
 from ops.local_stack.start import monitored
 from ops.machine.environment import on_local_stack, with_spark
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, BatchRow
 from tests.release.game_day.faults import FAULTS, Fault
 from tests.release.game_day.verdict import FINISHED, RED, RUNS, Outage, unexpected
@@ -149,7 +149,7 @@ def _morning(home: Path, stack: Stack, disk: SmallDisk, seed: int) -> Watched:
     settings = with_spark(on_local_stack(settings))
     create_topic(settings.bootstrap_servers, "bids")
     world = Watched(settings, Feed(settings.bootstrap_servers, "bids", seed=seed))
-    want(world.name, RUNNING, settings, world.registry)
+    set_desired_state(world.name, RUNNING, settings, world.registry)
     world.start()
     return world
 

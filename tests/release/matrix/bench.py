@@ -26,7 +26,7 @@ from ops.drivers import control
 from ops.machine.environment import with_spark
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.metastore.deploy import deployed_queries
-from pipelines.metastore.embedded import deploy, want
+from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
@@ -109,7 +109,7 @@ class Bench:
         self.registry = Registry(self.settings.metastore)
         ends.callback(self.registry.close)
         self._deploy()
-        want(NAME, RUNNING, self.settings, self.registry)
+        set_desired_state(NAME, RUNNING, self.settings, self.registry)
         self.drivers: set[int] = set()
         self._failures = 0
         self._ended, self._watching = threading.Event(), threading.Event()
@@ -165,7 +165,7 @@ class Bench:
 
     def start(self) -> None:
         """Mark the pipeline as running and make sure that it has a driver."""
-        want(NAME, RUNNING, self.settings, self.registry)
+        set_desired_state(NAME, RUNNING, self.settings, self.registry)
         self.launch()
 
     def _supervise(self) -> None:

@@ -20,7 +20,7 @@ from confluent_kafka.admin import AdminClient
 
 from ops.drivers import control
 from pipelines.config import names
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import Unavailable
 from statestore.failpoints import arm, is_armed
@@ -241,7 +241,7 @@ def _rival(bench: Bench) -> Iterator[None]:
     registry = Registry(settings.metastore)
     try:
         # Its definitions come from the command log, as on any other machine.
-        want(NAME, RUNNING, settings, registry)
+        set_desired_state(NAME, RUNNING, settings, registry)
         control.launch(settings, registry, NAME, timeout_s=START_S)
         yield
     finally:
@@ -452,7 +452,7 @@ def _stop(bench: Bench) -> None:
         assert control.status(bench.registry, NAME).state == "stopped"
         # Killed processes take a moment to disappear.
         await_("nothing is left", lambda: not _left(bench), 10, tail=lambda: "\n".join(_left(bench)))
-        want(NAME, RUNNING, bench.settings, bench.registry)
+        set_desired_state(NAME, RUNNING, bench.settings, bench.registry)
 
 
 def _left(bench: Bench) -> list[str]:

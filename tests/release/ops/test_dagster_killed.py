@@ -12,7 +12,7 @@ import pytest
 from infra import process
 from infra.dagster import DAEMON, WEBSERVER
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from tests.support.feed import Feed, create_topic
 from tests.support.stores import all_differences
@@ -33,7 +33,7 @@ def watched(settings: Settings, kafka: str, unique: str, monkeypatch: pytest.Mon
 @pytest.mark.timeout(600)
 def test_dagster_may_die_at_any_time(watched: Watched, record_property: Callable[[str, object], None]) -> None:
     watched.feed.send(500)
-    want(watched.name, RUNNING, watched.settings, watched.registry)
+    set_desired_state(watched.name, RUNNING, watched.settings, watched.registry)
     assert {DAEMON, WEBSERVER} == set(watched.start())
 
     # Kill the worker and the daemon while the sensor's run waits for the driver that it started.

@@ -112,7 +112,7 @@ def test_an_agents_driver_is_judged_by_its_row_also_under_this_host_name(world, 
     pid = world.dead_driver("sales")
     change(world, DriverRow, agent="main")
     assert control.is_up(control.status(world.registry, "sales"))
-    assert not control.is_out_of_reach(settings_now(), world.registry.driver("sales"))
+    assert not control.is_on_other_machine(settings_now(), world.registry.driver("sales"))
     with pytest.raises(Unavailable, match="agent main has never run"):
         control.end_driver(world.registry, "sales")
     assert world.registry.driver_died(world.registry.driver("sales"), "killed by SIGKILL")

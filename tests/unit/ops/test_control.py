@@ -39,7 +39,7 @@ from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore import embedded
 from pipelines.metastore.command import put
-from pipelines.metastore.lent import lent
+from pipelines.metastore.foreground_marker import foreground_marker
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import PIPELINE
 from pipelines.reads import as_of as past
@@ -220,7 +220,9 @@ def test_destructive_commands_do_not_rely_on_cached_state(world: World, monkeypa
     settings = settings_now()
     assert embedded.refresh(settings) is None
     raises(lambda: require_stopped(settings, world.registry, "sales"), Unavailable, "does not answer")
-    raises(lambda: embedded.want("sales", STOPPED, settings, world.registry), Unavailable, "does not answer")
+    raises(
+        lambda: embedded.set_desired_state("sales", STOPPED, settings, world.registry), Unavailable, "does not answer"
+    )
 
 
 def test_stop_waits_for_a_slow_broker_but_down_and_a_redundant_start_use_a_short_timeout(
@@ -236,12 +238,12 @@ def test_stop_waits_for_a_slow_broker_but_down_and_a_redundant_start_use_a_short
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", "127.0.0.1:1")
     monkeypatch.setattr(embedded, "metastore", slow)
     settings = settings_now()
-    look_s, whole_s = embedded.LOOK_TIMEOUT_S, settings.request_timeout_s
+    look_s, whole_s = embedded.SHORT_TIMEOUT_S, settings.request_timeout_s
     for quickly in (False, True):
-        stop = partial(embedded.want, "sales", STOPPED, settings, world.registry, quickly=quickly)
+        stop = partial(embedded.set_desired_state, "sales", STOPPED, settings, world.registry, quickly=quickly)
         raises(stop, Unavailable, "does not answer")
     world.log.desire("sales", RUNNING)
-    assert not embedded.want("sales", RUNNING, settings, world.registry)
+    assert not embedded.set_desired_state("sales", RUNNING, settings, world.registry)
     # Stopping a running pipeline writes a statement, which `down` waits for too.
     raises(stop, Unavailable, "does not answer")
     assert [whole_s, look_s, look_s, look_s, whole_s] == waited
@@ -275,7 +277,7 @@ def test_the_data_directory_is_private_whichever_command_creates_it(world: World
             case "lock":
                 stack.enter_context(control._launching(settings, "sales"))
             case "mark":
-                stack.enter_context(lent(settings.home, "sales"))
+                stack.enter_context(foreground_marker(settings.home, "sales"))
             case "log":
                 registry = stack.enter_context(closing(Registry(settings.metastore)))
                 definition = PipelineDefinition(name="sales", sql="", sources=[], queries=[], deployed_at=0.0)
@@ -478,7 +480,7 @@ def test_findings_ignore_a_dropped_pipeline_except_for_its_leftover_processes(
     change(world, started_at=time.time() - 3600)
     deploy_again(world)
     monkeypatch.setattr(findings, "leftover_servers", lambda _driver: [living_driver])
-    found = findings.look(settings_now(), world.registry, "sales")
+    found = findings.diagnose(settings_now(), world.registry, "sales")
     assert "No driver has been started yet" in found.text()
     assert "batch failed" not in found.text()
     assert f"left by a dead driver: pid {living_driver.pid}" in found.text()

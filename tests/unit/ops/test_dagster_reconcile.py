@@ -19,7 +19,7 @@ from ops.dagster.incidents import (
     STEADY_S,
     STOP_GRACE_S,
     Decision,
-    Memory,
+    SensorState,
     backoff_s,
     decide,
 )
@@ -212,7 +212,7 @@ def driver(state: str = "running", *, started_at: float = NOW - 3600) -> DriverR
 
 
 def test_unsuccessful_runs_back_off_exponentially() -> None:
-    memory, now, gaps = Memory(), NOW, []
+    memory, now, gaps = SensorState(), NOW, []
     for _ in range(10):
         before = now
         while not (decision := decide(status(), driver(), 0.0, memory, now=now)).incident:
@@ -224,7 +224,7 @@ def test_unsuccessful_runs_back_off_exponentially() -> None:
 
 def recovered_again(error: str, count: int, *, now: float = NOW) -> Decision:
     """The decision after `count` successive drivers of one pipeline have failed with this error."""
-    memory = Memory()
+    memory = SensorState()
     for number in range(count):
         now += BACKOFF_MAX_S
         failed = driver("failed", started_at=now)
@@ -259,7 +259,7 @@ def test_a_batch_that_fails_every_driver_is_reported_as_poisoned() -> None:
 
 
 def test_the_wait_counts_from_the_end_of_the_run_and_says_how_long() -> None:
-    memory = decide(status(), driver(), 0.0, Memory(), now=NOW).memory
+    memory = decide(status(), driver(), 0.0, SensorState(), now=NOW).memory
     memory = decide(status(), driver(), 0.0, memory, now=NOW + 90, busy="has a run at work").memory
     decision = decide(status(), driver(), 0.0, memory, now=NOW + 92)
     assert decision.incident is None
@@ -268,30 +268,30 @@ def test_the_wait_counts_from_the_end_of_the_run_and_says_how_long() -> None:
 
 def test_a_steady_driver_ends_the_back_off_and_a_young_one_does_not() -> None:
     well = status(state="running", alive=True, recover="")
-    young = decide(well, driver(started_at=NOW - STEADY_S + 1), 0.0, Memory(runs=4), now=NOW)
-    steady = decide(well, driver(started_at=NOW - STEADY_S), 0.0, Memory(runs=4), now=NOW)
+    young = decide(well, driver(started_at=NOW - STEADY_S + 1), 0.0, SensorState(runs=4), now=NOW)
+    steady = decide(well, driver(started_at=NOW - STEADY_S), 0.0, SensorState(runs=4), now=NOW)
     assert (young.memory.runs, steady.memory.runs) == (4, 0)
 
 
 def test_the_back_off_state_belongs_to_one_deployment() -> None:
-    over = Memory(runs=RUNS_MAX, run_seen_at=NOW, deployed_at=1.0)
+    over = SensorState(runs=RUNS_MAX, run_seen_at=NOW, deployed_at=1.0)
     assert decide(status(), driver(), 1.0, over, now=NOW).incident is None
     anew = decide(status(), driver(), 2.0, over, now=NOW)
     assert anew.incident is not None
     assert (1, 2.0) == (anew.memory.runs, anew.memory.deployed_at)
     # A cursor from a release that did not record the deployment counts as the current one's.
-    assert RUNS_MAX == decide(status(), driver(), 2.0, Memory(runs=RUNS_MAX), now=NOW).memory.runs
+    assert RUNS_MAX == decide(status(), driver(), 2.0, SensorState(runs=RUNS_MAX), now=NOW).memory.runs
 
 
 def test_a_fenced_driver_is_not_restarted_against_its_successor() -> None:
-    decision = decide(status(state="fenced", recover=""), driver("fenced"), 0.0, Memory(), now=NOW)
+    decision = decide(status(state="fenced", recover=""), driver("fenced"), 0.0, SensorState(), now=NOW)
     assert decision.incident is None
     assert "another driver owns it" in decision.text
 
 
 def test_a_driver_that_does_not_stop_is_stopped_after_its_grace() -> None:
     living = status(desired=STOPPED, state="running", alive=True, recover="")
-    first = decide(living, driver(), 0.0, Memory(), now=NOW)
+    first = decide(living, driver(), 0.0, SensorState(), now=NOW)
     soon = decide(living, driver(), 0.0, first.memory, now=NOW + STOP_GRACE_S - 1)
     late = decide(living, driver(), 0.0, soon.memory, now=NOW + STOP_GRACE_S)
     assert (first.incident, soon.incident) == (None, None)

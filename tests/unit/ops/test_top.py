@@ -14,8 +14,8 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 from rich.console import Console
 
-from ops.cli.top import picture
-from ops.observability.top import look
+from ops.cli.top import render
+from ops.observability.top import collect
 from pipelines.metastore.registry import Registry
 from pipelines.metrics import catalogue
 from tests.support.batches import batch_row
@@ -51,7 +51,7 @@ def driver(registry):
 def rows(registry):
     """The cells of each line of the view, by its first."""
     console = Console(width=200, file=io.StringIO())
-    console.print(picture(look(registry)))
+    console.print(render(collect(registry)))
     lines = [re.split(r"\s{2,}", line.strip()) for line in console.file.getvalue().splitlines()]
     return {cells[0]: cells[1:] for cells in lines}
 
@@ -68,7 +68,7 @@ def test_only_a_snapshot_that_exists_has_an_age(registry, driver):
         for metric, value in ((catalogue.SNAPSHOT_AGE, age_s), (catalogue.SNAPSHOT_BYTES, size)):
             if value is not None:
                 driver(task, metric, value)
-    [line] = look(registry)
+    [line] = collect(registry)
     assert [None, 42, 0, None] == [task.snapshot_age_s for task in line.queries[0].tasks]
     shown = [(cells[0], cells[-1]) for name, cells in rows(registry).items() if name.startswith("q-")]
     assert [("3", "none"), ("3", "42 s old"), ("3", "current"), ("-", "none")] == shown
@@ -84,4 +84,4 @@ def test_the_rate_counts_every_batch_since_the_driver_started(registry, driver, 
     for number in range(250):
         registry.add_batch(batch_row("p", "q", 4 + number, records=4, finished_at=started + 1))
     monkeypatch.setattr("ops.observability.top.time", type("Clock", (), {"time": lambda: started + 10}))
-    assert 100 == look(registry)[0].queries[0].records_per_s
+    assert 100 == collect(registry)[0].queries[0].records_per_s

@@ -6,7 +6,7 @@ import pytest
 
 from pipelines.metastore.command import put
 from pipelines.metastore.decide import decide
-from pipelines.metastore.file_relations import WholeCatalogue
+from pipelines.metastore.file_relations import FullCatalogue
 from pipelines.metastore.statement import deploy_script, sql_statement
 from pipelines.metastore.validate import PIPELINE, result_queries
 from pipelines.plan.editions import EDITION
@@ -55,5 +55,5 @@ def test_a_clone_has_the_editions_of_its_origin(memory):
 
 
 def test_the_catalog_has_the_deployed_key_column(memory):
-    columns = WholeCatalogue(memory).find("P.BOTH_KEYS").source.columns
+    columns = FullCatalogue(memory).find("P.BOTH_KEYS").source.columns
     assert ["B_ID"] == [column.name for column in columns if column.key]

@@ -17,7 +17,7 @@ from pipelines.admin.clone import clone
 from pipelines.admin.rewind import chosen, one_by_one, require_rewritable, rewind
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedQuery
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, Window, query_to_json
 from pipelines.reads.as_of import require_travel
@@ -136,11 +136,11 @@ def test_queries_that_read_each_other_s_results_are_not_cloned(two: Written, uni
 def test_only_a_stopped_pipeline_without_a_driver_can_be_rewound(two: Written) -> None:
     name = two.deployed.pipeline
     require_stopped(two.settings, two.registry, name)
-    want(name, RUNNING, two.settings, two.registry)
+    set_desired_state(name, RUNNING, two.settings, two.registry)
     with pytest.raises(InvalidInput, match="pipeline is not stopped") as refused:
         require_stopped(two.settings, two.registry, name)
     assert f"run `rollforward stop {name}` first" == refused.value.hint
-    want(name, STOPPED, two.settings, two.registry)
+    set_desired_state(name, STOPPED, two.settings, two.registry)
     # The pipeline is marked as stopped, but its driver is still alive. Any live process can play the driver.
     two.registry.driver_started(name, pid=os.getpid(), process_started=psutil.Process().create_time(), host="here")
     with pytest.raises(InvalidInput, match="pipeline is not stopped"):

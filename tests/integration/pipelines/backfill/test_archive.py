@@ -20,7 +20,7 @@ from ops.dagster.resetting import reset_pipeline
 from ops.drivers import control
 from ops.machine.environment import driver_environment
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.sources import archive as archive_module
 from pipelines.sources.archive import open_archive
@@ -42,7 +42,7 @@ from tests.support.waiting import await_
 def pipeline(in_s3: Settings, visits: Visits, unique: str, points: Path) -> Iterator[PipelineUnderTest]:
     """Deployed and not started, with the archive in S3."""
     deployed = PipelineUnderTest(in_s3, unique, SQL.format(topic=unique))
-    want(unique, STOPPED, in_s3, deployed.registry)
+    set_desired_state(unique, STOPPED, in_s3, deployed.registry)
     yield deployed
     # A driver that a command started is detached, so it must be stopped explicitly.
     control.end_driver(deployed.registry, unique, timeout_s=0)
@@ -269,7 +269,7 @@ def test_a_pipeline_bootstraps_from_the_archive_and_can_be_reset(
             assert deleted == told["keys_deleted"]
     await_shown(kafka, name, "daily", {})
     # Otherwise the driver would stop itself, since the pipeline is marked as stopped.
-    want(name, RUNNING, settings, pipeline.registry)
+    set_desired_state(name, RUNNING, settings, pipeline.registry)
     pipeline.start()
     # The batches from before the reset also reached the end of the topic.
     pipeline.await_("the rest is processed", lambda: newest_batch("daily") > told["as_batch"] and caught_up())

@@ -11,10 +11,10 @@ import pytest
 from infra.stack import Stack
 from ops.actions.past import require_stopped
 from pipelines.config.settings import Settings
-from pipelines.metastore.backup import Turned
+from pipelines.metastore.backup import RestoreEffect
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.degraded import MetastoreDegraded, Reason
-from pipelines.metastore.embedded import want
+from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import start_pipeline, stop_pipeline
@@ -178,7 +178,7 @@ def test_a_server_ahead_of_a_restored_log_needs_accept_loss_to_follow_it(
     here.execute(start_pipeline(unique))
     ahead = opened(f"sqlite:///{tmp_path / 'ahead.db'}")
     ahead.restore()
-    assert Turned({unique: "it is stopped in the backup"}, ()) == here.turned_by(saved)
+    assert RestoreEffect({unique: "it is stopped in the backup"}, ()) == here.preview_restore(saved)
     here.restore_backup(saved)
     fault = ahead.refresh()
     assert fault is not None and Reason.SHORTER == fault.reason
@@ -199,7 +199,7 @@ def test_destructive_commands_do_not_start_on_a_damaged_log(opened: Open, servic
     delete_topic(opened())
     for refused in (
         lambda: require_stopped(service, registry, unique),
-        lambda: want(unique, STOPPED, service, registry),
+        lambda: set_desired_state(unique, STOPPED, service, registry),
     ):
         with pytest.raises(MetastoreDegraded, match="the command topic does not exist"):
             refused()
@@ -213,9 +213,9 @@ def test_with_a_damaged_log_a_running_pipeline_can_be_restarted_but_not_stopped(
     here.execute(start_pipeline(unique))
     registry = Registry(service.metastore)
     delete_topic(opened())
-    assert not want(unique, RUNNING, service, registry)
+    assert not set_desired_state(unique, RUNNING, service, registry)
     with pytest.raises(MetastoreDegraded, match="the command topic does not exist"):
-        want(unique, STOPPED, service, registry)
+        set_desired_state(unique, STOPPED, service, registry)
     registry.close()
 
 

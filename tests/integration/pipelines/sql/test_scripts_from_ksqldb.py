@@ -3,7 +3,7 @@
 import pytest
 from confluent_kafka import Producer
 
-from pipelines.metastore.deploy import KafkaWorld
+from pipelines.metastore.deploy import KafkaResources
 from pipelines.plan import same_plan
 from pipelines.plan.stage import stage_from_json
 from pipelines.sources.resolve import resolved_as
@@ -31,7 +31,7 @@ def test_a_file_sets_properties_for_the_statements_after_them():
 
 
 def test_deploy_fixes_the_start_and_creates_topics_as_asked(settings, kafka, unique):
-    world, admin = KafkaWorld(settings), Admin(settings.kafka_config())
+    world, admin = KafkaResources(settings), Admin(settings.kafka_config())
     world.require_topic(unique, 2, replicas=1, retention_ms=3_600_000)
     producer = Producer({"bootstrap.servers": kafka})
     for _ in range(3):

@@ -11,10 +11,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from rich.console import Console
 
-from ops.cli.top import picture
+from ops.cli.top import render
 from ops.drivers import control
 from ops.observability.health import table_findings
-from ops.observability.top import look
+from ops.observability.top import collect
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metrics.catalogue import METRICS, RECOVERY_DONE
 from pipelines.metrics.endpoint import targets_folder
@@ -107,14 +107,14 @@ def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
     assert found["rollforward_state_disk_free_bytes"][()] > 0 and found["rollforward_driver_memory_bytes"][()] > 1e8
 
     # What users see: `top` and the checks.
-    [line] = look(pipeline.registry, [pipeline.name])
+    [line] = collect(pipeline.registry, [pipeline.name])
     assert ("running", 2, "") == (line.state, line.servers, line.trouble)
     [shown] = line.queries
     assert ("totals", 0, batches[-1].batch) == (shown.query, shown.lag, shown.batch)
     assert [("totals-0", True), ("totals-1", True)] == [(task.task, task.open) for task in shown.tasks]
     assert sum(task.keys for task in shown.tasks) == sum(found["rollforward_store_keys"].values())
     console = Console(width=200, record=True)
-    console.print(picture([line]))
+    console.print(render([line]))
     assert "totals-1" in console.export_text()
     checks = checked(pipeline)
     assert {"fresh", "lag", "driver", "snapshot_age"} == {name for name, passed in checks.items() if passed}

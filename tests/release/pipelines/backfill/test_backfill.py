@@ -12,7 +12,7 @@ from pathlib import Path
 import dagster as dg
 import pytest
 
-from ops.actions.backfill import Backfilled, backfill
+from ops.actions.backfill import BackfillResult, backfill
 from ops.dagster.backfill import CHECK, backfill_assets
 from ops.dagster.deployed import read_deployed
 from ops.machine.environment import driver_environment
@@ -62,10 +62,10 @@ def caught_up(pipeline: PipelineUnderTest, visits: Visits) -> None:
 
 def compute(
     pipeline: PipelineUnderTest, table: str, period: tuple[int, int] = ALL, *, dry_run: bool = False
-) -> Backfilled:
+) -> BackfillResult:
     """Request a backfill and wait for it, restarting a dead driver as Dagster would."""
     (deployed,) = [d for d in deployed_queries(pipeline.registry.pipeline(pipeline.name)) if d.query.name == table]
-    answers: list[Backfilled | BaseException] = []
+    answers: list[BackfillResult | BaseException] = []
 
     def ask() -> None:
         try:
@@ -182,8 +182,8 @@ def test_a_backfill_runs_between_live_batches(
     right = visits.daily()
     found = compute(pipeline, "daily", dry_run=True)
     assert (len(right), len(right), 0, None) == (
-        found.figures["keys"],
-        found.figures["equal"],
+        found.counts["keys"],
+        found.counts["equal"],
         found.corrected,
         found.batch,
     )
@@ -236,7 +236,7 @@ def test_a_backfill_runs_between_live_batches(
         compute(pipeline, "daily", (FIRST_MS, FIRST_MS + HOUR_MS))
     for day in (-2, 1_000):
         nothing = (FIRST_MS + day * DAY_MS, FIRST_MS + (day + 1) * DAY_MS)
-        assert 0 == compute(pipeline, "daily", nothing).figures["keys"]
+        assert 0 == compute(pipeline, "daily", nothing).counts["keys"]
 
     # A corrupt store is corrected despite kills, and the stream continues.
     assert 0 == pipeline.stop()
@@ -245,7 +245,7 @@ def test_a_backfill_runs_between_live_batches(
     pipeline.await_running()
     assert right != stored(pipeline, "daily")
     dry = compute(pipeline, "daily", dry_run=True)
-    assert (tasks, tasks, tasks) == tuple(dry.figures[name] for name in ("changed", "added", "removed"))
+    assert (tasks, tasks, tasks) == tuple(dry.counts[name] for name in ("changed", "added", "removed"))
     for point in killed_at:
         arm(points, point)
     with watching(pipeline, "daily") as seen:

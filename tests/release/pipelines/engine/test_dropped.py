@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import execute, want
+from pipelines.metastore.embedded import execute, set_desired_state
 from pipelines.metastore.registry import STOPPED
 from pipelines.metastore.statement import drop_pipeline
 from tests.support.feed import SQL, create_topic
@@ -22,7 +22,7 @@ def test_a_driver_exits_when_its_pipeline_is_dropped(settings: Settings, kafka: 
         process = pipeline.start()
         pipeline.await_running()
         # Both usually happen between two heartbeats.
-        want(unique, STOPPED, settings, pipeline.registry)
+        set_desired_state(unique, STOPPED, settings, pipeline.registry)
         execute(drop_pipeline(unique), settings)
         code = await_("the driver's end", lambda: (process.poll(),) if process.poll() is not None else None, 60)
         assert code == (0,), pipeline.tail()

@@ -101,14 +101,14 @@ def test_an_incident_closed_before_its_run_began_waits_for_no_run_until_it_reope
     incidents.record_alerts([], complete=True, now=1011 + QUIET_S)
     assert [] == incidents.waiting()
     [row] = incidents.over()
-    incidents.pass_over(row["id"])
+    incidents.mark_skipped(row["id"])
     assert [] == incidents.over()
     assert "was over before a run could begin" == incidents.newest()[0]["outcome"]
     incidents.record_alerts([STALLED], complete=True, now=1300)
     [again] = incidents.waiting()
     assert (row["id"], "") == (again["id"], again["outcome"])
     # A caller that read the incident before it was reopened changes nothing.
-    incidents.pass_over(row["id"])
+    incidents.mark_skipped(row["id"])
     assert [again] == incidents.waiting()
 
 

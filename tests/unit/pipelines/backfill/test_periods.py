@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ops.actions.backfill import require_whole
+from ops.actions.backfill import require_aligned
 from ops.dagster.backfill import backfill_assets
 from ops.dagster.deployed import Deployed
 from pipelines.driver.backfills import planned_recompute
@@ -100,12 +100,12 @@ def test_a_table_aggregation_cannot_be_backfilled_and_says_why() -> None:
     (of_table,) = parse_pipeline(sql, pipeline="p").queries
     assert time_group(of_table) is None
     with pytest.raises(InvalidInput, match="aggregates a table"):
-        require_whole(of_table, 0, DAY_MS)
+        require_aligned(of_table, 0, DAY_MS)
     assert [] == backfill_assets([Deployed("p", sql, 0.0, (), (of_table,))])
 
 
 def test_a_backfill_range_must_be_whole_days_or_hours() -> None:
-    require_whole(query("t"), HOUR_MS, 2 * HOUR_MS)
+    require_aligned(query("t"), HOUR_MS, 2 * HOUR_MS)
     for group, bounds in (("d", (0, HOUR_MS)), ("t", (0, 1)), ("t", (HOUR_MS, HOUR_MS))):
         with pytest.raises(InvalidInput, match="time range"):
-            require_whole(query(group), *bounds)
+            require_aligned(query(group), *bounds)

@@ -97,7 +97,7 @@ def test_a_backfill_request_is_dated_no_earlier_than_the_current_deployment(
         return present(rows.get(request))
 
     monkeypatch.setattr(backfill, "_require_running", lambda *_: None)
-    monkeypatch.setattr(backfill, "require_whole", lambda *_: None)
+    monkeypatch.setattr(backfill, "require_aligned", lambda *_: None)
     monkeypatch.setattr(backfill, "_wait", answer)
     [query] = [deployed.query for deployed in deployed_queries(world.registry.pipeline("sales"))]
     backfill.backfill(world.registry, "sales", query, from_ms=0, to_ms=3_600_000, dry_run=True)

@@ -145,9 +145,9 @@ def test_a_long_backfill_lets_live_batches_through_and_survives_kills(
         live.setattr(pipeline, "await_", with_live_input)
         dry = compute(pipeline, "hourly", dry_run=True)
         assert sum(before.get(cell) != row for cell, row in wanted.items()) == dry.corrected
-        assert (len(wanted), True) == (dry.figures["keys"], dry.figures["slices"] > 1)
+        assert (len(wanted), True) == (dry.counts["keys"], dry.counts["slices"] > 1)
         daily = compute(pipeline, "daily")
-    assert (0, 3) == (daily.corrected, daily.figures["slices"])
+    assert (0, 3) == (daily.corrected, daily.counts["slices"])
     batches = pipeline.registry.last_batches(pipeline.name, "daily", limit=10_000)
     slices = sorted(row.batch for row in batches if row.records == 0)
     assert 3 == len(slices)
@@ -159,7 +159,7 @@ def test_a_long_backfill_lets_live_batches_through_and_survives_kills(
         arm(points, point, passes=passes)
     done = compute(pipeline, "hourly")
     assert [] == [point for point in killed_at if is_armed(points, point)]
-    assert len(wanted) == done.figures["keys"]
+    assert len(wanted) == done.counts["keys"]
     pipeline.await_running()
     caught_up(pipeline, visits)
     assert visits.hourly() == stored(pipeline, "hourly")

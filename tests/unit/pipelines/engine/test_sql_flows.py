@@ -10,7 +10,7 @@ from ops.dagster.sql_outline import sql_outline
 from pipelines.console.explain import explain_flow
 from pipelines.engine.runners import program_of
 from pipelines.metastore.decide import decide
-from pipelines.metastore.deploy import DeployedQuery, KafkaWorld
+from pipelines.metastore.deploy import DeployedQuery, KafkaResources
 from pipelines.metastore.statement import deploy_script
 from pipelines.metastore.validate import planned_stages
 from pipelines.plan.flow import flow_of
@@ -63,7 +63,7 @@ def test_a_row_moves_to_another_foreign_key_through_a_kill_between_stages(kafka,
         producer.flush()
 
     try:
-        memory, deploying = Memory(), KafkaWorld(world.settings.model_copy(update={"tasks": 2}))
+        memory, deploying = Memory(), KafkaResources(world.settings.model_copy(update={"tasks": 2}))
         memory.apply(decide(deploy_script(SQL.format(name), name), memory, deploying).changes)
         for entry in memory.get("pipeline", name)["queries"]:
             world.stages.append((DeployedQuery(name, stage_from_json(entry.pop("plan")), **entry), None))

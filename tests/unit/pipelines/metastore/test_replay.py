@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipelines.metastore.backup import Backup, Turned, turned
+from pipelines.metastore.backup import Backup, RestoreEffect, restore_effect
 from pipelines.metastore.checkpoint import checkpoint_values
-from pipelines.metastore.command import Head, Newer, Unreadable, decode, drop, encode, hash_of, put
+from pipelines.metastore.command import Head, NewerFormat, Unreadable, decode, drop, encode, hash_of, put
 from pipelines.metastore.database import open_database
 from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.projection import Projection
@@ -110,7 +110,7 @@ def test_a_key_is_applied_once() -> None:
 
 def test_a_later_versions_command_is_marked_and_its_unknown_fields_are_kept() -> None:
     assert replayed(log(NEWER)).set_aside[0].newer
-    with pytest.raises(Newer, match="version 9"):
+    with pytest.raises(NewerFormat, match="version 9"):
         decode(NEWER)
     fields = orjson.loads(command(Head())) | {"version": 7, "colour": {"of": "tomorrow"}}
     read = decode(orjson.dumps(fields))
@@ -247,8 +247,8 @@ def test_the_pipelines_that_a_restore_stops_and_starts_are_known_in_advance() ->
     projection = Projection(engine, "s")
     assert projected(projection, log(*saved, *since)) is None
     with projection.snapshot() as snapshot:
-        found = turned(Backup("s", "t", 0, tuple(log(*saved))), snapshot)
-        assert Turned({}, ()) == turned(Backup("s", "t", 0, tuple(log(*saved, *since))), snapshot)
+        found = restore_effect(Backup("s", "t", 0, tuple(log(*saved))), snapshot)
+        assert RestoreEffect({}, ()) == restore_effect(Backup("s", "t", 0, tuple(log(*saved, *since))), snapshot)
     ends = {
         "again": "the backup has an earlier deployment of it",
         "new": "it is not in the backup",

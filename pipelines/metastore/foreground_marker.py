@@ -19,7 +19,7 @@ _LOCKS, _MARK = "locks", ".lent-"
 
 
 @contextmanager
-def lent(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
+def foreground_marker(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
     """Mark the pipeline as running only for this process.
 
     Yields a function that returns whether the marker still exists.
@@ -32,7 +32,7 @@ def lent(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
         mark.unlink(missing_ok=True)
 
 
-def keep(home: Path, pipeline: str) -> None:
+def remove_markers(home: Path, pipeline: str) -> None:
     """Delete the pipeline's markers, so that it keeps running after the processes that created them exit."""
     for mark in (home / _LOCKS).glob(f"*{_MARK}*"):
         if mark.name.rpartition(_MARK)[0] == pipeline:
