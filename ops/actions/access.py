@@ -1,4 +1,4 @@
-"""The minimum Kafka ACLs that pipelines need, for `rollforward acls` and docs/guides/security.md.
+"""The minimum Kafka ACLs that pipelines need, for `rollforward acls` and docs/guides/kafka.md.
 
 A pipeline's topics, groups and transactional ids start with `<pipeline>-`. No other pipeline shares that prefix, so
 prefixed ACLs grant no more than is needed. The exceptions are result topics from the SQL shell, INSERT INTO or a

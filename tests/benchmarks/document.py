@@ -17,10 +17,12 @@ END = "<!-- end of results -->"
 HEADS = (
     "",
     "guarantee",
-    "records/s",
-    "Rollforward's rate ÷ this",
+    "whole run (records/s)",
+    "Rollforward ÷ this",
+    "steady (records/s)",
+    "Rollforward ÷ this",
     "CPU µs per record",
-    "records in the first 60 s",
+    "duration",
     "first commit",
     "commit interval",
     "memory (MiB)",
@@ -61,15 +63,16 @@ def update(docs: Path) -> None:
 
 
 def goals_table(rows: Sequence[Row]) -> str:
-    """Every goal with its measured value."""
+    """The goals that have been measured, and how many have not."""
     lines = []
     for goal in GOALS:
-        found = goal.found(rows)
-        bound = f"{'≥' if goal.at_least else '≤'} {goal.bound:,g}{' ×' if goal.at_least else ''}"
-        met = "not measured yet" if found is None else "yes" if goal.met(found) else "**no**"
-        rounds = "–" if found is None else str(goal.rounds(rows))
-        lines.append([goal.text, bound, "–" if found is None else f"{found:,g}", met, rounds])
-    return table(("measurement", "target", "result", "met", "rounds"), lines)
+        if (found := goal.found(rows)) is not None:
+            bound = f"{'≥' if goal.at_least else '≤'} {goal.bound:,g}{' ×' if goal.at_least else ''}"
+            met = "yes" if goal.met(found) else "**no**"
+            lines.append([goal.text, bound, f"{found:,g}", met, str(goal.rounds(rows))])
+    missing = len(GOALS) - len(lines)
+    remark = f"\n\nNot measured: {missing} further targets in `tests/benchmarks/goals.py`." if missing else ""
+    return table(("measurement", "target", "result", "met", "rounds"), lines) + remark
 
 
 def sections(rows: Sequence[Row]) -> list[str]:
@@ -102,24 +105,18 @@ def throughput_table(rows: Sequence[Row]) -> str:
         cells = [
             system,
             SYSTEMS[system].guarantee,
+            shown(value, "whole_run_records_per_s"),
+            f"{ratio(value, 'whole_run_records_per_s')} ×",
             shown(value, "records_per_s"),
             f"{ratio(value, 'records_per_s')} ×",
             shown(value, "cpu_us_per_record"),
-            first_minute(value),
+            shown(value, "whole_run_s", " s"),
             shown(value, "first_commit_s", " s"),
             shown(value, "commit_interval_s", " s"),
             shown(value, "memory_mb"),
         ]
         lines.append(cells)
     return table(HEADS, lines)
-
-
-def first_minute(value: dict[str, Row]) -> str:
-    """The records of the first minute, or what a shorter run did in all."""
-    if "first_minute_records" in value or "whole_run_s" not in value:
-        return shown(value, "first_minute_records")
-    seconds = value["whole_run_s"]["value"]
-    return f"{round(value['whole_run_records_per_s']['value'] * seconds, -4):,.0f} in {seconds:.0f} s"
 
 
 def scenario_table(rows: Sequence[Row], order: Sequence[str] = ()) -> str:

@@ -12,7 +12,7 @@ from tests.benchmarks.systems import SYSTEMS
 from tests.benchmarks.workloads import WORKLOADS
 
 CHARTS = (
-    ("records_per_s", "Records per second, steady state (more is better)", "bench-throughput.svg"),
+    ("whole_run_records_per_s", "Records per second, start-up included (more is better)", "bench-throughput.svg"),
     ("cpu_us_per_record", "CPU µs per record, excluding the broker (less is better)", "bench-cpu.svg"),
 )
 BAR_CM = 0.45

@@ -207,7 +207,7 @@ def some_rows() -> Iterator[report.Row]:
     units = {"records_per_s": "records/s", "cpu_us_per_record": "µs"}
     for workload in WORKLOADS:
         found = {
-            system: [{"records_per_s": 1000.0 + number, "cpu_us_per_record": 5.0}]
+            system: [{"records_per_s": 1000.0 + number, "whole_run_records_per_s": 800.0, "cpu_us_per_record": 5.0}]
             for number, system in enumerate(SYSTEMS)
         }
         versions = {system: {"date": "2026-01-01", "cores": "2"} for system in SYSTEMS}

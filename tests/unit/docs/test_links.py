@@ -1,4 +1,4 @@
-"""Links between the Markdown pages, and references to them from source files, lead somewhere."""
+"""The manual's links, paths and module names lead somewhere, and the newcomer's path stays short."""
 
 import re
 from collections import Counter
@@ -19,6 +19,10 @@ SOURCES = [
     ROOT / "pyproject.toml",
 ]
 PAGE_REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
+# The changelog also names what no longer exists.
+MANUAL = [page for page in PAGES if page.name != "CHANGELOG.md"]
+SOURCE_PATH = re.compile(r"(?<![\w/.-])(?:client|docs|infra|ops|pipelines|statestore|tests)/[\w./*-]+")
+DOTTED_NAME = re.compile(r"(?<![\w/.-])(?:infra|ops|pipelines|statestore|tests)(?!\.toml)(?:\.\w+)+")
 
 
 @cache
@@ -29,6 +33,26 @@ def tokens_of(page):
 def links_of(page):
     inline = (child for token in tokens_of(page) for child in token.children or ())
     return [token.attrs.get("href") or token.attrs["src"] for token in inline if token.type in ("link_open", "image")]
+
+
+def code_of(page):
+    """The text of the page's code spans and code blocks."""
+    tokens = (each for token in tokens_of(page) for each in (token, *(token.children or ())))
+    return "\n".join(token.content for token in tokens if token.type in ("code_inline", "code_block", "fence"))
+
+
+def is_defined(name):
+    """Whether a dotted name is a module, or a name that its module mentions. Nothing is imported."""
+    path = ROOT
+    for part in name.split("."):
+        if path.is_dir() and (path / f"{part}.py").exists():
+            path /= f"{part}.py"
+        elif (path / part / "__init__.py").exists():
+            path /= part
+        else:
+            module = path / "__init__.py" if path.is_dir() else path
+            return re.search(rf"\b{part}\b", module.read_text()) is not None
+    return True
 
 
 def anchors_of(page):
@@ -78,7 +102,29 @@ def test_every_runbook_that_a_page_names_exists():
     assert set() == named - {page.stem for page in (DOCS / "runbooks").glob("*.md")}
 
 
-def test_the_readme_lists_every_page():
-    table = (ROOT / "README.md").read_text().split("\n## Documentation\n")[1]
-    pages = {str(page.relative_to(ROOT)) for page in DOCS.rglob("*.md") if page.parent.name != "runbooks"}
-    assert set() == pages - set(PAGE_REFERENCE.findall(table))
+def test_the_index_links_every_page():
+    linked = {(DOCS / urlsplit(link).path).resolve() for link in links_of(DOCS / "README.md")}
+    pages = {page for page in DOCS.rglob("*.md") if page.parent.name != "runbooks"} - {DOCS / "README.md"}
+    assert set() == pages - linked
+
+
+def test_every_path_that_a_page_names_exists():
+    named = [(page, path) for page in MANUAL for path in SOURCE_PATH.findall(code_of(page))]
+    assert named
+    missing = [f"{page.relative_to(ROOT)}: {path}" for page, path in named if not any(ROOT.glob(path.rstrip("/.")))]
+    assert not missing, "\n".join(missing)
+
+
+def test_every_module_that_a_page_names_exists():
+    assert not is_defined("pipelines.gone")
+    assert not is_defined("pipelines.udf.gone")
+    named = [(page, name) for page in MANUAL for name in DOTTED_NAME.findall(code_of(page))]
+    assert named
+    missing = [f"{page.relative_to(ROOT)}: {name}" for page, name in named if not is_defined(name)]
+    assert not missing, "\n".join(missing)
+
+
+def test_a_newcomer_reads_at_most_25_000_words():
+    path = [ROOT / "README.md", DOCS / "README.md", DOCS / "tutorial.md", DOCS / "concepts.md"]
+    path += (DOCS / "guides").rglob("*.md")
+    assert sum(len(page.read_text().split()) for page in path) <= 25_000

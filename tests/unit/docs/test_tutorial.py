@@ -1,4 +1,4 @@
-"""The commands of the tutorial and of the README's example run as written, and print what the pages show.
+"""The commands of the tutorial, the SQL guide and the README's example run as written, and print what the pages show.
 
 A fenced block with `title="NAME"` is saved as that file. An `sh` block is run. A `text` block is the output of the `sh`
 block before it; spacing is ignored, and `...` matches any text.
@@ -98,6 +98,14 @@ def test_output_must_match_except_for_spacing_and_dots():
 @pytest.mark.timeout(1200)
 def test_the_tutorial_runs_as_written(shell):
     steps = steps_of((ROOT / "docs" / "tutorial.md").read_text())
+    assert {"orders.csv", "sales.py"} == {step.file for step in steps if step.file}
+    follow(steps, shell)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_the_sql_guide_runs_as_written(shell):
+    steps = steps_of((ROOT / "docs" / "guides" / "sql.md").read_text())
     assert {"orders.csv", "sales.sql"} == {step.file for step in steps if step.file}
     follow(steps, shell)
 
