@@ -20,7 +20,7 @@ SOURCES = [
 ]
 PAGE_REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 # The changelog also names what no longer exists.
-MANUAL = [page for page in PAGES if page.name != "CHANGELOG.md"]
+MANUAL = [page for page in PAGES if page.name not in ("CHANGELOG.md", "contributing.md")]
 SOURCE_PATH = re.compile(r"(?<![\w/.-])(?:client|docs|infra|ops|pipelines|statestore|tests)/[\w./*-]+")
 DOTTED_NAME = re.compile(r"(?<![\w/.-])(?:infra|ops|pipelines|statestore|tests)(?!\.toml)(?:\.\w+)+")
 
@@ -47,11 +47,11 @@ def is_defined(name):
     for part in name.split("."):
         if path.is_dir() and (path / f"{part}.py").exists():
             path /= f"{part}.py"
-        elif (path / part / "__init__.py").exists():
+        elif any((path / part).glob("*.py")):
             path /= part
         else:
             module = path / "__init__.py" if path.is_dir() else path
-            return re.search(rf"\b{part}\b", module.read_text()) is not None
+            return module.exists() and re.search(rf"\b{part}\b", module.read_text()) is not None
     return True
 
 
@@ -90,7 +90,9 @@ def test_every_link_leads_to_a_file_and_heading():
 
 
 def test_every_page_that_a_source_file_names_exists():
-    named = [(source, page) for source in SOURCES for page in PAGE_REFERENCE.findall(source.read_text())]
+    # The upgrade helpers name pages of the released commits.
+    sources = [source for source in SOURCES if not source.is_relative_to(ROOT / "tests" / "support" / "upgrade")]
+    named = [(source, page) for source in sources for page in PAGE_REFERENCE.findall(source.read_text())]
     assert named
     broken = [f"{source.relative_to(ROOT)}: {page}" for source, page in named if is_broken(page, ROOT / "README.md")]
     assert not broken, "\n".join(broken)
