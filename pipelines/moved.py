@@ -36,7 +36,6 @@ MOVED = {
     "pipelines.settings_file": "pipelines.config.settings_file",
     "pipelines.settings_table": "pipelines.config.settings_table",
     "pipelines.stopsignals": "pipelines.driver.signals",
-    "pipelines.stored": "pipelines.operators.aggregate.results",
     "pipelines.textfiles": "pipelines.config.textfiles",
     "pipelines.traces": "pipelines.metrics.traces",
     "pipelines.urls": "pipelines.config.urls",

@@ -10,7 +10,8 @@ import structlog
 from statestore.config import StreamConfig
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.kafka.groups import TopicPartition
-from statestore.kafka.reader import OffsetsGone, Reader
+from statestore.kafka.offsets import OffsetsGone
+from statestore.kafka.reader import Reader
 
 log = structlog.get_logger()
 

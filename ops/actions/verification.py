@@ -17,7 +17,6 @@ from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.registry import PipelineDefinition
 from statestore.config import TaskSpec
-from statestore.errors import Unrecoverable
 from statestore.integrity.store_check import Comparison, StoreCheck
 from statestore.integrity.verification import VerificationResult
 from statestore.kafka.admin import Admin
@@ -25,7 +24,7 @@ from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
 
 Against = Literal["digest", "changelog", "snapshot"]
-_INCOMPLETE = "the local store is incomplete"
+INCOMPLETE = "the local store is incomplete"
 _numbers = count()
 
 
@@ -106,27 +105,10 @@ def verify_pipeline(
                 outcome.skipped.append(_missing(spec, remote))
             continue
         if verified is None:
-            outcome.skipped.append(Skipped(spec.name, _INCOMPLETE))
+            outcome.skipped.append(Skipped(spec.name, INCOMPLETE))
         else:
             outcome.verified.append(verified)
     return outcome
-
-
-def verify_all(
-    row: PipelineDefinition,
-    settings: Settings,
-    tell: Progress,
-    *,
-    percent: float,
-    against: Against = "digest",
-    full: bool = False,
-) -> list[VerificationResult]:
-    """The stores that `verify_pipeline` compares. Raises `Unrecoverable` if a local store is incomplete."""
-    outcome = verify_pipeline(row, settings, tell, percent=percent, against=against, full=full)
-    for skipped in outcome.skipped:
-        if skipped.reason == _INCOMPLETE:
-            raise Unrecoverable(_INCOMPLETE, task=skipped.task, hint="start the pipeline to restore the store")
-    return outcome.verified
 
 
 def _missing(spec: TaskSpec, remote: RemoteStores) -> Skipped:

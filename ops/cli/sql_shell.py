@@ -20,11 +20,13 @@ from prompt_toolkit.output import Output
 from ops.cli.guard import describe, error_text
 from ops.cli.sql_output import show
 from ops.terminal.output import say
-from pipelines.console.session import PROPERTIES, Session
-from pipelines.sql.functions.registry import AGGREGATES, SCALARS
+from pipelines.console.session import Session
+from pipelines.operators.aggregate.registry import AGGREGATES
+from pipelines.sql.functions.registry import SCALARS
 from pipelines.sql.names import RESERVED
 from pipelines.sql.parser.statement import READERS, SHOWN
 from pipelines.sql.parser.statements import is_complete
+from pipelines.sql.planner.session_settings import PROPERTIES
 
 MORE_WORDS = ("CHANGES", "EXTENDED", "IF EXISTS", "IF NOT EXISTS", "DELETE TOPIC", "KEY", "PRIMARY KEY", "REPLACE")
 _WORD = re.compile(r"[A-Za-z0-9_.]+$")

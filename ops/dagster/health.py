@@ -15,7 +15,6 @@ from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, opened
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import scheduled
-from ops.dagster.verification import VERIFICATION as VERIFICATION
 from ops.dagster.verification import sample_check
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import pointer

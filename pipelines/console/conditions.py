@@ -20,12 +20,12 @@ from pipelines.formats.row_decoder import fitted
 from pipelines.loading.insert_values import Plain, literal
 from pipelines.plan import Column as PlanColumn
 from pipelines.plan import GroupKey, Query
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.types import parse_type
 from pipelines.reads.keys import stored_keys
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
-from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Between, Binary, Column, Connective, In, IsNull, Node, unwrapped
-from pipelines.sql.types import parse_type
 
 _OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     "=": operator.eq,

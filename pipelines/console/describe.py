@@ -6,9 +6,10 @@ from pipelines import udf
 from pipelines.config.settings import Settings
 from pipelines.console.result import Result
 from pipelines.metastore.relations import SnapshotCatalogue
+from pipelines.operators.aggregate.registry import AGGREGATES
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
-from pipelines.sql.functions.registry import AGGREGATES, SCALARS
+from pipelines.sql.functions.registry import SCALARS
 from pipelines.sql.functions.table import TABLE_FUNCTIONS
 from pipelines.sql.names import Name
 from pipelines.sql.parser.tree import Show

@@ -17,9 +17,10 @@ from pipelines.engine.runners import program_of
 from pipelines.formats.decode import bounds_of, decoder
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.aggregate.aggregation import python_values
-from pipelines.operators.columns import ERROR, ROWTIME
+from pipelines.operators.columns import ERROR
 from pipelines.plan import Source
 from pipelines.plan.flow import stages_of
+from pipelines.plan.names import ROWTIME
 from pipelines.plan.stage import stage_of
 from pipelines.reads.expressions import Spark
 from pipelines.reads.topic_rows import POLL_S, RowDecoder, TopicTail

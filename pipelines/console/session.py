@@ -10,8 +10,6 @@ from pipelines.sql.error import Refusal, invalid_input
 from pipelines.sql.parser.tree import Define, SetProperty, Show
 from pipelines.sql.planner.session_settings import PROPERTIES, apply_setting, known_name
 
-__all__ = ["PROPERTIES", "Session"]
-
 
 class Session:
     """One user's properties and variables. A script stops at its first error."""

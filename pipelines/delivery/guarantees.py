@@ -26,11 +26,6 @@ class Guarantee:
     level: str
     reason: str
 
-    @property
-    def is_exactly_once(self) -> bool:
-        """Whether `--require exactly-once` accepts it."""
-        return self.level == EXACTLY_ONCE
-
 
 @dataclass(frozen=True)
 class SeenWrite:

@@ -13,8 +13,8 @@ from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
 from pipelines.delivery.base import Delivery
-from pipelines.engine.program import DEAD
 from pipelines.formats.internal import decode_rows
+from pipelines.operators.columns import DEAD
 from pipelines.sources.parts import SourcePart
 
 # A batch up to this size is read once, in the driver. Each action on it then saves a round of Python workers.

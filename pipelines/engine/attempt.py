@@ -22,7 +22,7 @@ from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.blocks import BlockReader
-from statestore.kafka.reader import OffsetsGone
+from statestore.kafka.offsets import OffsetsGone
 from statestore.log.batch_log import StreamProgress
 from statestore.server.client import StoreClient, WriteStream
 from statestore.server.staging import ADDRESSED

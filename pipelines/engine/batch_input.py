@@ -10,11 +10,12 @@ from itertools import chain, compress, takewhile
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine.program import HEADERS, ArrowSegment, Branch, Program, Reading, Segment
+from pipelines.engine.program import ArrowSegment, Branch, Program, Reading, Segment
 from pipelines.formats.decode import Count
 from pipelines.formats.internal import decode_rows
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import HEADERS
 from pipelines.sources.parts import Part, SourcePart
 from statestore.log.batch_log import PoisonRecord
 

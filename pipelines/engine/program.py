@@ -28,9 +28,6 @@ from pipelines.operators.base import BatchTime, Operator
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-KEY, VALUE, TIME, EMIT, DEAD = "__key", "__value", "__time", "__emit", "__dead"
-TOPIC, PARTITION, HEADERS, TASK = "__topic", "__partition", "__headers", "__task"
-
 
 @dataclass(frozen=True)
 class ArrowSegment:
@@ -68,7 +65,7 @@ class UserCode:
 
 @dataclass(frozen=True)
 class SparkSegment:
-    """Stateless code that Spark evaluates. It must not shuffle, except as `Routing.SPARK` says.
+    """Stateless code that Spark evaluates. It must not shuffle.
 
     Its frame is built once and reused, unless it `uses_time`.
     """
@@ -124,8 +121,6 @@ class Routing(Enum):
     SOURCE = "source"
     # The row's `__task` if there is such a column, otherwise the hash of `__key`, which must not be null.
     KEY = "key"
-    # The last segment of the only branch is a Spark segment that hash-partitions by `__key` into one partition per task.
-    SPARK = "spark"
 
 
 @dataclass(frozen=True)

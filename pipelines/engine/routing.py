@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 import pyarrow as pa
 
-from pipelines.engine.program import KEY, TASK
 from pipelines.formats.internal import to_ipc
+from pipelines.operators.columns import KEY, TASK
 from statestore.columnar.murmur3 import tasks_of
 from statestore.errors import InvariantBroken
 

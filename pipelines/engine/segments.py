@@ -19,6 +19,7 @@ from pipelines.engine.program import ArrowSegment, Segment, SparkSegment
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import ERROR
 from pipelines.operators.expressions.evaluator import Evaluator
 from pipelines.operators.expressions.values import Unsupported
 from pipelines.plan import Output
@@ -31,7 +32,6 @@ from pipelines.plan.types import parse_type
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame
 
-ERROR = "__error"
 _VERDICT, _FAILURE, _RESULT, _REASON = "__verdict", "__failure", "__result_", "__r_"
 # The outcomes of the filter for a row.
 _FAILED, _REJECTED, _PASSED, _SKIPPED = range(4)

@@ -21,13 +21,14 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch, BranchReader, distribute_parts, parts_of_task
 from pipelines.engine.job import StagedBatch, TaskResult
-from pipelines.engine.program import TASK, ArrowSegment, Program, Routing, Segment, SparkSegment
+from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.routing import PACKED, by_key, packed, unpacked
 from pipelines.engine.state_access import StateAccess
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime, Inputs
+from pipelines.operators.columns import TASK
 from pipelines.sources.parts import KafkaPart, SourcePart
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
@@ -85,11 +86,9 @@ class SparkJob:
     @property
     def _is_packed(self) -> bool:
         program = self._program
-        if program.routing is Routing.SOURCE:
-            return len(program.branches) > 1 and any(
-                BranchReader.of(program, n)[1] for n in range(len(program.branches))
-            )
-        return program.routing is Routing.KEY
+        if program.routing is Routing.KEY:
+            return True
+        return len(program.branches) > 1 and any(BranchReader.of(program, n)[1] for n in range(len(program.branches)))
 
     def frame(self, session: SparkSession) -> DataFrame:
         """The job's frame, for EXPLAIN. It cannot run."""
@@ -98,8 +97,6 @@ class SparkJob:
     def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
         counters = tuple(session.sparkContext.accumulator(0) for _ in range(4))
         count = partial(_count, counters)
-        if self._program.routing is Routing.SPARK:
-            session.conf.set("spark.sql.shuffle.partitions", self._tasks)
         frame, inputs, schema = self._routed(session, current, time, count)
         for step in self._groups:
             if isinstance(step, SparkSegment):

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from pipelines.engine import program
 from pipelines.engine.attempt import Attempt
 from pipelines.engine.job import TaskResult
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import DEAD, EMIT, HEADERS, KEY, PARTITION, TIME, TOPIC, VALUE
 from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.stores import RawState, Store
 from statestore.log.batch_log import StreamProgress
 from statestore.server.staging import ADDRESSED, DELETED, EMIT_NOTHING, EMIT_VALUE
 
-_ADDRESS = {"partition": program.PARTITION, "headers": program.HEADERS}
+_ADDRESS = {"partition": PARTITION, "headers": HEADERS}
 
 
 class AttemptContext:
@@ -83,13 +83,13 @@ class AttemptContext:
         """Stage result records; the columns are those of `program.py`."""
         rows = self._live(rows)
         names, now_ms = rows.schema.names, self.time.planned_ms
-        times = rows.column(program.TIME).fill_null(now_ms) if program.TIME in names else _repeated(now_ms, len(rows))
-        columns = {"key": rows.column(program.KEY), "value": rows.column(program.VALUE), "time_ms": times}
-        if program.EMIT in names:
-            columns["emit"] = rows.column(program.EMIT)
+        times = rows.column(TIME).fill_null(now_ms) if TIME in names else _repeated(now_ms, len(rows))
+        columns = {"key": rows.column(KEY), "value": rows.column(VALUE), "time_ms": times}
+        if EMIT in names:
+            columns["emit"] = rows.column(EMIT)
         columns |= {name: rows.column(column) for name, column in _ADDRESS.items() if column in names}
-        if program.TOPIC in names:
-            columns["topic"] = rows.column(program.TOPIC).fill_null(self._topic)
+        if TOPIC in names:
+            columns["topic"] = rows.column(TOPIC).fill_null(self._topic)
         elif "partition" in columns:
             columns["topic"] = _repeated(self._topic, len(rows))
         self._stage(len(rows), EMIT_VALUE, **columns)
@@ -110,9 +110,9 @@ class AttemptContext:
         )
 
     def _live(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        if program.DEAD not in rows.schema.names:
+        if DEAD not in rows.schema.names:
             return rows
-        dead = rows.column(program.DEAD)
+        dead = rows.column(DEAD)
         if dead.null_count == len(dead):
             return rows
         self.dead_letters(dead.drop_null())

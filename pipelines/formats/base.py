@@ -13,8 +13,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from pipelines.formats.inferred_types import inferred_type
-from pipelines.formats.layout import Layout as Layout
-from pipelines.formats.layout import Row as Row
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.shapes import Shape
 from pipelines.plan.types import SqlType, parse_type
 

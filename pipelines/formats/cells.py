@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Layout
 from pipelines.formats.json import scanner
 from pipelines.formats.json.scanner import Bytes, Ends, Ints
+from pipelines.formats.layout import Layout
 from pipelines.plan.types import SqlType, alike
 from statestore.columnar.jit import read_only
 

@@ -12,8 +12,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.base import Codec, Row
+from pipelines.formats.base import Codec
 from pipelines.formats.json.row_writer import dump
+from pipelines.formats.layout import Row
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.formats.texts import base64_texts, double_texts, plain_decimal_texts
 from pipelines.plan.types import STRING

@@ -12,7 +12,8 @@ import pyarrow.compute as pc
 
 from pipelines.formats import schemas
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Codec, Layout, Row
+from pipelines.formats.base import Codec
+from pipelines.formats.layout import Layout, Row
 from statestore.errors import InvalidConfig
 from statestore.kafka.schema_registry import Schema
 

@@ -19,8 +19,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.base import Codec, Row
+from pipelines.formats.base import Codec
 from pipelines.formats.json.row_writer import dump
+from pipelines.formats.layout import Row
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.plan.types import STRING, parse_type
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pipelines.formats.base import Codec, Format, Layout
+from pipelines.formats.base import Codec, Format
+from pipelines.formats.layout import Layout
 from pipelines.plan import Column, Query, Source
 from pipelines.plan.conventions import Conventions
 from pipelines.plan.types import SqlType

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.row_decoder import fitted
-from pipelines.sql.types import parse_type
+from pipelines.plan.types import parse_type
 from statestore.errors import InvalidInput
 
 _SPACES = " \u00a0\u202f'\u2019"

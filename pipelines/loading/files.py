@@ -20,7 +20,7 @@ from pipelines.formats.row_decoder import exact_json
 from pipelines.loading.csv_file import read_csv
 from pipelines.loading.csv_types import typed_columns
 from pipelines.loading.names import column_named, notices_of, renamed
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 from statestore.errors import InvalidInput
 
 CSV, JSONL, PARQUET = "csv", "jsonl", "parquet"

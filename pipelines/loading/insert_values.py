@@ -13,13 +13,13 @@ from typing import Any
 from pipelines.loading.written import key_bytes, value_bytes
 from pipelines.plan import Column
 from pipelines.plan.conventions import Conventions
+from pipelines.plan.names import ROWTIME
+from pipelines.plan.types import PRECISION_MAX, SqlType, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
-from pipelines.sql.names import ROWTIME
 from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Null, Number, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.parser.tree import TABLE, InsertValues
 from pipelines.sql.planner.catalog import Catalogue, Relation, require, require_writable
-from pipelines.sql.types import PRECISION_MAX, SqlType, parse_type
 
 _BITS = {"int": 31, "bigint": 63}
 _DIGITS_MAX = 1_000

@@ -13,8 +13,9 @@ import pyarrow as pa
 
 from pipelines.config.settings import Settings
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Codec, Layout
+from pipelines.formats.base import Codec
 from pipelines.formats.encode import KeyEncoder, ValueEncoder
+from pipelines.formats.layout import Layout
 from pipelines.formats.registry import conforming, key_codec, value_codec
 from pipelines.formats.row_decoder import row_of
 from pipelines.loading.files import DataFile
@@ -22,8 +23,8 @@ from pipelines.loading.names import column_named
 from pipelines.loading.target import partitions_for
 from pipelines.plan import Column, Source
 from pipelines.plan.conventions import Conventions
+from pipelines.plan.types import SqlType
 from pipelines.sql.names import NAME, RESERVED
-from pipelines.sql.types import SqlType
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ABORT_S, TransactionalProducer

@@ -51,7 +51,7 @@ from pipelines.sql.planner.properties import (
     read_retention,
 )
 from pipelines.sql.planner.query import plan_create, plan_insert
-from pipelines.sql.types import named_type
+from pipelines.sql.type_names import named_type
 
 
 def decide(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:

@@ -14,7 +14,8 @@ from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.log import CommandLog
 from pipelines.metastore.projection import Position, Projection
 from statestore.kafka.admin import Topic
-from statestore.kafka.reader import OffsetsGone, Record
+from statestore.kafka.offsets import OffsetsGone
+from statestore.kafka.reader import Record
 
 _TRIES = 3
 # The offsets taken by one command and its transaction marker.

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from pipelines.plan.types import SqlType, parse_type
 from pipelines.sql.names import Name
 from pipelines.sql.parser.nodes import Text, TypeName
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import STREAM, ColumnDef, CreateAs, CreateSource, InsertSelect, Properties, Property
 from pipelines.sql.planner.catalog import Relation
 from pipelines.sql.planner.create_source import header_name
-from pipelines.sql.types import SqlType, parse_type
 
 _DELIMITERS = {" ": "SPACE", "\t": "TAB"}
 Filling = CreateAs | InsertSelect

@@ -1,6 +1,8 @@
-"""The names of the hidden columns that the operators of SQL queries share. `sql/names.py` reserves them."""
+"""The names of the hidden columns that programs and their operators share. `sql/names.py` reserves them."""
 
 KEY, VALUE, TIME, EMIT, TASK = "__key", "__value", "__time", "__emit", "__task"
+# Where a result goes, if the row chooses that itself.
+TOPIC, PARTITION = "__topic", "__partition"
 # Why a row is bad, and the text of its dead letter if that is known already.
 ERROR, DEAD = "__error", "__dead"
 # The source record.
@@ -13,4 +15,3 @@ ROW = "__row"
 PASSED = "__passed"
 # The headers of the record that caused the row; see `headers.py`.
 HEADERS = "__headers"
-ROWTIME = "ROWTIME"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.json.writer import base64_texts, json_texts
+from pipelines.formats.json.writer import json_texts
+from pipelines.formats.texts import base64_texts
 from pipelines.operators.base import TaskContext
 from pipelines.operators.columns import DEAD, ERROR, OFFSET, SOURCE_PARTITION
 

@@ -90,9 +90,14 @@ class FailedRows:
 
     def letters(self, topic: str, time_ms: int) -> pa.StringArray:
         """The dead letters. They name the stage's input topic, but no partition or offset."""
-        place = {"topic": topic, "partition": -1, "offset": -1, "timestamp_ms": time_ms}
-        letters = ({"reason": reason, **place, "value": b64encode(row.encode()).decode()} for reason, row in self.rows)
-        return pa.array(map(json.dumps, letters), pa.string())
+        letters = (letter_without_record(reason, topic, time_ms, row.encode()) for reason, row in self.rows)
+        return pa.array(letters, pa.string())
+
+
+def letter_without_record(reason: str, topic: str, time_ms: int, value: bytes | None = None) -> str:
+    """The JSON text of a dead letter that no single source record caused. Its partition and offset are -1."""
+    letter = {"reason": reason, "topic": topic, "partition": -1, "offset": -1, "timestamp_ms": time_ms}
+    return json.dumps(letter if value is None else {**letter, "value": b64encode(value).decode()})
 
 
 def row_json(row: pa.RecordBatch) -> str:

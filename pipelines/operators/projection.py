@@ -14,14 +14,13 @@ from pipelines.formats.foreign.partitioners import partitions_of
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.groups import Bools, flags
 from pipelines.operators.base import Inputs, TaskContext
-from pipelines.operators.columns import ERROR, KEY, OFFSET, PASSED, ROW, ROWTIME, SOURCE_PARTITION, TIME, VALUE
+from pipelines.operators.columns import ERROR, KEY, OFFSET, PARTITION, PASSED, ROW, SOURCE_PARTITION, TIME, VALUE
 from pipelines.operators.dead_letters import BadRows
 from pipelines.operators.headers import headers_of, measured
 from pipelines.operators.windows import suffixed
+from pipelines.plan.names import ROWTIME
 
 NO_TIME = "result has no time"
-# As in `engine/program.py`.
-PARTITION = "__partition"
 RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64())])
 # Blocks are joined up to this size: each call has a fixed cost.
 _BATCH_BYTES = 4 * 1024 * 1024

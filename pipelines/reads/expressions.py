@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from pipelines.engine.program import ArrowSegment
-from pipelines.engine.segments import ERROR, expression_segment
+from pipelines.engine.segments import expression_segment
 from pipelines.operators.base import BatchTime
+from pipelines.operators.columns import ERROR
 from pipelines.plan import Output
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms

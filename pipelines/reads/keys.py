@@ -21,7 +21,7 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.encode import key_encoder
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.plan import GroupKey, Query
-from pipelines.sql.types import parse_type
+from pipelines.plan.types import parse_type
 from statestore.errors import InvalidInput
 
 # One value per GROUP BY column, as `engine.values.fitted` returns it.

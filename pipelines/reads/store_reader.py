@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.config.settings import Settings
-from pipelines.formats.result_keys import decode_key as decode_key
+from pipelines.formats.result_keys import decode_key
 from pipelines.metastore.deploy import DeployedQuery, sql_queries
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values

@@ -12,9 +12,9 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.operators.columns import PASSED
 from pipelines.plan import Query
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.reads.expressions import Computed, Spark
 from pipelines.reads.store_reader import Row, column_of
-from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 
 _CHUNK_ROWS = 5_000
 

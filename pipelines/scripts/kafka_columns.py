@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.engine import program
 from pipelines.engine.program import Reading
 from pipelines.formats.records import Records, partitions
+from pipelines.operators import columns as hidden
 from pipelines.operators.base import BatchTime
-from statestore.server.staging import HEADERS
+from statestore.columnar.headers import HEADERS
 
 _CREATE_TIME, _NO_TIME = 0, -1
 _SOURCE: dict[str, Callable[[Records, str], pa.Array]] = {
@@ -26,11 +26,11 @@ _SOURCE: dict[str, Callable[[Records, str], pa.Array]] = {
     "headers": lambda records, _: _headers(records),
 }
 SINK = {
-    "key": pa.field(program.KEY, pa.binary()),
-    "value": pa.field(program.VALUE, pa.binary()),
-    "topic": pa.field(program.TOPIC, pa.string()),
-    "partition": pa.field(program.PARTITION, pa.int32()),
-    "headers": pa.field(program.HEADERS, HEADERS),
+    "key": pa.field(hidden.KEY, pa.binary()),
+    "value": pa.field(hidden.VALUE, pa.binary()),
+    "topic": pa.field(hidden.TOPIC, pa.string()),
+    "partition": pa.field(hidden.PARTITION, pa.int32()),
+    "headers": pa.field(hidden.HEADERS, HEADERS),
 }
 
 

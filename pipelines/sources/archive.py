@@ -24,7 +24,8 @@ from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.errors import DataCorrupted, InvalidConfig, RollforwardError, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin, Topic
-from statestore.kafka.reader import OffsetsGone, Reader, Record
+from statestore.kafka.offsets import OffsetsGone
+from statestore.kafka.reader import Reader, Record
 from statestore.objects.base import ObjectStore
 from statestore.objects.open import open_objects
 

@@ -17,8 +17,8 @@ import pyarrow.compute as pc
 from pipelines.formats.decode import decoder
 from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.aggregate.groups import Groups, Ints
-from pipelines.operators.columns import ROWTIME
 from pipelines.plan import Source
+from pipelines.plan.names import ROWTIME
 from pipelines.sources.parts import Part
 from statestore.kafka.blocks import BLOCK_RECORDS
 

@@ -6,8 +6,7 @@ import hashlib
 import re
 from dataclasses import dataclass, field
 
-from pipelines.plan.names import ROWTIME as ROWTIME
-from pipelines.plan.names import WINDOW_BOUNDS as WINDOW_BOUNDS
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from statestore.spaces.base import OWN_SPACES

@@ -12,7 +12,7 @@ from typing import Any
 from pipelines.formats.base import Codec
 from pipelines.formats.registry import format_named, key_codec, value_codec
 from pipelines.plan import Column, Source
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 from pipelines.testing.records import Delimited, Number, Record, Window
 from statestore.errors import InvalidInput
 

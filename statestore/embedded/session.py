@@ -49,6 +49,7 @@ from statestore.errors import Fenced, InvalidConfig, InvariantBroken, Rollforwar
 from statestore.failpoints import reach
 from statestore.inputs import Inputs
 from statestore.kafka.groups import GroupOffsets, TopicPartition
+from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.producer import (
     ABORT_S,
     ProducerFatal,
@@ -56,7 +57,7 @@ from statestore.kafka.producer import (
     TransactionAborted,
     TransactionalProducer,
 )
-from statestore.kafka.reader import OffsetsGone, Reader
+from statestore.kafka.reader import Reader
 from statestore.kinds.base import Kind
 from statestore.kinds.version_log import VersionLog
 from statestore.listener import RestoreListener

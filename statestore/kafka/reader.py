@@ -32,8 +32,7 @@ from statestore.kafka.connection import (
     reader_settings,
     unavailable,
 )
-from statestore.kafka.offsets import END_WAIT_MS, LogBounds, list_all_offsets, list_offsets
-from statestore.kafka.offsets import OffsetsGone as OffsetsGone
+from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_all_offsets, list_offsets
 
 _REPLAY_CHUNK = 10_000
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from statestore.columnar.headers import HEADERS as HEADERS
+from statestore.columnar.headers import HEADERS
 
 EMIT_NOTHING = 0
 EMIT_VALUE = 1

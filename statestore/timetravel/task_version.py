@@ -21,7 +21,8 @@ from typing import TypeVar
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import DataCorrupted, InvalidInput, Unavailable
 from statestore.failpoints import reach
-from statestore.kafka.reader import OffsetsGone, Reader, Record
+from statestore.kafka.offsets import OffsetsGone
+from statestore.kafka.reader import Reader, Record
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint, TaskDatabase
 from statestore.local.placement import Placement
 from statestore.objects.base import ObjectMissing

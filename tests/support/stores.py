@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ops.actions.verification import Against, verify_all
+from ops.actions.verification import INCOMPLETE, Against, verify_pipeline
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.registry import PipelineDefinition
@@ -29,8 +29,10 @@ def digest_differences(pipeline: PipelineUnderTest) -> list[str]:
 
 def differences_from(against: Against, row: PipelineDefinition, settings: Settings) -> list[str]:
     """Local stores that differ from the given reference, or could not be compared with it."""
-    found = verify_all(row, settings, lambda _task, _detail: None, percent=100, against=against)
-    return [f"store differs from its {against}: {one}" for one in found if one.differs or one.against != against]
+    found = verify_pipeline(row, settings, lambda _task, _detail: None, percent=100, against=against)
+    differing = [one for one in found.verified if one.differs or one.against != against]
+    incomplete = [f"{one.task}: {one.reason}" for one in found.skipped if one.reason == INCOMPLETE]
+    return [f"store differs from its {against}: {one}" for one in differing] + incomplete
 
 
 def all_differences(pipeline: PipelineUnderTest, feed: Feed) -> list[str]:

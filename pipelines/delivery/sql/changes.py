@@ -14,8 +14,8 @@ from pipelines.formats.decode import PLACES, Count, decoder
 from pipelines.formats.registry import as_result
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.columns import ROWTIME
 from pipelines.operators.table_keys import key_numbers, newest_of_each
+from pipelines.plan.names import ROWTIME
 from pipelines.plan.sink import SinkColumn, SinkPlan
 from pipelines.sources.parts import SourcePart
 

@@ -17,8 +17,9 @@ from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.groups import flags
 from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.columns import ERROR, ROW, ROWTIME, SOURCE_PARTITION
+from pipelines.operators.columns import ERROR, ROW, SOURCE_PARTITION
 from pipelines.operators.flow.rows import META, SERIAL, TURN, assembled, columns_of, with_meta
+from pipelines.plan.names import ROWTIME
 from statestore.log.batch_log import slot_of
 
 

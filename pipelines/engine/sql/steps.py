@@ -18,10 +18,11 @@ from pipelines.formats.headers import header_column
 from pipelines.formats.records import Records
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators import headers
-from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, HEADERS, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION
+from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, HEADERS, KEY, OFFSET, ROW, SOURCE_PARTITION
 from pipelines.operators.dead_letters import dead_letters
 from pipelines.operators.table_keys import RECORD_TIME
 from pipelines.plan import Output, Query, Source
+from pipelines.plan.names import ROWTIME
 from pipelines.plan.trees import columns_of
 
 STOP = "stop"

@@ -8,7 +8,6 @@ The internal topic has the changes and the steps of `operators/aggregate/keying.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
@@ -27,6 +26,7 @@ from pipelines.operators.aggregate.updates import EARLIER, RECORDS
 from pipelines.operators.base import BatchTime, Inputs, TaskContext
 from pipelines.operators.columns import EMIT, ERROR, KEY, OFFSET, SOURCE_PARTITION, TIME, VALUE
 from pipelines.operators.dead_letters import BadRows
+from pipelines.operators.failed_rows import letter_without_record
 from pipelines.operators.headers import measured
 from pipelines.operators.moves import to_their_tasks
 from pipelines.plan import Query
@@ -126,11 +126,8 @@ class _RejectResults:
         return rows
 
     def _reject(self, rows: pa.RecordBatch, reasons: list[str], context: TaskContext) -> None:
-        place = {"topic": self.topic, "partition": -1, "offset": -1}
         letters = [
-            json.dumps(
-                {"reason": f"{reason}; the result of key {key[:200]!r} is left out", **place, "timestamp_ms": at}
-            )
+            letter_without_record(f"{reason}; the result of key {key[:200]!r} is left out", self.topic, at)
             for reason, key, at in zip(reasons, rows[KEY].to_pylist(), rows[TIME].to_pylist(), strict=True)
         ]
         context.dead_letters(pa.array(letters, pa.string()))

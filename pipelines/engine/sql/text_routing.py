@@ -16,9 +16,10 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.operators.columns import ERROR, ROWTIME
+from pipelines.operators.columns import ERROR
 from pipelines.operators.dead_letters import dead_letters
 from pipelines.plan import Query
+from pipelines.plan.names import ROWTIME
 from statestore.columnar.murmur3 import tasks_of
 
 _INT, _BIGINT, _BOOLEAN, _STRING = pa.int32(), pa.int64(), pa.bool_(), pa.string()

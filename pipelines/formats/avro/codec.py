@@ -17,8 +17,9 @@ from pipelines.formats import binary
 from pipelines.formats.avro.adapted import adapted
 from pipelines.formats.avro.schema import Parsed, is_raw, parsed, schema_of
 from pipelines.formats.avro.shape import AvroShapes
-from pipelines.formats.base import Layout, Row, is_worth_compiling
+from pipelines.formats.base import is_worth_compiling
 from pipelines.formats.framing import FramedCodec, pinned_schema
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.row_decoder import row_of
 from pipelines.formats.shapes import Shape
 from pipelines.plan.types import SqlType

@@ -12,10 +12,10 @@ import pyarrow as pa
 from pipelines.formats.avro import scanner
 from pipelines.formats.avro.adapted import DEFAULTS, ENTRIES, FACTORS, VARIABLE_SCALE
 from pipelines.formats.avro.schema import DECIMAL, TIMES, Parsed
-from pipelines.formats.base import Layout
 from pipelines.formats.binary import decimal_buffer
 from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of, root_type
 from pipelines.formats.json.scanner import SHORT_DECIMAL, Bytes, Ints
+from pipelines.formats.layout import Layout
 from pipelines.formats.row_decoder import fitted
 from pipelines.plan.types import SqlType, alike
 from statestore.columnar.jit import read_only

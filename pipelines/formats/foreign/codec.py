@@ -10,10 +10,11 @@ from typing import Any
 import pyarrow as pa
 
 from pipelines.formats import schemas
-from pipelines.formats.base import Codec, Row
+from pipelines.formats.base import Codec
 from pipelines.formats.foreign import json_keys
 from pipelines.formats.foreign.fields import Mismatch, Write
 from pipelines.formats.framing import HEADER_SIZE, schema_id
+from pipelines.formats.layout import Row
 from statestore.errors import InvalidConfig
 from statestore.kafka.schema_registry import AVRO, PROTOBUF, Schema
 

@@ -11,10 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.base import Codec, Row, is_worth_compiling
+from pipelines.formats.base import Codec, is_worth_compiling
 from pipelines.formats.framing import merged
 from pipelines.formats.json.envelopes import Envelopes
 from pipelines.formats.json.row_writer import document_of, dump
+from pipelines.formats.layout import Row
 from pipelines.formats.row_decoder import exact_json, row_of
 from pipelines.plan.types import SqlType
 

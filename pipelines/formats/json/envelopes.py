@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.base import Layout, Row
 from pipelines.formats.json.shape import embedded_shape
 from pipelines.formats.json.typed import TypedReader
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.row_decoder import exact_json
 from pipelines.formats.shapes import RECORD, Shape, fields_of
 from pipelines.plan.types import SqlType

@@ -10,10 +10,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from pipelines.formats.base import Layout
 from pipelines.formats.cells import ROOT, Cells, Tree, bytes_of
 from pipelines.formats.json import scanner
 from pipelines.formats.json.scanner import Bytes, Ints
+from pipelines.formats.layout import Layout
 from pipelines.formats.row_decoder import usual_spellings
 from pipelines.plan import Column
 from pipelines.plan.types import SqlType, parse_type

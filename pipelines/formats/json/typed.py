@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from pipelines.formats import connect
-from pipelines.formats.base import Layout, Row, is_worth_compiling
+from pipelines.formats.base import is_worth_compiling
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.row_decoder import exact_json, fitted, row_of
 from pipelines.formats.shapes import (
     ANY,

@@ -13,11 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Layout
 from pipelines.formats.cells import ROOT, root_type
 from pipelines.formats.json import scanner
 from pipelines.formats.json.reader import BlockReader, JsonCells
 from pipelines.formats.json.typed import decimal_of_text, element_of, field_of, is_decimal
+from pipelines.formats.layout import Layout
 from pipelines.formats.row_decoder import exact_json, fitted
 from pipelines.formats.shapes import ANY, UNION, Shape, time_factors
 from pipelines.plan.types import BIGINT, STRING, SqlType

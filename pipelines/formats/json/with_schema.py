@@ -11,12 +11,13 @@ import numpy as np
 import pyarrow as pa
 
 from pipelines.formats import schemas
-from pipelines.formats.base import Codec, Layout, Row
+from pipelines.formats.base import Codec
 from pipelines.formats.connect import CONNECT, PRECISION
 from pipelines.formats.framing import HEADER_SIZE, bodies_of, header_of, merged, pinned_schema, schema_id, schema_ids
 from pipelines.formats.json.codec import JsonCodec, with_enough_stack
 from pipelines.formats.json.shape import registered_shape
 from pipelines.formats.json.typed import TypedReader
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.shapes import Shape
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import JSON, Schema

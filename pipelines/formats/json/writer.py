@@ -16,8 +16,6 @@ from statestore.columnar.buffers import Bools, Ends, Field, as_field, column_of,
 from statestore.columnar.jit import compiled, inlined, memcpy, read_only
 from statestore.errors import InvariantBroken
 
-__all__ = ["base64_texts", "json_objects", "json_texts", "ready"]
-
 Bytes = npt.NDArray[np.uint8]
 Places = npt.NDArray[np.int64]
 

@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.formats.base import Layout, Row
 from pipelines.formats.framing import BlockWriter, FramedCodec, bodies_of, merged
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.protobuf.reader import MessageReader
 from pipelines.formats.protobuf.schema import compilable, file_of, message_at, message_of, schema_of
 from pipelines.formats.protobuf.shape import message_shapes

@@ -20,8 +20,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from pipelines.formats import binary
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Layout, Row
 from pipelines.formats.framing import merged
+from pipelines.formats.layout import Layout, Row
 from pipelines.formats.protobuf import schema
 from pipelines.formats.protobuf.rows import default_of, fields_of, has_default
 from pipelines.formats.protobuf.shape import oneofs_of

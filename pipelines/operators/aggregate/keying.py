@@ -27,11 +27,12 @@ from pipelines.operators.aggregate.groups import Groups, Ints, flags
 from pipelines.operators.aggregate.order import ORDER, PartitionTime, sequence_of
 from pipelines.operators.aggregate.retractions import netted
 from pipelines.operators.base import BatchTime, NeedsFallback
-from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TASK, TIME
+from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, SOURCE_PARTITION, TASK, TIME
 from pipelines.operators.dead_letters import NO_KEY
 from pipelines.operators.headers import headers_of, with_headers
 from pipelines.operators.windows import first_open, first_windows, last_windows
 from pipelines.plan import Query
+from pipelines.plan.names import ROWTIME
 from statestore.columnar.murmur3 import tasks_of
 
 # How many records a combined row stands for.

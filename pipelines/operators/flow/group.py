@@ -22,7 +22,7 @@ from pipelines.operators.aggregate.retractions import RowChanges
 from pipelines.operators.aggregate.update import Updater
 from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
+from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, SOURCE_PARTITION, TIME
 from pipelines.operators.flow.rows import (
     META,
     ORIGIN,
@@ -43,7 +43,7 @@ from pipelines.operators.stores import RawState
 from pipelines.operators.windows import SUFFIX_BYTES, window_ends
 from pipelines.plan import ON_COMMIT, GroupKey, Output, Query
 from pipelines.plan.flow import Group, Moves
-from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 from statestore.layouts.named import store_prefix
 from statestore.windows import MAX_TIME_MS
 

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from pipelines.operators import headers
 from pipelines.operators.base import Operator, TaskContext
-from pipelines.operators.columns import ERROR, HEADERS, KEY, OFFSET, ROW, ROWTIME, SOURCE_PARTITION, TIME
+from pipelines.operators.columns import ERROR, HEADERS, KEY, OFFSET, ROW, SOURCE_PARTITION, TIME
 from pipelines.operators.flow.rows import (
     GONE,
     SERIAL,
@@ -32,7 +32,7 @@ from pipelines.operators.joins.rows import HEAD
 from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin, StreamSide
 from pipelines.operators.joins.tables import StreamTableJoin, TableTableJoin
 from pipelines.plan import flow
-from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 
 
 @dataclass(frozen=True)

@@ -16,11 +16,12 @@ import pyarrow.compute as pc
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators import headers
 from pipelines.operators.base import Inputs, TaskContext
-from pipelines.operators.columns import ERROR, OFFSET, PASSED, ROWTIME, TIME
+from pipelines.operators.columns import ERROR, OFFSET, PASSED, TIME
 from pipelines.operators.flow.join import JoinStep, last_turn
 from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, tombstones
 from pipelines.operators.flow.task import BY_SLOT
 from pipelines.operators.joins.streams import has_both
+from pipelines.plan.names import ROWTIME
 
 _KIND, _MATCH = "__kind", "__match"
 # The kind of the last row.

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.columns import ERROR, KEY, ROW, ROWTIME
+from pipelines.operators.columns import ERROR, KEY, ROW
 from pipelines.operators.flow.ranked_store import RankedStore
 from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, schema_of, tombstones, with_meta
 from pipelines.operators.flow.task import idle_keys
@@ -25,6 +25,7 @@ from pipelines.operators.flow.top_rows import Changes, merge_top_rows, row_order
 from pipelines.operators.keys import delimited, joined
 from pipelines.operators.row_codec import RowCodec
 from pipelines.plan.flow import Rank
+from pipelines.plan.names import ROWTIME
 
 # A changed rank: the input row that caused it, the delimited key, the rank, and the row's value or None.
 Change = tuple[int, bytes, int, bytes | None]

@@ -27,10 +27,11 @@ from pipelines.operators import headers
 from pipelines.operators.aggregate.groups import Bools, Ints, flags
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import decode_rows, encode_keys
-from pipelines.operators.columns import DEAD, ERROR, KEY, OFFSET, PASSED, ROW, ROWTIME, SOURCE_PARTITION, TASK
+from pipelines.operators.columns import DEAD, ERROR, KEY, OFFSET, PASSED, ROW, SOURCE_PARTITION, TASK
 from pipelines.operators.dead_letters import NO_KEY
 from pipelines.operators.row_codec import flat
 from pipelines.plan import Column, Output
+from pipelines.plan.names import ROWTIME
 from statestore.columnar.murmur3 import tasks_of
 from statestore.log.batch_log import slot_of
 

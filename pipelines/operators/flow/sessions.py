@@ -21,7 +21,7 @@ from pipelines.operators.aggregate.groups import Groups, Ints
 from pipelines.operators.aggregate.state_codec import record_times
 from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
-from pipelines.operators.columns import ERROR, KEY, ROW, ROWTIME
+from pipelines.operators.columns import ERROR, KEY, ROW
 from pipelines.operators.dead_letters import LATE, BadRows
 from pipelines.operators.flow.group import END, START, group_schema, key_schema, values_of
 from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, tombstones
@@ -31,6 +31,7 @@ from pipelines.operators.keys import joined as concatenated
 from pipelines.operators.row_codec import flat
 from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.flow import Group
+from pipelines.plan.names import ROWTIME
 
 _SERIAL = "sessions.serial"
 # A session of a batch: its key's code, its start and its end.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, cast
@@ -12,14 +11,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.base import PENDING, Inputs, Operator, TaskContext
-from pipelines.operators.columns import ERROR, ROWTIME
+from pipelines.operators.columns import ERROR
 from pipelines.operators.dead_letters import BadRows
 from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.failed_rows import letter_without_record
 from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, order_of
 from pipelines.operators.headers import alike
 from pipelines.operators.keys import Ints, number_at, sortable
 from pipelines.operators.moves import to_their_tasks
 from pipelines.operators.stores import RawState
+from pipelines.plan.names import ROWTIME
 from statestore.log.batch_log import split_slot
 
 # The note of a task's largest event time, and the mark of the time that all tasks have reached.
@@ -50,9 +51,7 @@ class _BySlot(_Changed):
         by_input: dict[int, list[tuple[int, int, str]]] = {}
         for slot, offset, reason in zip(partitions, offsets, reasons, strict=True):
             if slot < 0:
-                # No single source record caused the row, so its dead letter names none.
-                place = {"topic": self._topics[0], "partition": -1, "offset": -1}
-                text = json.dumps({"reason": reason, **place, "timestamp_ms": self.time.processing_ms})
+                text = letter_without_record(reason, self._topics[0], self.time.processing_ms)
                 self._context.dead_letters(pa.array([text]))
             else:
                 number, partition = split_slot(slot)

@@ -15,9 +15,10 @@ import pyarrow as pa
 
 from pipelines.config.names import internal_topic
 from pipelines.engine.batch_input import internal_branch
-from pipelines.engine.program import KEY, ArrowSegment, Branch, Program, Routing, Segment, SparkSegment, Step
+from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, SparkSegment, Step
 from pipelines.operators.base import BatchTime
 from pipelines.operators.canonical import encode_keys
+from pipelines.operators.columns import KEY
 from pipelines.operators.event_time import Measured, note_maxima
 from pipelines.plan.stage import SCRIPT, NamedStore, Stage, StageInput, StageOutput, fingerprint_of
 from pipelines.scripts.catalyst import jvm, wire

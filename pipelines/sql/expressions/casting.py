@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pipelines.plan.budget import metered
 from pipelines.plan.expressions import Expression
+from pipelines.plan.quoting import quote, string_literal
+from pipelines.plan.types import BIGINT, DATE, DOUBLE, STRING, TIMESTAMP, SqlType
 from pipelines.sql.expressions.trees import (
     applied,
     constant,
@@ -11,8 +13,6 @@ from pipelines.sql.expressions.trees import (
     null_of,
     sealed,
 )
-from pipelines.sql.quoting import quote, string_literal
-from pipelines.sql.types import BIGINT, DATE, DOUBLE, STRING, TIMESTAMP, SqlType
 
 # Require a year. Spark completes `today` or a bare time from the clock, which would differ when a batch is retried.
 _YEAR = "^\\\\s*[-+]?[0-9]{4}"

@@ -13,6 +13,7 @@ from dataclasses import replace
 from decimal import Decimal, InvalidOperation
 
 from pipelines.plan.budget import spend
+from pipelines.plan.types import BOOLEAN, STRING, SqlType, common
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.trees import (
@@ -23,7 +24,6 @@ from pipelines.sql.expressions.trees import (
 from pipelines.sql.functions.registry import Value
 from pipelines.sql.parser.nodes import ArrayOf, MapOf, Node, Number, Paren, Sign, StructOf, Text, Truth, unwrapped
 from pipelines.sql.parser.printer import print_tree
-from pipelines.sql.types import BOOLEAN, STRING, SqlType, common
 
 # Larger than the exponent of any DOUBLE. A number in a string is expanded, and '1e999999999' has a billion digits.
 EXPONENT_MAX = 1_000

@@ -14,8 +14,24 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pipelines import udf
+from pipelines.operators.aggregate.registry import AGGREGATES
 from pipelines.plan import Source
 from pipelines.plan.budget import STEP, spend
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
+from pipelines.plan.types import (
+    BIGINT,
+    BOOLEAN,
+    DOUBLE,
+    INT,
+    NULL,
+    STRING,
+    SqlType,
+    arithmetic,
+    as_decimal,
+    castable,
+    common,
+    parse_type,
+)
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, nearest, reject
 from pipelines.sql.expressions.casting import comparable
@@ -40,7 +56,6 @@ from pipelines.sql.functions.json import JSON
 from pipelines.sql.functions.math import MATH
 from pipelines.sql.functions.python import call_python
 from pipelines.sql.functions.registry import (
-    AGGREGATES,
     CLOCK,
     OTHER_SPELLINGS,
     RANDOM,
@@ -55,7 +70,6 @@ from pipelines.sql.functions.registry import (
 from pipelines.sql.functions.strings import TEXT
 from pipelines.sql.functions.table import TABLE_FUNCTIONS, TableCalls
 from pipelines.sql.limits import check_expansion
-from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import (
     ARITHMETIC,
     Between,
@@ -82,22 +96,7 @@ from pipelines.sql.parser.nodes import (
 from pipelines.sql.parser.nodes import (
     Call as CallNode,
 )
-from pipelines.sql.types import (
-    BIGINT,
-    BOOLEAN,
-    DOUBLE,
-    INT,
-    NULL,
-    STRING,
-    SqlType,
-    arithmetic,
-    as_decimal,
-    castable,
-    check_type,
-    common,
-    named_type,
-    parse_type,
-)
+from pipelines.sql.type_names import check_type, named_type
 
 for family in (TEXT, BYTE_FUNCTIONS, JSON, MATH, COLLECTIONS, TIMES):
     register(family)

@@ -6,12 +6,12 @@ import math
 import re
 from decimal import Decimal
 
+from pipelines.plan.quoting import string_literal
+from pipelines.plan.types import BIGINT, DOUBLE, INT, PRECISION_MAX, decimal
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.trees import constant
 from pipelines.sql.functions.registry import Value
-from pipelines.sql.quoting import string_literal
-from pipelines.sql.types import BIGINT, DOUBLE, INT, PRECISION_MAX, decimal
 
 INT_MAX, BIGINT_MAX = 2**31 - 1, 2**63 - 1
 NUMBER_LENGTH_MAX = 100

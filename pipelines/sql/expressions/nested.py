@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
+from pipelines.plan.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, map_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.expressions.lambda_errors import failure
@@ -16,7 +17,7 @@ from pipelines.sql.expressions.trees import (
 )
 from pipelines.sql.functions.registry import Value, untyped, wrong_type
 from pipelines.sql.parser.nodes import ArrayOf, Call, Field, Index, Lambda, MapOf, Node, StructOf
-from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, duplicate_field, map_of
+from pipelines.sql.type_names import duplicate_field
 
 if TYPE_CHECKING:
     from pipelines.sql.expressions.compiler import Expressions

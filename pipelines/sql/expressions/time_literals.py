@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
+from pipelines.plan.types import BIGINT
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.trees import (
     constant,
 )
 from pipelines.sql.functions.registry import Value
-from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Column, Node, unwrapped
-from pipelines.sql.types import BIGINT
 
 _DATE = r"(?P<year>\d{4})(?:-(?P<month>\d{1,2})(?:-(?P<day>\d{1,2}))?)?"
 _TIME = r"(?:(?P<hour>\d{1,2})(?::(?P<minute>\d{1,2})(?::(?P<second>\d{1,2})(?:\.(?P<fraction>\d{1,3}))?)?)?)?"

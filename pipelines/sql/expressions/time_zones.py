@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from pipelines.formats.time_pattern import tokens
 from pipelines.plan.budget import STEP, metered, spend
+from pipelines.plan.quoting import string_literal
 from pipelines.sql.functions.registry import Value
-from pipelines.sql.quoting import string_literal
 
 _ZONE = re.compile(r"VV|z{1,3}|X{1,3}|x{1,3}|Z{1,3}")
 # Cached, because listing the zones reads hundreds of files.

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from pipelines.plan.expressions import Expression, Node, column, literal, opaque
-from pipelines.sql.types import BIGINT, BOOLEAN, DOUBLE, INT, NULL, STRING, SqlType
+from pipelines.plan.types import BIGINT, BOOLEAN, DOUBLE, INT, NULL, STRING, SqlType
 
 TRUE, FALSE, UNKNOWN = (
     Expression(literal(value, "null" if value is None else "boolean")) for value in (True, False, None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pipelines.plan.failures import PADDED_MAX
+from pipelines.plan.types import BIGINT, BYTES, DOUBLE, INT, STRING, SqlType, array_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.trees import (
@@ -16,7 +17,6 @@ from pipelines.sql.expressions.trees import (
     constant,
 )
 from pipelines.sql.functions.registry import Call, Scalar, Value, at_most
-from pipelines.sql.types import BIGINT, BYTES, DOUBLE, INT, STRING, SqlType, array_of
 
 # Spark SQL templates that convert text in each encoding to bytes, and back. As in Java, a non-ASCII character becomes
 # `?` and an invalid byte becomes U+FFFD; Spark alone would fail on them.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from pipelines.plan.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.casting import comparable
@@ -12,7 +13,6 @@ from pipelines.sql.expressions.trees import (
     is_not_null,
 )
 from pipelines.sql.functions.registry import Call, Scalar, Value, common_type
-from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 
 
 def _element(call: Call, index: int) -> SqlType:

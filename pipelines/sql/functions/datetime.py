@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from pipelines.formats.time_pattern import DAY_NAMES, for_spark, names_day, without_optional_zone
+from pipelines.plan.quoting import string_literal
+from pipelines.plan.types import BIGINT, DATE, INT, STRING, TIME, TIMESTAMP, SqlType
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.time_zones import shows_zone, zoned_text
@@ -16,8 +18,6 @@ from pipelines.sql.expressions.trees import (
     sealed,
 )
 from pipelines.sql.functions.registry import Call, Scalar, Value
-from pipelines.sql.quoting import string_literal
-from pipelines.sql.types import BIGINT, DATE, INT, STRING, TIME, TIMESTAMP, SqlType
 
 UNITS_MS = {"MILLISECONDS": 1, "SECONDS": 1_000, "MINUTES": 60_000, "HOURS": 3_600_000, "DAYS": 86_400_000}
 UNITS_MS |= {unit.removesuffix("S"): ms for unit, ms in UNITS_MS.items()}

@@ -7,10 +7,10 @@ knows the kind of each item. The two together are the items as JSON, in the orde
 from __future__ import annotations
 
 from pipelines.plan.budget import metered, spend
+from pipelines.plan.quoting import quote, string_literal
+from pipelines.plan.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 from pipelines.sql.expressions.casting import cast_text
 from pipelines.sql.functions.registry import Call, Scalar, Value, shaped
-from pipelines.sql.quoting import quote, string_literal
-from pipelines.sql.types import BOOLEAN, INT, STRING, SqlType, array_of, map_of
 
 STRINGS = array_of(STRING)
 _KIND = "CASE WHEN is_variant_null({0}) THEN 'VOID' ELSE schema_of_variant({0}) END"

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from pipelines.plan.failures import SERIES_MAX
+from pipelines.plan.types import DOUBLE, array_of, decimal
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.functions.registry import Call, Scalar, Value, at_most, logarithm, shaped
-from pipelines.sql.types import DOUBLE, array_of, decimal
 
 MILES = ("mi", "mile", "miles")
 KILOMETRE_RADIUS, MILE_RADIUS = "6371.0D", "3959.0D"

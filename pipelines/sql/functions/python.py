@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from pipelines import udf
 from pipelines.plan.expressions import Expression, PythonCall, opaque
+from pipelines.plan.types import SqlType, common
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.trees import sealed
 from pipelines.sql.functions.registry import Call, Value, wrong_count, wrong_type
 from pipelines.sql.parser.tokens import read_statements
 from pipelines.sql.parser.types import read_type
-from pipelines.sql.types import SqlType, common, named_type
+from pipelines.sql.type_names import named_type
 from statestore.errors import InvalidConfig
 
 

@@ -9,21 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from pipelines.operators.aggregate.registry import AGGREGATES as AGGREGATES
-from pipelines.sql.codes import Code
-from pipelines.sql.error import Refusal, reject
-from pipelines.sql.expressions.casting import cast_text
-from pipelines.sql.expressions.trees import (
-    UNKNOWN,
-    applied,
-    column_of,
-    constant,
-    converted,
-    predicate,
-    sealed,
-)
-from pipelines.sql.limits import SPLIT_HINT
-from pipelines.sql.types import (
+from pipelines.plan.types import (
     BIGINT,
     BOOLEAN,
     BYTES,
@@ -37,6 +23,19 @@ from pipelines.sql.types import (
     common,
     decimal,
 )
+from pipelines.sql.codes import Code
+from pipelines.sql.error import Refusal, reject
+from pipelines.sql.expressions.casting import cast_text
+from pipelines.sql.expressions.trees import (
+    UNKNOWN,
+    applied,
+    column_of,
+    constant,
+    converted,
+    predicate,
+    sealed,
+)
+from pipelines.sql.limits import SPLIT_HINT
 
 # Called without arguments, these give a random value, or the batch's processing time.
 RANDOM, CLOCK = ("RANDOM", "UUID"), ("UNIX_DATE", "UNIX_TIMESTAMP")

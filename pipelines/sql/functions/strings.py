@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from pipelines.plan.types import INT, STRING, array_of, map_of
 from pipelines.sql.functions.registry import Call, Scalar, Value, shaped
-from pipelines.sql.types import INT, STRING, array_of, map_of
 
 STRINGS = array_of(STRING)
 # The default replacements of ksqlDB's MASK for upper case, lower case, digits and all other characters.

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from pipelines.plan import Output
 from pipelines.plan.budget import spend
 from pipelines.plan.failures import CUBED_MAX
+from pipelines.plan.types import array_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.functions.registry import Call, Value, at_most, column_value, wrong_count
 from pipelines.sql.parser.nodes import Call as CallNode
 from pipelines.sql.parser.nodes import Node, walk
-from pipelines.sql.types import array_of
 
 PREFIX = "__t_"
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from pipelines.operators.aggregate.call import Argument, Result
 from pipelines.plan import Aggregate
+from pipelines.plan.types import NULL, SqlType
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.trees import (
@@ -13,7 +14,6 @@ from pipelines.sql.expressions.trees import (
 )
 from pipelines.sql.functions.registry import Value, column_value, untyped, wrong_count, wrong_type
 from pipelines.sql.parser.nodes import Call, Node, Number, Star, Truth, unwrapped
-from pipelines.sql.types import NULL, SqlType
 
 
 class AggregateCall:

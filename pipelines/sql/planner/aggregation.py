@@ -7,6 +7,8 @@ from dataclasses import replace
 from pipelines.operators.aggregate.registry import AGGREGATES, aggregator_class
 from pipelines.plan import Aggregate, GroupKey
 from pipelines.plan.budget import spend
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.types import BIGINT, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import Expressions, RowExpressions
@@ -14,11 +16,9 @@ from pipelines.sql.expressions.trees import (
     sealed,
 )
 from pipelines.sql.functions.registry import Value, column_value
-from pipelines.sql.names import WINDOW_BOUNDS
 from pipelines.sql.parser.nodes import Call, Column, Node, Null, Number, Paren, Text, Truth, walk
 from pipelines.sql.parser.tree import Item, Select
 from pipelines.sql.planner.aggregate_call import AggregateCall
-from pipelines.sql.types import BIGINT, parse_type
 
 CONSTANTS = (Text, Number, Null, Truth)
 

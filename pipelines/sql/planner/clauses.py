@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from pipelines.operators.aggregate.registry import AGGREGATES
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import ungrouped_aggregate
-from pipelines.sql.functions.registry import AGGREGATES
 from pipelines.sql.functions.table import table_calls
 from pipelines.sql.parser.nodes import Call, walk
 from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, Item, Select

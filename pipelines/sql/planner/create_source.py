@@ -7,6 +7,7 @@ from dataclasses import replace
 from pipelines.formats.time_pattern import for_spark
 from pipelines.plan import Column, Source
 from pipelines.plan.conventions import PARTITIONERS
+from pipelines.plan.types import BYTES, STRING, SqlType, array_of, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.limits import check_columns
@@ -28,7 +29,7 @@ from pipelines.sql.planner.properties import (
     read_window,
     text_property,
 )
-from pipelines.sql.types import BYTES, CASE_HINT, STRING, SqlType, array_of, named_type, parse_type
+from pipelines.sql.type_names import CASE_HINT, named_type
 
 DEFAULT_KEY = "kafka"
 _ALL_HEADERS = array_of(SqlType("struct", inner=(STRING, BYTES), names=("KEY", "VALUE")))

@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from pipelines.plan import GroupKey, Output, Source
 from pipelines.plan.editions import EDITION
 from pipelines.plan.flow import AS_OF, SESSION, STREAM_STREAM, Compute, Group, Join, Keyed, Node, Rank, nodes_of
+from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
-from pipelines.sql.names import WINDOW_BOUNDS, Name
+from pipelines.sql.names import Name
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import FINAL, STREAM, TABLE, AllColumns, From, Item, Select
 from pipelines.sql.planner.catalog import Catalogue, Relation, require

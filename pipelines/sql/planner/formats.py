@@ -10,10 +10,10 @@ from typing import Any
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import Column, Source
 from pipelines.plan.query import OPTIONAL, SCHEMA_OPTIONS, WRAPPER
+from pipelines.plan.types import SqlType, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.planner.properties import Given, Properties, one_of, read_format, text_property
-from pipelines.sql.types import SqlType, parse_type
 
 # The value of WRAP_SINGLE_VALUE that a session setting inserts: unwrap if there is one column and the format allows it.
 BARE_IF_SINGLE = "single"

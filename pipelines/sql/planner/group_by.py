@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from pipelines.plan import Aggregate, Column, GroupKey, Output, Window
+from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.expressions.compiler import RowExpressions, unknown_qualifier
@@ -15,14 +16,14 @@ from pipelines.sql.expressions.trees import (
 from pipelines.sql.functions.registry import Value, untyped
 from pipelines.sql.functions.table import table_calls
 from pipelines.sql.limits import WINDOWS_PER_RECORD_MAX, check_columns
-from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, WINDOW_BOUNDS, Name, require_free
+from pipelines.sql.names import AGGREGATE_NAME, PSEUDO_COLUMNS, Name, require_free
 from pipelines.sql.parser import tree
 from pipelines.sql.parser.nodes import Column as ColumnNode
 from pipelines.sql.parser.nodes import Field, Node, Sign, unwrapped
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import Item, Select
 from pipelines.sql.planner.aggregation import CONSTANTS, ResultExpressions, has_aggregate
-from pipelines.sql.types import CASE_HINT
+from pipelines.sql.type_names import CASE_HINT
 
 DAY_MS = 86_400_000
 

@@ -16,6 +16,7 @@ from pipelines.formats.inferred_types import inferred_type
 from pipelines.formats.registry import FORMATS
 from pipelines.formats.subjects import RecordType, Sample, TopicSchemas, listed, no_sample
 from pipelines.plan import Column, Source
+from pipelines.plan.types import STRING, SqlType, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, locate, reject
 from pipelines.sql.limits import COLUMNS_MAX
@@ -28,7 +29,6 @@ from pipelines.sql.planner.defaults import defaulted
 from pipelines.sql.planner.formats import BARE_IF_SINGLE, Formats, read_formats
 from pipelines.sql.planner.properties import SOURCE_PROPERTIES, Properties, check_properties, read_schema_id, read_topic
 from pipelines.sql.planner.session_settings import apply_setting
-from pipelines.sql.types import STRING, SqlType, parse_type
 from statestore.errors import InvalidConfig, Unavailable
 
 # What to insert into the text, and where.

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from pipelines.plan import flow
+from pipelines.plan.types import SqlType, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import TABLE, Select
 from pipelines.sql.planner.rows import Scope, bounds_in_key, column_node, key_names
-from pipelines.sql.types import SqlType, parse_type
 
 _KEY_PARTS_MAX = 100
 _ON_HINT = "write ON left.column = right.column, with AND between several"

@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from pipelines.plan import Column, Output, flow
+from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
+from pipelines.plan.types import BOOLEAN, common, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
 from pipelines.sql.expressions.trees import applied, column_of, is_not_null, predicate
 from pipelines.sql.functions.registry import Call, Value, call_scalar
-from pipelines.sql.names import ROWTIME, WINDOW_BOUNDS, Name
+from pipelines.sql.names import Name
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import STREAM, TABLE, AllColumns, Item, Join, Select
 from pipelines.sql.planner.group_by import DAY_MS, keys_missing, typed
@@ -36,7 +38,6 @@ from pipelines.sql.planner.rows import (
     named,
     with_keys,
 )
-from pipelines.sql.types import BOOLEAN, common, parse_type
 
 # Whether the two sides of a joined row satisfy the other conditions of ON.
 _MATCHES = "__m"

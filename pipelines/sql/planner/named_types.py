@@ -10,12 +10,12 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any, TypeVar
 
 from pipelines.plan.budget import STEP, spend
+from pipelines.plan.types import BY_NAME, NESTED
 from pipelines.sql.error import Refusal
 from pipelines.sql.limits import planning_budget
 from pipelines.sql.parser.nodes import TypeName
 from pipelines.sql.parser.tokens import read_statements
 from pipelines.sql.parser.types import read_type
-from pipelines.sql.types import BY_NAME, NESTED
 
 # The text of each type, by its name.
 Types = Mapping[str, str]

@@ -27,7 +27,7 @@ from pipelines.sql.planner.named_types import OWN, with_types
 from pipelines.sql.planner.query import Planned, plan_create, plan_insert, plan_name
 from pipelines.sql.planner.session_settings import apply_setting
 from pipelines.sql.planner.sinks import plan_sink
-from pipelines.sql.types import CASE_HINT, named_type
+from pipelines.sql.type_names import CASE_HINT, named_type
 
 TOPIC_LENGTH_MAX = 249
 TOPIC_HINT = "choose another topic with KAFKA_TOPIC"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from pipelines.plan import Column, GroupKey, Output
+from pipelines.plan.quoting import quote
+from pipelines.plan.types import parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.compiler import RowExpressions
@@ -16,8 +18,6 @@ from pipelines.sql.parser.nodes import Node, Null, unwrapped
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.parser.tree import Item, Select
 from pipelines.sql.planner.group_by import Computation, expanded, key_twice, keys_missing, name_columns, typed
-from pipelines.sql.quoting import quote
-from pipelines.sql.types import parse_type
 
 # The prefix of a push query's columns that it does not show. `sql/names.py` reserves it.
 UNSELECTED = "__u_"

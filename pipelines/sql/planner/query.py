@@ -9,6 +9,7 @@ from pipelines.formats.registry import FORMATS
 from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
 from pipelines.plan.editions import NONE_DEPLOYED, Editions
 from pipelines.plan.flow import Flow, Node
+from pipelines.plan.types import STRING, SqlType, common, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.expressions.casting import cast_text
@@ -49,7 +50,6 @@ from pipelines.sql.planner.properties import (
     text_property,
 )
 from pipelines.sql.planner.ranking import row_numbers
-from pipelines.sql.types import STRING, SqlType, common, parse_type
 from statestore.spaces.base import OWN_SPACES
 
 

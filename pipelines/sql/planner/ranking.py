@@ -6,9 +6,10 @@ from dataclasses import replace
 
 from pipelines.plan import Output
 from pipelines.plan.flow import Keyed, Rank
+from pipelines.plan.names import ROWTIME
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
-from pipelines.sql.names import ROWTIME, Name
+from pipelines.sql.names import Name
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import STREAM, TABLE, Item, RowNumber, Select
 from pipelines.sql.planner.group_by import typed

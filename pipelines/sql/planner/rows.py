@@ -10,16 +10,17 @@ from typing import Any
 from pipelines.plan import Column, Output, Source
 from pipelines.plan.budget import STEP, spend
 from pipelines.plan.flow import SESSION, Compute, Keyed, Moves, Node, Read
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.types import parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import nearest, reject
 from pipelines.sql.expressions.compiler import ROW_COLUMNS, RowExpressions
 from pipelines.sql.expressions.trees import column_of
 from pipelines.sql.limits import check_columns
-from pipelines.sql.names import PSEUDO_COLUMNS, WINDOW_BOUNDS, Name, require_free
+from pipelines.sql.names import PSEUDO_COLUMNS, Name, require_free
 from pipelines.sql.parser import nodes
 from pipelines.sql.parser.tree import STREAM, TABLE, AllColumns, Item, Select
 from pipelines.sql.planner.catalog import Relation
-from pipelines.sql.types import parse_type
 
 PLACES = ("ROWPARTITION", "ROWOFFSET")
 

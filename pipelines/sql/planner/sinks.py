@@ -6,6 +6,7 @@ import re
 
 from pipelines.plan.sink import SinkPlan, sink_stage
 from pipelines.plan.stage import Stage
+from pipelines.plan.types import parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
 from pipelines.sql.parser.tree import TABLE, CreateAs
@@ -18,7 +19,6 @@ from pipelines.sql.planner.properties import (
     read_on_error,
     text_property,
 )
-from pipelines.sql.types import parse_type
 
 _SINK_NAME = re.compile(r"[A-Za-z0-9_]{1,100}")
 _TABLE_LENGTH_MAX = 200

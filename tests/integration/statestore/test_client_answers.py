@@ -12,8 +12,9 @@ from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.groups import GroupOffsets
+from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.producer import TransactionalProducer
-from statestore.kafka.reader import OffsetsGone, Reader
+from statestore.kafka.reader import Reader
 from tests.support.waiting import await_
 
 

@@ -9,11 +9,9 @@ import uuid
 import pytest
 import structlog
 
-from ops.actions.verification import verify_all
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_queries
 from statestore.config import KafkaConfig, RocksConfig
-from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import TaskDatabase
 from tests.integration.ops.test_cli_broker import SQL, Cli, send
@@ -110,5 +108,3 @@ def test_an_incomplete_store_fails_and_the_others_are_still_compared(ran):
     report = failure(ran)
     assert [(busy.name, "the local store is incomplete")] == [(s["task"], s["reason"]) for s in report["skipped"]]
     assert 3 == sum(task["task"].startswith("t-") for task in report["tasks"])
-    with pytest.raises(Unrecoverable, match="incomplete"):
-        verify_all(ran.registry.pipeline(ran.name), ran.settings, lambda _task, _detail: None, percent=100)

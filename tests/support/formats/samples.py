@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from pipelines.formats.value_decoder import BlockDecoder
 from pipelines.plan import Column
-from pipelines.sql.types import parse_type
+from pipelines.plan.types import parse_type
 
 TYPES = (
     *("boolean", "int", "bigint", "double", "string", "bytes", "timestamp", "date", "time"),

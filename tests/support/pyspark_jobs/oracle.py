@@ -25,7 +25,7 @@ from pipelines.scripts.catalyst import compile_query
 from pipelines.scripts.intercept import ScriptWriter
 from pipelines.scripts.query import CompiledQuery, QueryRequest
 from pipelines.testing.memory import MemoryQuery, Message
-from statestore.server.staging import HEADERS
+from statestore.columnar.headers import HEADERS
 
 JOBS = Path(__file__).parent / "jobs"
 START_MS = 1_767_259_200_000  # 2026-01-01 09:20 UTC

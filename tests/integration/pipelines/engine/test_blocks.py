@@ -19,8 +19,8 @@ from statestore.kafka import blocks
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
 from statestore.kafka.librdkafka import Consumer
+from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.producer import TransactionalProducer
-from statestore.kafka.reader import OffsetsGone
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import random
 import pyarrow as pa
 
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Layout
 from pipelines.formats.encode import KeyEncoder
+from pipelines.formats.layout import Layout
 from pipelines.formats.registry import FORMATS
 from pipelines.formats.texts import double_texts
-from pipelines.sql.types import parse_type
+from pipelines.plan.types import parse_type
 from tests.support.formats.samples import COLUMNS, double, rows
 
 

@@ -24,14 +24,15 @@ from pipelines.formats.encode import key_encoder, value_encoder
 from pipelines.formats.json.row_writer import dump
 from pipelines.formats.result_keys import decode_key
 from pipelines.operators.aggregate.functions.sums import listed_sum
+from pipelines.operators.aggregate.registry import AGGREGATES
 from pipelines.plan import GroupKey, Query, query_to_json
+from pipelines.plan.types import array_of, parse_type
 from pipelines.reads.keys import stored_keys
 from pipelines.sql import parse_pipeline
 from pipelines.sql.expressions.compiler import RowExpressions
-from pipelines.sql.functions.registry import AGGREGATES, Value
+from pipelines.sql.functions.registry import Value
 from pipelines.sql.parser.expression import read_expression
 from pipelines.sql.parser.tokens import read_statements
-from pipelines.sql.types import array_of, parse_type
 from pipelines.testing.session import SMALL
 from tests.support.sql_run import SqlRun, record
 

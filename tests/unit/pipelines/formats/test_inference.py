@@ -10,10 +10,10 @@ from pipelines.formats.registry import value_codec
 from pipelines.metastore.script import created
 from pipelines.plan import Column
 from pipelines.plan.stage import stage_of
+from pipelines.plan.types import parse_type
 from pipelines.sql import SqlError, parse_pipeline
 from pipelines.sql.parser.printer import print_tree
 from pipelines.sql.planner.inference import with_inferred_columns
-from pipelines.sql.types import parse_type
 from tests.support.formats.connectors.records import EVENTS, avro, header, orders, read, script, source, types, warnings
 from tests.unit.pipelines.formats.test_connector_topics import record, written
 

@@ -5,11 +5,11 @@ import random
 import pyarrow as pa
 import pytest
 
-from pipelines.formats.base import Layout
 from pipelines.formats.json.codec import JsonCodec
 from pipelines.formats.kafka import KafkaCodec
+from pipelines.formats.layout import Layout
 from pipelines.plan import Column
-from pipelines.sql.types import SqlType, parse_type
+from pipelines.plan.types import SqlType, parse_type
 from tests.support.formats.samples import COLUMNS, ODD, TYPES, damaged, decoded, json_text, rows
 
 pytestmark = pytest.mark.usefixtures("compiled_blocks")

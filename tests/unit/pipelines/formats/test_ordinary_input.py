@@ -5,7 +5,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from pipelines.formats.base import Layout
+from pipelines.formats.layout import Layout
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import Column
 

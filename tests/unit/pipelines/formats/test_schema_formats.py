@@ -12,12 +12,12 @@ import pytest
 
 from pipelines.formats import schemas
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.formats.base import Layout
 from pipelines.formats.encode import KeyEncoder, ValueEncoder, source_keys
+from pipelines.formats.layout import Layout
 from pipelines.formats.protobuf.schema import file_of
 from pipelines.formats.registry import FORMATS
 from pipelines.plan import Column, Source
-from pipelines.sql.types import parse_type
+from pipelines.plan.types import parse_type
 from statestore.kafka.schema_registry import Schema
 from tests.support.formats.samples import COLUMNS, damaged, decoded, rows
 

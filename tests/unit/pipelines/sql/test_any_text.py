@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 import pipelines
 from pipelines.plan import plan_hash, query_from_json, query_to_json
+from pipelines.plan.quoting import string_literal
 from pipelines.sql import Pipeline, SqlError, parse_pipeline, parse_script, parse_statement
-from pipelines.sql.quoting import string_literal
 
 FLIGHTS = (Path(pipelines.__file__).parent / "examples" / "flights.sql").read_text()
 STREAM = (

@@ -6,12 +6,21 @@ import math
 from decimal import Decimal
 from typing import Any
 
+import pyarrow as pa
 import pytest
 
 from pipelines.formats.json.row_writer import dump
-from pipelines.operators.aggregate.results import value_of
+from pipelines.operators.aggregate.aggregation import python_values
+from pipelines.operators.aggregate.registry import aggregator_of
 from pipelines.plan import Aggregate
 from statestore.errors import InvalidConfig
+
+
+def value_of(aggregate: Aggregate, *parts: Any) -> Any:
+    """The aggregate's result, given the Python values of its state's columns."""
+    aggregator = aggregator_of(aggregate)
+    state = [pa.array([part], kind) for part, kind in zip(parts, aggregator.state_types, strict=True)]
+    return python_values(aggregator.result(state))[0]
 
 
 @pytest.mark.parametrize(
@@ -45,12 +54,12 @@ from statestore.errors import InvalidConfig
 def test_a_value_is_computed_from_its_accumulator_fields(
     function: str, type_: str, parts: list[Any], expected: Any
 ) -> None:
-    found = value_of(Aggregate("A0", function, "`X`", type_))(*parts)
+    found = value_of(Aggregate("A0", function, "`X`", type_), *parts)
     assert (expected, type(expected), dump(expected)) == (found, type(found), dump(found))
 
 
 def test_a_negative_variance_from_rounding_gives_nan() -> None:
-    assert math.isnan(value_of(Aggregate("A0", "stddev_sample", "`X`", "double"))(0.0, 2, -1e-20))
+    assert math.isnan(value_of(Aggregate("A0", "stddev_sample", "`X`", "double"), 0.0, 2, -1e-20))
 
 
 def test_an_unknown_aggregate_is_refused() -> None:

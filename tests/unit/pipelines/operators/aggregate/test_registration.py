@@ -8,8 +8,8 @@ from pipelines.operators.aggregate.base import Aggregator
 from pipelines.operators.aggregate.groups import filled
 from pipelines.operators.aggregate.registry import AGGREGATES
 from pipelines.plan import EVERY_RECORD
+from pipelines.plan.types import BIGINT
 from pipelines.sql import SqlError
-from pipelines.sql.types import BIGINT
 from tests.support.sql_run import SqlRun, record
 
 
