@@ -21,6 +21,7 @@ from pipelines.operators.windows import suffixed
 from pipelines.plan.names import ROWTIME
 
 NO_TIME = "result has no time"
+NULL_KEY = "result has a NULL key, which a table's topic cannot hold; give the key a value with COALESCE"
 RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64())])
 # Blocks are joined up to this size: each call has a fixed cost.
 _BATCH_BYTES = 4 * 1024 * 1024
@@ -34,7 +35,7 @@ class Projection:
     stored_keys: the key of each row; None if results have none.
     bounds: the columns that follow the key, if results stay in their window.
     keeps_tombstones: false if source tombstones have no result.
-    needs_key: rows without a key have no result.
+    needs_key: rows without a key have no result. With `rejects_keyless`, they are dead letters.
     exploded: a record may have several rows, which are adjacent. If one is bad, none has a result.
     stops: a result that is too large, or that its format or schema cannot hold, fails the batch.
     keyless_tombstones: the key is computed from the value, so a tombstone has none. Nor has a row whose `ROW` is null.
@@ -53,6 +54,7 @@ class Projection:
     stops: bool
     keyless_tombstones: bool = False
     partitioner: str = ""
+    rejects_keyless: bool = False
     schema: pa.Schema = RECORDS
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
@@ -96,7 +98,10 @@ class Projection:
         if self.stops and reasons:
             raise ValueError(next(iter(reasons.values())))
         if self.needs_key:
-            dropped = dropped | (flags(keys.is_null()) & ~np.isin(np.arange(len(rows)), list(bad_keys)))
+            keyless = flags(keys.is_null()) & ~np.isin(np.arange(len(rows)), list(bad_keys))
+            if self.rejects_keyless and (lost := keyless & shown & ~dropped).any():
+                bad.add(rows.filter(lost), [NULL_KEY] * int(lost.sum()))
+            dropped = dropped | keyless
         reasons |= {} if self.stops else context.oversized(keys, measured(values, rows))
         if places := sorted(row for row in reasons if not dropped[row]):
             bad.add(rows.take(places), [reasons[row] for row in places])

@@ -92,6 +92,8 @@ def stateless_program(query: Query, on_error: str) -> Described:
         bounds=bounds,
         keeps_tombstones=query.changelog or query.where is None,
         needs_key=query.changelog and any(column.key for column in query.source.columns),
+        # A source record without a key is no row of a table, but a flow can compute a row whose key is NULL.
+        rejects_keyless=not query.source.topic,
         exploded=bool(query.tables),
         stops=on_error == STOP,
         keyless_tombstones=query.computes_key and bool(of_values) and not query.changelog,
