@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from pipelines.formats.records import Records, partitions
 from pipelines.formats.registry import key_codec
 from pipelines.formats.time_pattern import time_reader
+from pipelines.formats.time_units import TimeUnitCheck
 from pipelines.formats.value_decoder import NULL_VALUE, BlockDecoder, BlockValues
 from pipelines.formats.windowed_keys import split_keys
 from pipelines.plan import Source
@@ -56,7 +57,8 @@ def decoder(
 
     `count` is called for every block. The poison records in `refused` are marked bad with the reason given there. With
     `version1`, records decode as in release 0.1.0. Value columns that are not `used` may come as nulls; they are still
-    checked, so the same records are bad.
+    checked, so the same records are bad. The exception is the unit of a TIMESTAMP (`time_units.py`), which is checked
+    only in the columns that `used` lists.
     """
     if used is not None:
         used = frozenset((*used, *(raw_if_null or ()), source.timestamp or ""))
@@ -65,6 +67,7 @@ def decoder(
     bounds = bounds_of(source)
     times = row_times(source)
     read_keys = _key_decoder(source, version1)
+    units = TimeUnitCheck(source, used if used and source.edition and not version1 else ())
 
     def decode(blocks: Iterable[Records]) -> Iterator[pa.RecordBatch]:
         for records in blocks:
@@ -73,7 +76,7 @@ def decoder(
             columns = dict(zip(value_columns.names, values, strict=True))
             found, errors = read_keys(records, kept, errors)
             columns.update(found)
-            time, errors = times(records.times, columns, errors)
+            time, errors = times(records.times, columns, units.errors(records, columns, errors))
             errors = errors if reasons is None else pc.coalesce(reasons, errors)
             has_value = len(records) - records.values.null_count
             count(len(records), len(errors) - errors.null_count, has_value, _bytes_of(records.values))

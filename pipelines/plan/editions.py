@@ -7,7 +7,8 @@ A correction that changes what the readers of a result topic get applies only fr
         filtered table of a flow has no tombstones for rows that it never showed; a table's rows are identified by their
         decoded key, in any format and partition; a key's windows share a result partition; a key of several NULLs is a key;
         INSERT INTO writes as its target's producers do, in its column order; a result's key columns are in the key's order;
-        records are read with Connect's and Debezium's types and with defaults; bare Avro bytes have no length
+        records are read with Connect's and Debezium's types and with defaults; bare Avro bytes have no length; a
+        TIMESTAMP in an unstated unit finer than milliseconds is a dead letter
 """
 
 from __future__ import annotations

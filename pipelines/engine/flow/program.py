@@ -190,16 +190,18 @@ class _Builder:
             )
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
+        # Only the first branch of a self-join writes dead letters, so all must find the same records bad.
+        same = [read for read in self.flow.reads if read == base]
         rows = SourceRows(
             read_by(self.flow.query, base.source),
             used,
             tombstones_are_bad=not identity,
             record_times=self.orders_keys,
             passes_headers=bool(self.flow.query.edition),
+            checked=frozenset().union(*(self.used[id(read)] for read in same)),
         )
-        reports = next(read for read in self.flow.reads if read == base) is base
         number = self.flow.topics.index(base.source.topic)
-        source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports)
+        source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports=same[0] is base)
         if position:
             return internal_branch(source.schema, port=self.ports[id(base)])
         return Branch((number,), source.decode, source.schema, handles_poison_records=True)

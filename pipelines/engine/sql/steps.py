@@ -57,6 +57,7 @@ class SourceRows:
     record_times: adds `RECORD_TIME`.
     routing: adds `DEAD_TASK`.
     passes_headers: adds `HEADERS`.
+    checked: further columns in which a bad value makes the record bad.
     """
 
     source: Source
@@ -68,6 +69,7 @@ class SourceRows:
     record_times: bool = False
     routing: TextRouting | None = None
     passes_headers: bool = False
+    checked: frozenset[str] = frozenset()
 
     @property
     def schema(self) -> pa.Schema:
@@ -100,7 +102,7 @@ class SourceRows:
             reading.count,
             reading.refused,
             version1=reading.text_routing,
-            used=self.used | set(self.copies.values()),
+            used=self.used | self.checked | set(self.copies.values()),
         )
         schema = self.schema
         for records in blocks:
